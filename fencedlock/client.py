@@ -297,7 +297,7 @@ class Client:
         # The handles are gone as well, because they refer to the client. This must not wait for
         # anything, because the garbage collector can call it at any moment. After the exit handlers
         # everything is released, and modules that it needs may be gone.
-        if hasattr(self, "_table") and own[0] and not self._table.at_exit:
+        if hasattr(self, "_table") and own[0] and not (self._table.at_exit or self._table._ended):
             self._table.drop()
 
     def __enter__(self) -> Self:

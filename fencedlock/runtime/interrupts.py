@@ -42,6 +42,7 @@ def raised_by_handler(error: BaseException) -> BaseException | None:
             return None
         if _passed_a_handler(found.__traceback__):
             return found
+        frames += _frames(found.__traceback__)  # a library may turn it into another one twice
         found = found.__cause__ or found.__context__
     return None
 

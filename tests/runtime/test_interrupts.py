@@ -22,6 +22,7 @@ import fencedlock
 from fencedlock import errors
 from fencedlock.backends.etcd.keys import FloorHistory
 from fencedlock.backends.redis import cluster
+from fencedlock.backends.redis.wire import BoundedSocket
 from fencedlock.runtime.interrupts import raised_by_handler
 from tests.conftest import eventually, is_free, shared_server
 from tests.interrupts import FamiliarError, Interrupt, TimeLimit, TimeLimitError
@@ -379,6 +380,28 @@ def test_a_time_limit_ends_a_call_to_a_silent_server(
     server.thaw()
     assert lock.acquire(timeout=20)
     lock.release()
+
+
+@pytest.mark.parametrize("kind", [TimeLimit, TimeLimitError, ConnectionError])
+def test_a_time_limit_ends_the_opening_of_a_connection(
+    kind: type[BaseException],
+    own_server: Callable[[], LockServer],
+    connect: Callable[..., fencedlock.Client],
+    alarm: Callable[[type[BaseException]], None],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """redis-py turns a TimeoutError into one of its own, and that one into another."""
+    alarm(kind)
+    lock = connect(own_server().url).RLock("x")
+
+    def signal_once(*_: object) -> None:
+        monkeypatch.undo()
+        signal.raise_signal(signal.SIGUSR1)
+
+    monkeypatch.setattr(BoundedSocket, "_count", signal_once)
+    with pytest.raises(kind, match="time is up") as caught:
+        lock.acquire(blocking=False)
+    assert type(caught.value) is kind
 
 
 def test_what_a_body_raises_is_masked_by_nothing(stage: _Stage, name: str) -> None:
