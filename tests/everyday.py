@@ -2,15 +2,17 @@
 
 ``pytest --all`` runs all tests. The everyday form leaves out the tests that are marked as slow. A
 test that talks to a server runs with as few of its cases as it takes for each value of each
-parameter to occur once.
+parameter to occur once. It tries fewer generated inputs, and the same ones each time.
 """
 
 from __future__ import annotations
 
+import gc
 from collections import Counter, defaultdict
 from collections.abc import Generator
 from contextlib import suppress
 
+import hypothesis
 import psutil
 import pytest
 
@@ -29,6 +31,25 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", "slow: runs only with --all, or if the command names the test"
     )
     config.addinivalue_line("markers", "not_on_quorum: tests something that a quorum does not have")
+    if not runs_all(config):
+        hypothesis.settings.register_profile("everyday", max_examples=25, derandomize=True)
+        hypothesis.settings.load_profile("everyday")
+
+
+def examples(count: int) -> int:
+    """Return how many inputs a test generates: ``count`` with --all, otherwise a quarter."""
+    return count * hypothesis.settings().max_examples // 100
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide what the tests import from the garbage collector, which needs a second to search it."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def runs_all(config: pytest.Config) -> bool:
@@ -57,7 +78,8 @@ def _is_possible(case: pytest.Item) -> bool:
 
 def everyday_cases(cases: list[pytest.Item]) -> list[pytest.Item]:
     """Return the cases of one test that run every day."""
-    if cases[0].get_closest_marker("slow"):
+    cases = [case for case in cases if not case.get_closest_marker("slow")]
+    if not cases:
         return []
     here = [case for case in cases if _values(case).get("server_kind", "valkey") in SERVERS]
     if not here:  # it would vanish without a word

@@ -25,8 +25,16 @@ _numbers = itertools.count(1)
 @pytest.mark.parametrize(
     ("cls", "suite"),
     [
-        ("Lock", "LockTests"),
-        *itertools.product(["RLock", "FairLock"], ["RLockTests", "ConditionTests"]),
+        ("FairLock", "RLockTests"),
+        *(
+            pytest.param(*case, marks=pytest.mark.slow)
+            for case in (
+                ("Lock", "LockTests"),
+                ("RLock", "RLockTests"),
+                ("RLock", "ConditionTests"),
+                ("FairLock", "ConditionTests"),
+            )
+        ),
     ],
 )
 def test_suite(

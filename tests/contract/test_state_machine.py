@@ -36,6 +36,7 @@ from fencedlock.backends.etcd.messages import messages
 from tests import servers
 from tests.conftest import eventually
 from tests.etcd_servers import EtcdServer
+from tests.everyday import examples
 from tests.servers import LockServer, RedisServer
 
 OWNERS = 3
@@ -342,9 +343,8 @@ def test_a_lock_does_what_its_model_does(
         clients = tuple(connect(backend.url, ttl=TTL_SECONDS) for _ in range(OWNERS + 1))
         threads = tuple(ThreadPoolExecutor(1) for _ in range(OWNERS))
 
-    examples = 60 if isinstance(backend, RedisServer) else 25
     checks = settings(
-        max_examples=examples,
+        max_examples=examples(60 if isinstance(backend, RedisServer) else 25),
         stateful_step_count=30,
         deadline=None,
         suppress_health_check=list(HealthCheck),

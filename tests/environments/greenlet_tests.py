@@ -77,11 +77,13 @@ class GreenletTests:
     ) -> None:
         self.finished(greenlets("late", server.url, name), server, name)
 
+    @pytest.mark.slow
     def test_patched_after_the_first_use_there_is_the_same_error(
         self, server: RedisServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("late_and_used", server.url, name), server, name)
 
+    @pytest.mark.slow
     def test_a_greenlet_that_holds_nothing_can_not_release(
         self, server: RedisServer, greenlets: Callable[..., Program], name: str
     ) -> None:

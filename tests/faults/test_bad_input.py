@@ -25,6 +25,7 @@ from fencedlock.backends.etcd.messages import messages
 from fencedlock.core.names import MOST_NAME_BYTES
 from tests.conftest import eventually
 from tests.etcd_servers import EtcdServer
+from tests.everyday import examples
 from tests.proxy import hang_up
 from tests.servers import LockServer, RedisServer
 
@@ -32,7 +33,7 @@ MOST_SECONDS = 15.0
 """The most time that anything here may take. It is generous because the machine is shared."""
 
 _numbers = itertools.count()
-many = settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
+many = settings(max_examples=examples(60), deadline=None, suppress_health_check=list(HealthCheck))
 
 junk = st.one_of(
     st.none(),
@@ -97,7 +98,7 @@ class TestArguments:
         with contextlib.suppress(ConfigurationError):
             fencedlock.connect("redis://127.0.0.1:1", **{setting: value}).close()
 
-    @settings(many, max_examples=200)
+    @settings(many, max_examples=examples(200))
     @given(st.booleans(), junk)
     def test_acquire_takes_and_refuses_what_threading_does(
         self, blocking: Any, timeout: Any
@@ -136,7 +137,7 @@ class TestArguments:
                 client.raise_floor(floor)
 
 
-@settings(many, max_examples=40)
+@settings(many, max_examples=examples(40))
 @given(
     name=st.one_of(
         st.text(max_size=30),
@@ -278,7 +279,7 @@ def corrupt(server: Any, name: str, rng: random.Random) -> None:
 
 
 @pytest.mark.slow
-@settings(many, max_examples=80)
+@settings(many, max_examples=examples(80))
 @given(seed=st.integers(0, 2**32))
 def test_corrupted_keys_raise_our_errors_and_hang_nobody(
     backend: LockServer, connect: Callable[..., fencedlock.Client], seed: int

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.everyday import examples
 from tests.faults import rules
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, Fault, History
 from tests.faults.rules import RULES, Bounds, Windows
@@ -358,7 +359,7 @@ def count(rule: Callable[[History, Bounds], Any], history: History) -> int:
 
 
 @pytest.mark.slow
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=examples(400), deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_the_rules_find_what_their_slow_definitions_find(rng: random.Random) -> None:
     history = random_history(rng)
@@ -374,7 +375,7 @@ def test_the_rules_find_what_their_slow_definitions_find(rng: random.Random) -> 
     )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=examples(400), deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_a_chain_of_writes_is_accepted_if_and_only_if_some_order_explains_it(
     rng: random.Random,
@@ -414,6 +415,7 @@ def test_windows_meet(windows: list[tuple[int, int]], begun: int, length: int) -
     assert Windows(faults).meet(begun, begun + length) is meet
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_events_are_judged_in_time() -> None:
     """The bound is generous because machines differ. A rule in O(n²) would take minutes."""
     story = Story()

@@ -10,6 +10,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.everyday import examples
+
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
 from fencedlock.backends.etcd import connections as calls
@@ -195,7 +197,7 @@ def test_the_same_requests_have_the_same_answers(own_server: Callable[..., EtcdS
     def ask(kind: str, request: Any) -> Any:
         return real.call(_METHODS[kind], request, 30)
 
-    @settings(max_examples=400, deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples(400), deadline=None, suppress_health_check=list(HealthCheck))
     @given(requests)
     def check(asked: Any) -> None:
         for lease in (7, 8):

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.everyday import examples
 from tests.servers import RedisServer
 
 pytest.importorskip("lupa", reason="lupa is not installed")
@@ -84,7 +85,7 @@ end
 """
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(300), deadline=None, suppress_health_check=list(HealthCheck))
 @given(operations)
 def test_the_same_calls_have_the_same_replies(server: RedisServer, calls: Any) -> None:
     text = script(calls, f"simulation/{next(_prefixes)}")

@@ -1,7 +1,7 @@
 """Simulated runs break no rule, are decided by their seed, and find planted bugs.
 
-``FENCEDLOCK_SIMULATION_MINUTES=10 pytest tests/simulation`` runs for longer. Each run of the tests
-begins with another seed, which a failure shows.
+``FENCEDLOCK_SIMULATION_MINUTES=10 pytest --all tests/simulation`` runs for longer. With ``--all``,
+each run of the tests begins with another seed, which a failure shows.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ pytest.importorskip("lupa", reason="lupa is not installed")
 pytest.importorskip("greenlet", reason="greenlet is not installed")
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
+from tests.everyday import runs_all
 from tests.faults.plants import OF_ONE_SERVER
 from tests.simulation import etcd_plants
 
@@ -41,8 +42,9 @@ def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProce
 
 @SYSTEMS
 @pytest.mark.timeout(60 * (MINUTES + 5))
-def test_no_rule_is_broken(system: str) -> None:
-    done = simulation(system, "--minutes", f"{MINUTES}", "--model")
+def test_no_rule_is_broken(system: str, pytestconfig: pytest.Config) -> None:
+    runs = ("--minutes", f"{MINUTES}") if runs_all(pytestconfig) else ("--seed", "1", "--runs", "4")
+    done = simulation(system, *runs, "--model")
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -29,6 +29,7 @@ from fencedlock.backends.redis.wire import BoundedSocket, Wire
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import Claim
 from fencedlock.runtime.owners import this_thread
+from tests.everyday import examples
 from tests.servers import RedisServer
 
 EXAMPLES = int(os.environ.get("FENCEDLOCK_EXAMPLES", "300"))
@@ -45,7 +46,7 @@ TTL_TOLERANCE_MS = 500
 CLIENTS = ("listens", "silent")
 
 many = settings(
-    max_examples=EXAMPLES,
+    max_examples=examples(EXAMPLES),
     deadline=None,
     database=None,
     report_multiple_bugs=False,
