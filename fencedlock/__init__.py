@@ -5,11 +5,10 @@ They have the semantics of Python's ``threading`` module.
 
 from fencedlock.client import Client
 from fencedlock.connecting import configure, connect
-from fencedlock.core.answers import LockInfo, Waiter
-from fencedlock.exclusive import exclusive
-from fencedlock.primitives.held import assert_held, requires
-from fencedlock.primitives.locks import FairLock, Lock, RLock
-from fencedlock.primitives.multi import MultiLock
+from fencedlock.core.backend import LockInfo, Waiter
+from fencedlock.decorators import assert_held, exclusive, requires
+from fencedlock.locks import FairLock, Lock, RLock
+from fencedlock.multi import MultiLock
 from fencedlock.public_errors import (
     AcquireCancelledError,
     AcquireTimeoutError,

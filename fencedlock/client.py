@@ -12,18 +12,17 @@ from typing import Any, NamedTuple, Self, TypedDict, Unpack
 
 from fencedlock.backends.targets import without_password
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import LockInfo
-from fencedlock.core.backend import BackendFactory
-from fencedlock.core.names import checked_name
+from fencedlock.core.backend import BackendFactory, LockInfo
+from fencedlock.core.checks import checked_name
 from fencedlock.errors import ConfigurationError
-from fencedlock.primitives.locks import FairLock as _FairLock
-from fencedlock.primitives.locks import Lock as _Lock
-from fencedlock.primitives.locks import RLock as _RLock
-from fencedlock.runtime import at_exit
-from fencedlock.runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock.locks import FairLock as _FairLock
+from fencedlock.locks import Lock as _Lock
+from fencedlock.locks import RLock as _RLock
+from fencedlock.runtime import lifecycle
 from fencedlock.runtime.holding import is_secret, tell_depth
-from fencedlock.runtime.lock_table import LockTable
+from fencedlock.runtime.lifecycle import LockTable
 from fencedlock.runtime.process import become_own, own
+from fencedlock.runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock.token import FencingToken
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -94,8 +93,8 @@ class Client:
             make_handle=weakref.WeakMethod(self.RLock),
         )
         self._table.raise_if_forgotten(ttl)
-        at_exit.tables.add(self._table)
-        at_exit.end_with_celery_child()
+        lifecycle.tables.add(self._table)
+        lifecycle.end_with_celery_child()
 
     @property
     def id(self) -> str:

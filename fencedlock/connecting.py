@@ -11,13 +11,17 @@ from typing import Any, TypedDict, Unpack
 from fencedlock.backends.targets import BackendSettings, backend_factory
 from fencedlock.backends.urls import parsed
 from fencedlock.client import Client, Recipe
-from fencedlock.core.lease import LEAST_TTL_SECONDS, MOST_TTL_SECONDS, checked_seconds
-from fencedlock.core.names import checked_namespace
+from fencedlock.core.checks import (
+    LEAST_TTL_SECONDS,
+    MOST_TTL_SECONDS,
+    checked_namespace,
+    checked_seconds,
+)
 from fencedlock.errors import ConfigurationError
-from fencedlock.primitives.handle import find_default_client_by
-from fencedlock.runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock.handle import find_default_client_by
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.process import in_child
+from fencedlock.runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 

@@ -12,10 +12,9 @@ from urllib.parse import quote
 import pytest
 
 from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.keys import after, locks_prefix
-from fencedlock.backends.etcd.messages import messages
-from fencedlock.backends.etcd.settings import Settings
-from fencedlock.core.answers import Waiter
+from fencedlock.backends.etcd.messages import after, locks_prefix, messages
+from fencedlock.backends.urls import Settings
+from fencedlock.core.backend import Waiter
 from tests.servers import (
     START_SECONDS,
     ServerProcess,

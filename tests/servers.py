@@ -24,8 +24,8 @@ import redis.backoff
 import redis.cluster
 import redis.retry
 
-from fencedlock.backends.redis.keys import keys_of, lock_key
-from fencedlock.core.answers import Waiter
+from fencedlock.backends.redis.scripts import keys_of, lock_key
+from fencedlock.core.backend import Waiter
 from tests.proxy import Proxy
 
 SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin", "/sbin")

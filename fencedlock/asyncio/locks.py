@@ -1,4 +1,4 @@
-"""The locks for tasks: Lock, RLock and FairLock."""
+"""The locks for tasks: RLock, FairLock, Lock and MultiLock."""
 
 from __future__ import annotations
 
@@ -6,20 +6,22 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable, Coroutine, Generator
+from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Generic, NoReturn, TypeVar
 
-from fencedlock.asyncio.acquiring import acquire, attach
-from fencedlock.asyncio.lost import Cancelling, LostEvent
-from fencedlock.asyncio.releasing import Release, detach, release, undeepen
-from fencedlock.asyncio.session import Session, call_soon, session_of
-from fencedlock.core.answers import LockInfo
-from fencedlock.core.claims import Hold
-from fencedlock.core.lease import LeaseState, checked_ttl
-from fencedlock.errors import ConfigurationError, FencedLockError
-from fencedlock.primitives.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
+from fencedlock.asyncio.operations import Release, acquire, attach, detach, release, undeepen
+from fencedlock.asyncio.session import Session, call_soon, finish, session_of
+from fencedlock.clock import now_seconds
+from fencedlock.core.backend import LockInfo
+from fencedlock.core.checks import checked_ttl
+from fencedlock.core.claims import Hold, LeaseState
+from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
+from fencedlock.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
+from fencedlock.multi import Together, raise_first
 from fencedlock.runtime.holding import deepen, lost_error, lost_event, renew
-from fencedlock.runtime.owners import Owner, current_owner
+from fencedlock.runtime.interrupts import Event
+from fencedlock.runtime.owners import Owner, acting_for, current_owner
 from fencedlock.runtime.process import become_own, own
 from fencedlock.token import FencingToken
 
@@ -455,3 +457,194 @@ class Attaching(_Statement):
 
     async def _begin(self) -> None:
         await self._lock.attach(self._secret)
+
+
+class _Call:
+    """Calls a function in a loop once an event is set, in place of a thread that sleeps for it."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, function: Any) -> None:
+        self._loop = loop
+        self._function = function
+
+    def release(self) -> None:
+        call_soon(self._loop, self._function)
+
+
+class LostEvent:
+    """Tells when a lease is lost."""
+
+    def __init__(self, event: Event | None) -> None:
+        self._event = event
+
+    def is_set(self) -> bool:
+        """Return True once the lease is lost."""
+        return self._event is not None and self._event.is_set()
+
+    async def wait(self) -> bool:
+        """Wait until the lease is lost, for ever if there never was a hold. Returns True."""
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[None] = loop.create_future()
+        if self._event is None:
+            await waiter
+        else:
+            call = _Call(loop, partial(finish, waiter))
+            self._event.call(call)
+            try:
+                await waiter
+            finally:
+                self._event.call_no_more(call)
+        return True
+
+
+class Cancelling:
+    """An ``async with`` whose body is cancelled when the lease is lost."""
+
+    def __init__(self, lock: TaskLock) -> None:
+        self._lock = lock
+        self._task: asyncio.Task[Any] | None = None
+        self._is_cancelled = False
+        self._cancellations = 0
+
+    async def __aenter__(self) -> FencingToken:
+        if self._task is not None:
+            raise RuntimeError("this cancelling() was entered already: call it for each statement")
+        token = await self._lock.__aenter__()
+        task = asyncio.current_task()
+        assert task is not None
+        self._task, self._cancellations = task, task.cancelling()
+        self._hold = self._lock._owned()
+        self._event = lost_event(self._hold)
+        self._call = _Call(asyncio.get_running_loop(), self._cancel)
+        self._event.call(self._call)
+        return token
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._is_cancelled = True
+            self._task.cancel(msg="the lock was lost")
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        task, self._task = self._task, None
+        assert task is not None
+        self._event.call_no_more(self._call)
+        if not self._is_cancelled:
+            await self._lock.__aexit__(kind, error, trace)
+            return
+        is_ours = (
+            task.uncancel() <= self._cancellations
+            and kind is not None
+            and issubclass(kind, asyncio.CancelledError)
+        )
+        try:
+            await self._lock.__aexit__(None, None, None)
+        except LockLostError as lost:
+            if error is None:
+                raise
+            if is_ours:
+                raise lost from error
+            error.add_note(f"besides: {lost}")
+            return
+        if is_ours:
+            raise lost_error(self._hold) from error
+
+
+class MultiLock(Together[TaskLock]):
+    """Several locks of ``fencedlock.asyncio`` that a task holds together, or not at all.
+
+    ``async with MultiLock([a, b]) as (token_a, token_b):`` acquires both. It does what
+    :class:`fencedlock.MultiLock` does, and a cancelled task holds none.
+    """
+
+    _kind = TaskLock
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> Coroutine[Any, Any, bool]:
+        """Acquire all locks for the task that calls. Await it.
+
+        It returns True if all are held now, and False if none is. ``timeout`` is the time in
+        seconds for all of them together. If it raises, or if the task is cancelled, none is held.
+        """
+        deadline = now_seconds() + seconds_to_wait(blocking, timeout)
+        return self._acquire(current_owner(), deadline)
+
+    async def _acquire(self, caller: Owner, deadline: float) -> bool:
+        if caller.kind != "task" or caller is current_owner():
+            return await self._acquire_here(deadline)
+        with acting_for(caller):  # asyncio.wait_for() of Python 3.11 awaits in a task of its own
+            return await self._acquire_here(deadline)
+
+    async def _acquire_here(self, deadline: float) -> bool:
+        while True:
+            before = self._held_before()
+            try:
+                acquired = await self._acquire_by(deadline)
+                if acquired:
+                    return True
+                self._return_to(before)
+            except BaseException:
+                self._return_to(before)
+                raise
+            if acquired is False:
+                return False
+
+    async def _acquire_by(self, deadline: float) -> bool | None:
+        """Try once. Return None if a lease has ended while other locks were waited for."""
+        try:
+            for lock in self._in_order:
+                left = -1.0 if deadline == FOR_EVER else max(0.0, deadline - now_seconds())
+                if not await lock.acquire(timeout=left):
+                    return False
+            for lock in self._in_order:
+                lock.ensure_held()
+        except LockLostError:
+            return None if now_seconds() < deadline else False
+        return True
+
+    def _return_to(self, before: list[tuple[Hold | None, int]]) -> None:
+        """Release what this call has acquired. Nothing waits for the releases."""
+        for lock in self._acquired_since(before):
+            lock.release()
+
+    async def release(self) -> None:
+        """Release all locks. Raises the first error after all were released."""
+        await self._end([lock.release for lock in self._in_order])
+
+    @staticmethod
+    async def _end(ends: list[Callable[[], Release]]) -> None:
+        """Begin to end all holds, the last one first, and then wait for that."""
+        releases, errors = list[Release](), list[FencedLockError]()
+        for end in reversed(ends):
+            try:
+                releases.append(end())
+            except FencedLockError as error:
+                errors.append(error)
+        for begun in releases:
+            try:
+                await begun
+            except FencedLockError as error:
+                errors.append(error)
+        raise_first(errors)
+
+    async def __aenter__(self) -> tuple[FencingToken, ...]:
+        if not await self.acquire(timeout=-1 if self._timeout == FOR_EVER else self._timeout):
+            raise self._not_in_time()
+        for lock in self._in_order:
+            lock._entered()
+        return self.tokens
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        try:
+            await self._end([lock._leave for lock in self._in_order])
+        except FencedLockError as ours:
+            if error is None:
+                raise
+            error.add_note(f"besides: {ours}")

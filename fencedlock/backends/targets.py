@@ -73,7 +73,7 @@ def backend_factory(target: Any, settings: BackendSettings) -> BackendFactory:
     if is_ready_client(target):
         return _ready_etcd3_client(target, settings)
     if any((cls.__module__, cls.__name__) in _CLUSTERS for cls in type(target).__mro__):
-        from fencedlock.backends.redis.settings import nodes_of_client
+        from fencedlock.backends.urls import nodes_of_client
 
         remap = getattr(target.nodes_manager, "address_remap", None)
         return _cluster(*nodes_of_client(target), settings, remap)
@@ -90,19 +90,19 @@ LEAST_SERVERS = 3
 
 
 def _redis_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.redis.settings import client_of
+    from fencedlock.backends.urls import client_of
 
     return _ready_client(client_of(address, settings.socket_timeout_seconds), settings)
 
 
 def _sentinel_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.redis.settings import master_of
+    from fencedlock.backends.urls import master_of
 
     return _ready_client(master_of(address, settings.socket_timeout_seconds), settings)
 
 
 def _cluster_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.redis.settings import nodes_of
+    from fencedlock.backends.urls import nodes_of
 
     return _cluster(*nodes_of(address, settings.socket_timeout_seconds), settings)
 
@@ -134,16 +134,16 @@ def _cluster(
 
 
 def _quorum_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.redis.settings import servers_of
+    from fencedlock.backends.urls import servers_of
 
     return _quorum(servers_of(address, settings.socket_timeout_seconds), settings)
 
 
 def _quorum(clients: Sequence[Any], settings: BackendSettings) -> BackendFactory:
     """Return a function that makes the backend of a quorum of these servers."""
-    from fencedlock.backends.redis.connector import Connector
     from fencedlock.backends.redis.quorum.backend import QuorumBackend
     from fencedlock.backends.redis.quorum.nodes import Node
+    from fencedlock.backends.redis.wire import Connector
 
     if len(clients) < LEAST_SERVERS:
         raise ConfigurationError(
@@ -225,8 +225,8 @@ def _redis_backend(
     on_close: Callable[[], None] = lambda: None,
 ) -> Backend:
     from fencedlock.backends.redis.backend import RedisBackend
-    from fencedlock.backends.redis.connector import Connector
     from fencedlock.backends.redis.sentinels import SentinelConnector
+    from fencedlock.backends.redis.wire import Connector
 
     watched = hasattr(getattr(client, "connection_pool", None), "sentinel_manager")
     connector = SentinelConnector(client) if watched else Connector(client)
@@ -247,7 +247,7 @@ def _redis_backend(
 
 
 def _etcd_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.etcd.settings import settings_of
+    from fencedlock.backends.urls import settings_of
 
     of_etcd = settings_of(address)
     from fencedlock.backends.etcd.connections import Connections

@@ -9,8 +9,15 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import Busy, ClaimAnswer, ReleaseAnswer, RenewAnswer
-from fencedlock.core.backend import Backend, Listener, SleepOn
+from fencedlock.core.backend import (
+    Backend,
+    Busy,
+    ClaimAnswer,
+    Listener,
+    ReleaseAnswer,
+    RenewAnswer,
+    SleepOn,
+)
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendUnavailableError
 from fencedlock.runtime.client_state import LEAST_REQUEST_SECONDS

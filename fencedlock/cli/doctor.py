@@ -25,7 +25,7 @@ from fencedlock.clock import now_seconds
 from fencedlock.connecting import connect, default_client
 from fencedlock.core.backend import Backend
 from fencedlock.errors import BackendError, BackendUnavailableError
-from fencedlock.primitives.locks import FairLock
+from fencedlock.locks import FairLock
 
 HELP = "look at a lock server, and tell what has to be mended"
 DESCRIPTION = (

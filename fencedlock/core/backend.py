@@ -13,11 +13,141 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import Any, Protocol, TypeAlias
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
-from fencedlock.core.answers import ClaimAnswer, ReleaseAnswer, RenewAnswer, Waiting
-from fencedlock.core.claims import BoundLock, Claim, Hold, ThreadWaker
 from fencedlock.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from fencedlock.core.claims import BoundLock, Claim, Hold, ThreadWaker
+
+
+Grant: TypeAlias = tuple[int, float, bool, bool]
+"""The claim holds the lock. The fields are:
+
+- its token;
+- the local time until which the lease is valid: it is counted from the time at which the request
+  was sent, never from the answer;
+- True if the hold before it ended without a release;
+- True if its first lease is shorter than the claim asked for, and has to be extended soon.
+
+It is a plain tuple, because each acquisition makes one and takes it apart, which takes longer with
+a named tuple. A grant is recognized by its type: no other answer to a claim is a tuple.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Busy:
+    """Another claim holds the lock, and this claim has taken no place in the queue."""
+
+    owner: str = ""
+    """The id of the claim that holds the lock. Empty if the server does not tell it."""
+
+
+@dataclass(slots=True)
+class Waiting:
+    """Another claim holds the lock, and this claim has a place in the queue."""
+
+    asked_at: float
+    """The local time at which the request was sent. The server counts the waiter as alive for its
+    span from then on.
+    """
+    issued: int
+    """The highest token that had been issued when the server answered."""
+    recheck_at: float
+    """The local time at which the lease of the present holder ends unless it is renewed."""
+    owner: str = ""
+    """The id of the claim that holds the lock. Empty if the server does not tell it."""
+    no_service: str = ""
+    """Why the servers grant this lock to nobody now, if that is the reason for the wait."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gone:
+    """The claim has no place in the queue, or has lost it."""
+
+
+class Renewed(NamedTuple):
+    """The lease of the hold was extended until ``deadline``."""
+
+    deadline: float
+
+
+@dataclass(frozen=True, slots=True)
+class Released:
+    """This request, or an earlier copy of it, has ended the hold."""
+
+
+RELEASED: Released = Released()
+
+
+class NotOurs(NamedTuple):
+    """The hold does not have the lock: the lock is free, or another claim holds it.
+
+    ``ended`` is the highest token that is known to have been released cleanly, or 0 if there is
+    none. ``replayed`` is True if an earlier copy of the request had no answer, because that copy
+    may have ended the hold.
+    """
+
+    ended: int = 0
+    replayed: bool = False
+
+
+ClaimAnswer: TypeAlias = Grant | Busy | Waiting | Gone
+RenewAnswer: TypeAlias = Renewed | NotOurs
+ReleaseAnswer: TypeAlias = Released | NotOurs
+
+
+DETACHED = "detached:"
+"""How the owner of a detached hold begins. The digest of the secret follows, by which it is
+attached.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Waiter:
+    """One claim in the queue of a lock, as the server knows it."""
+
+    owner: str
+    holder: str
+    """The host, process id and native thread id of the waiting thread."""
+    remaining: float
+    """The seconds until its place is given up if it sends no beat."""
+
+
+@dataclass(frozen=True, slots=True)
+class LockInfo:
+    """The state of one lock on the server at one moment.
+
+    A lock that is kept closed by ``release(keep=...)`` counts as locked, with the holder and the
+    token of the hold that has ended, and its owner is ``kept``. A detached hold has the holder that
+    has detached it.
+    """
+
+    name: str
+    locked: bool
+    owner: str | None
+    """The id of the claim that holds the lock, None when the lock is free."""
+    holder: str | None
+    """The host, process id and native thread id of the holder, None when the lock is free."""
+    token: int | None
+    count: int
+    """The depth (reentrancy count) of the hold, 0 when the lock is free."""
+    remaining: float
+    """The seconds that are left of the lease, 0 when the lock is free."""
+    issued: int | None
+    """The highest token that was ever issued for the lock, as far as the server remembers."""
+    waiters: tuple[Waiter, ...]
+    """The queue, in order of arrival."""
+    held_since: float | None = None
+    """The time at which the present hold began, in seconds since 1970: by the clock of the server
+    (Redis), or by the clock of the holder (etcd). None when the lock is free.
+    """
+
+    @property
+    def detached(self) -> bool:
+        """True if the hold was detached, and nobody has attached it yet, so nobody renews it."""
+        return self.owner is not None and self.owner.startswith(DETACHED)
 
 
 def not_on_quorum(feature: str) -> ConfigurationError:

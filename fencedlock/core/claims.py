@@ -2,7 +2,7 @@
 
 A :class:`Claim` is one outermost attempt of one owner on one lock. When it is granted, it gets a
 :class:`Hold`, whose lease changes its state by the table
-:data:`~fencedlock.core.lease.LEASE_TRANSITIONS`. Both refer to their lock as a :class:`BoundLock`,
+:data:`~fencedlock.core.claims.LEASE_TRANSITIONS`. Both refer to their lock as a :class:`BoundLock`,
 which a backend implements. Nothing here does I/O or starts threads.
 """
 
@@ -11,9 +11,10 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
-from fencedlock.core.answers import (
+from fencedlock.core.backend import (
     DETACHED,
     ClaimAnswer,
     Gone,
@@ -22,13 +23,76 @@ from fencedlock.core.answers import (
     ReleaseAnswer,
     Waiting,
 )
-from fencedlock.core.lease import COUNTED_SHARE, LEASE_TRANSITIONS, LeaseEvent, LeaseState
 from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
     from fencedlock.runtime.heartbeat import Schedule
     from fencedlock.runtime.interrupts import Event
     from fencedlock.runtime.owners import Owner
+
+
+COUNTED_SHARE = 0.999
+"""The share of a lease for which a client counts on it.
+
+The client's clock may be slower than the server's. NTP lets each of them be wrong by up to 0.05 %,
+which is 15 ms in a lease of 30 s.
+"""
+
+NOT_OURS_REASON = (
+    "the server says that it is not held by us any more: somebody called force_release, or the "
+    "server has lost its data (a restart without persistence, a failover, FLUSHALL, an eviction), "
+    "or this process was stopped for longer than its lease"
+)
+
+CLOSED_REASON = "its client was closed"
+HELD_TOO_LONG_REASON = "it was held for longer than its max_hold, so its lease was not renewed"
+
+
+class LeaseState(IntEnum):
+    """The state of a lease, as far as its holder knows."""
+
+    HELD = auto()
+    # A beat has failed, but the deadline has not passed: a lost packet does not mean a lost lock.
+    UNKNOWN = auto()
+    LOST = auto()
+    RELEASED = auto()
+
+
+class LeaseEvent(IntEnum):
+    """What can happen to a lease."""
+
+    BEAT_ANSWERED = auto()
+    BEAT_FAILED = auto()
+    NOT_OURS = auto()
+    DEADLINE_PASSED = auto()
+    OWNER_DIED = auto()
+    FORKED = auto()  # this process is a forked child: it has a copy of the hold, but not the lock
+    RELEASED = auto()
+    RELEASE_REFUSED = auto()  # the server says that the lock was taken from us before the release
+
+
+LEASE_TRANSITIONS: dict[tuple[LeaseState, LeaseEvent], LeaseState] = {
+    (LeaseState.HELD, LeaseEvent.BEAT_ANSWERED): LeaseState.HELD,
+    (LeaseState.HELD, LeaseEvent.BEAT_FAILED): LeaseState.UNKNOWN,
+    (LeaseState.HELD, LeaseEvent.NOT_OURS): LeaseState.LOST,
+    (LeaseState.HELD, LeaseEvent.DEADLINE_PASSED): LeaseState.LOST,
+    (LeaseState.HELD, LeaseEvent.OWNER_DIED): LeaseState.LOST,
+    (LeaseState.HELD, LeaseEvent.FORKED): LeaseState.LOST,
+    (LeaseState.HELD, LeaseEvent.RELEASED): LeaseState.RELEASED,
+    (LeaseState.UNKNOWN, LeaseEvent.BEAT_ANSWERED): LeaseState.HELD,
+    (LeaseState.UNKNOWN, LeaseEvent.BEAT_FAILED): LeaseState.UNKNOWN,
+    (LeaseState.UNKNOWN, LeaseEvent.NOT_OURS): LeaseState.LOST,
+    (LeaseState.UNKNOWN, LeaseEvent.DEADLINE_PASSED): LeaseState.LOST,
+    (LeaseState.UNKNOWN, LeaseEvent.OWNER_DIED): LeaseState.LOST,
+    (LeaseState.UNKNOWN, LeaseEvent.FORKED): LeaseState.LOST,
+    (LeaseState.UNKNOWN, LeaseEvent.RELEASED): LeaseState.RELEASED,
+    (LeaseState.RELEASED, LeaseEvent.RELEASE_REFUSED): LeaseState.LOST,
+    # Otherwise LOST and RELEASED are final: the late answer to a beat does not change them.
+}
+"""The next state for each state and event. A pair that is missing here leaves the state as it
+is.
+"""
+
 
 MOST_SPAN_SECONDS = 10.0
 """The longest time, in seconds, for which a waiter counts as alive after its last beat. With a

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeAlias
 
-from fencedlock.core.answers import Busy, ClaimAnswer, Gone, Grant, Waiting
+from fencedlock.core.backend import Busy, ClaimAnswer, Gone, Grant, Waiting
 from fencedlock.core.claims import Claim
 from fencedlock.errors import BackendError, BackendUnavailableError
 

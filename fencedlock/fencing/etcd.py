@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fencedlock.client import Client
 from fencedlock.errors import BackendError, ConfigurationError, StaleTokenError
-from fencedlock.fencing.base import checked_resource
+from fencedlock.fencing import checked_resource
 from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:

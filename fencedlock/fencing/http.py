@@ -19,8 +19,8 @@ from typing import Any, Generic, Protocol, TypeVar
 from urllib.parse import quote, unquote
 
 from fencedlock.errors import ConfigurationError, StaleTokenError
-from fencedlock.fencing.base import checked_resource
-from fencedlock.primitives.handle import Handle
+from fencedlock.fencing import checked_resource
+from fencedlock.handle import Handle
 from fencedlock.token import FencingToken
 
 # --- the header

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from fencedlock.errors import WouldDeadlockError
-from fencedlock.fencing.base import checked_resource, other_lock, stale_token
+from fencedlock.fencing import checked_resource, other_lock, stale_token
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.owners import Owner, current_owner
 from fencedlock.token import FencingToken

@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from importlib import resources
 from typing import Any
 
-from fencedlock.backends.redis.keys import lock_key
-from fencedlock.core.names import checked_namespace
+from fencedlock.backends.redis.scripts import lock_key
+from fencedlock.core.checks import checked_namespace
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing.base import checked_resource, other_lock, stale_token
+from fencedlock.fencing import checked_resource, other_lock, stale_token
 from fencedlock.token import FencingToken
 
 LIFE_SECONDS = 7 * 24 * 3600.0

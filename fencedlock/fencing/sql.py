@@ -15,7 +15,7 @@ from enum import Enum, auto
 from typing import Any, ClassVar, NamedTuple, Protocol, overload
 
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing.base import NO_TRANSACTION, checked_resource, other_lock, stale_token
+from fencedlock.fencing import NO_TRANSACTION, checked_resource, other_lock, stale_token
 from fencedlock.token import FencingToken
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")

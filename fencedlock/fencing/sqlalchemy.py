@@ -28,7 +28,7 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.schema import CreateTable
 
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing.base import NO_TRANSACTION, checked_resource
+from fencedlock.fencing import NO_TRANSACTION, checked_resource
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import (

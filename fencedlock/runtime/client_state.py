@@ -10,16 +10,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import ClaimAnswer
-from fencedlock.core.backend import Backend, BackendFactory, not_on_quorum
-from fencedlock.core.claims import BoundLock, Claim, Hold
-from fencedlock.core.lease import LeaseState
+from fencedlock.core.backend import Backend, BackendFactory, ClaimAnswer, not_on_quorum
+from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseState
 from fencedlock.errors import ConfigurationError
-from fencedlock.runtime.callbacks import Callbacks, Calls
 from fencedlock.runtime.interrupts import make_mutex
-from fencedlock.runtime.observer import Observer, Outage
 from fencedlock.runtime.owners import new_client_id
 from fencedlock.runtime.process import own
+from fencedlock.runtime.reporting import Callbacks, Calls, Observer, Outage
 
 if TYPE_CHECKING:
     from fencedlock.asyncio.session import Session

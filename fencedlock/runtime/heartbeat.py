@@ -15,9 +15,8 @@ from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 from fencedlock.clock import Deadline, now_seconds
-from fencedlock.core.answers import Renewed
-from fencedlock.core.claims import Claim, Hold
-from fencedlock.core.lease import NOT_OURS_REASON, LeaseEvent, LeaseState
+from fencedlock.core.backend import Renewed
+from fencedlock.core.claims import NOT_OURS_REASON, Claim, Hold, LeaseEvent, LeaseState
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 from fencedlock.runtime.client_state import ClientState
 from fencedlock.runtime.holding import (

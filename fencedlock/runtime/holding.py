@@ -14,12 +14,14 @@ from contextlib import contextmanager
 from functools import partial
 
 from fencedlock.clock import Deadline, now_seconds
-from fencedlock.core.answers import DETACHED, RELEASED, NotOurs, ReleaseAnswer, Renewed
-from fencedlock.core.claims import KEPT, LOST, Hold
-from fencedlock.core.lease import (
+from fencedlock.core.backend import DETACHED, RELEASED, NotOurs, ReleaseAnswer, Renewed
+from fencedlock.core.claims import (
     CLOSED_REASON,
     HELD_TOO_LONG_REASON,
+    KEPT,
+    LOST,
     NOT_OURS_REASON,
+    Hold,
     LeaseEvent,
     LeaseState,
 )

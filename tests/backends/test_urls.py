@@ -23,11 +23,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import fencedlock
-from fencedlock.backends.etcd.settings import settings_of
 from fencedlock.backends.redis.scripts import scripts_of
-from fencedlock.backends.redis.settings import client_of
 from fencedlock.backends.targets import without_password
-from fencedlock.backends.urls import Host, parsed
+from fencedlock.backends.urls import Host, client_of, parsed, settings_of
 from tests.servers import RedisServer, free_port
 
 SECRET = "S3cret"
@@ -314,7 +312,7 @@ def test_etcd_has_no_token_memory() -> None:
 
 
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fencedlock.backends.etcd.settings.find_spec", lambda _package: None)
+    monkeypatch.setattr("fencedlock.backends.urls.find_spec", lambda _package: None)
     with pytest.raises(fencedlock.ConfigurationError, match=r"pip install 'fencedlock\[etcd\]'"):
         fencedlock.connect("etcd://h")
 

@@ -22,8 +22,7 @@ from fencedlock.backends.etcd.connections import (
     WATCH,
     Method,
 )
-from fencedlock.backends.etcd.keys import after
-from fencedlock.backends.etcd.messages import CREATE, DELETE, EQUAL, messages
+from fencedlock.backends.etcd.messages import CREATE, DELETE, EQUAL, after, messages
 
 M = messages()
 _NEWEST_FIRST = {"sort_order": 2, "sort_target": 2, "limit": 1}

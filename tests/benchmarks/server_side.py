@@ -15,7 +15,7 @@ from typing import Any
 import redis
 
 import fencedlock
-from fencedlock.core.answers import ClaimAnswer
+from fencedlock.core.backend import ClaimAnswer
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.runtime.owners import this_thread
 from tests.benchmarks.contestants import CONTESTANTS, LEASE_SECONDS, LEAST, PEER, REDIS_PY

@@ -31,8 +31,7 @@ from fencedlock import (
     NotOwnedError,
 )
 from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.keys import locks_prefix
-from fencedlock.backends.etcd.messages import messages
+from fencedlock.backends.etcd.messages import locks_prefix, messages
 from tests import servers
 from tests.conftest import eventually
 from tests.etcd_servers import EtcdServer

@@ -6,9 +6,8 @@ import weakref
 
 import pytest
 
-from fencedlock.core.answers import Waiting
-from fencedlock.core.claims import MOST_SPAN_SECONDS, Claim, Hold
-from fencedlock.core.lease import LeaseEvent, LeaseState
+from fencedlock.core.backend import Waiting
+from fencedlock.core.claims import MOST_SPAN_SECONDS, Claim, Hold, LeaseEvent, LeaseState
 from tests.core.conftest import LEASE_SECONDS
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencedlock.core.answers import Busy, Gone, Grant, Waiting
+from fencedlock.core.backend import Busy, Gone, Grant, Waiting
 from fencedlock.core.claims import Claim
 from fencedlock.core.waiting import (
     SLOW_SECONDS,

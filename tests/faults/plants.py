@@ -11,14 +11,14 @@ from typing import Any
 
 from fencedlock import FencingToken
 from fencedlock.backends.redis.backend import RedisBackend
-from fencedlock.backends.redis.floors import Floors
+from fencedlock.backends.redis.lock import Floors
 from fencedlock.backends.redis.quorum.nodes import Node
 from fencedlock.backends.redis.quorum.votes import Ballot
 from fencedlock.backends.redis.scripts import Script, scripts_of
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import Renewed
-from fencedlock.core.lease import LeaseState
-from fencedlock.runtime.lock_table import LockTable
+from fencedlock.core.backend import Renewed
+from fencedlock.core.claims import LeaseState
+from fencedlock.runtime.lifecycle import LockTable
 from tests.faults.registers import PostgreSQLRegister
 
 SCRIPTS = scripts_of()

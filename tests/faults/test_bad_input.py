@@ -20,9 +20,8 @@ from hypothesis import strategies as st
 import fencedlock
 from fencedlock import BackendError, ConfigurationError, FencedLockError
 from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.keys import locks_prefix
-from fencedlock.backends.etcd.messages import messages
-from fencedlock.core.names import MOST_NAME_BYTES
+from fencedlock.backends.etcd.messages import locks_prefix, messages
+from fencedlock.core.checks import MOST_NAME_BYTES
 from tests.conftest import eventually
 from tests.etcd_servers import EtcdServer
 from tests.everyday import examples

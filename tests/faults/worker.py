@@ -33,7 +33,7 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock.backends.etcd import grpc_process
 from fencedlock.clock import now_seconds
-from fencedlock.core.lease import LeaseState
+from fencedlock.core.claims import LeaseState
 from fencedlock.runtime.holding import detached_by
 from tests.faults import plants
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import frontrun
 
-from fencedlock.backends.etcd.server import EtcdTicket, Places
-from fencedlock.backends.redis.floors import Floors
+from fencedlock.backends.etcd.leases import EtcdTicket, Places
+from fencedlock.backends.redis.lock import Floors
 from fencedlock.clock import now_seconds
 from fencedlock.runtime.acquiring import Bell, Cancellation
 from fencedlock.runtime.heartbeat import Heartbeat

@@ -15,9 +15,9 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock.backends.redis.lock import RedisLock
-from fencedlock.core.lease import CLOSED_REASON, LeaseEvent, LeaseState
-from fencedlock.runtime.callbacks import Calls
+from fencedlock.core.claims import CLOSED_REASON, LeaseEvent, LeaseState
 from fencedlock.runtime.holding import report_lost
+from fencedlock.runtime.reporting import Calls
 from tests.conftest import eventually
 from tests.servers import RedisServer
 

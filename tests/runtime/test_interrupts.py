@@ -20,7 +20,7 @@ import redis
 
 import fencedlock
 from fencedlock import errors
-from fencedlock.backends.etcd.keys import FloorHistory
+from fencedlock.backends.etcd.messages import FloorHistory
 from fencedlock.backends.redis import cluster
 from fencedlock.backends.redis.wire import BoundedSocket
 from fencedlock.runtime.interrupts import raised_by_handler

@@ -23,8 +23,8 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock.clock import Deadline
 from fencedlock.core.claims import Claim
-from fencedlock.runtime.at_exit import CLOSE_SECONDS
 from fencedlock.runtime.heartbeat import Heartbeat
+from fencedlock.runtime.lifecycle import CLOSE_SECONDS
 from tests.conftest import eventually
 from tests.contenders import Contender
 from tests.servers import LockServer

@@ -12,8 +12,8 @@ import pytest
 
 import fencedlock
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import Renewed
-from fencedlock.core.lease import NOT_OURS_REASON
+from fencedlock.core.backend import Renewed
+from fencedlock.core.claims import NOT_OURS_REASON
 from tests.conftest import eventually
 from tests.contenders import Contender
 from tests.proxy import LOSE, Proxy

@@ -9,9 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from fencedlock.core.answers import RELEASED
-from fencedlock.core.claims import BoundLock, Claim, Hold
-from fencedlock.core.lease import LeaseEvent, LeaseState
+from fencedlock.core.backend import RELEASED
+from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseEvent, LeaseState
 from fencedlock.runtime import holding
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.owners import Owner

@@ -8,13 +8,12 @@ from typing import Any, cast
 
 import pytest
 
-from fencedlock.core.answers import Grant, Waiting
+from fencedlock.core.backend import Grant, Waiting
 from fencedlock.core.claims import BoundLock, Claim
 from fencedlock.core.waiting import Sleep, Step, wait_for_grant
 from fencedlock.runtime import acquiring
-from fencedlock.runtime.acquiring import LONGEST_SLEEP_SECONDS, ThreadWait
+from fencedlock.runtime.acquiring import LONGEST_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
 from fencedlock.runtime.client_state import ClientState
-from fencedlock.runtime.deadlocks import SUSPICION_SECONDS
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.owners import Owner
 

@@ -10,8 +10,17 @@ from urllib.parse import unquote
 
 from docs.model import etcd_lock as model
 from docs.model.etcd_lock import Answer, Lock, Place
-from fencedlock.backends.etcd.keys import LockKeys, lock_keys, locks_prefix, read_holder, read_place
-from fencedlock.backends.etcd.messages import CREATE, GREATER, MOD, VALUE
+from fencedlock.backends.etcd.messages import (
+    CREATE,
+    GREATER,
+    MOD,
+    VALUE,
+    LockKeys,
+    lock_keys,
+    locks_prefix,
+    read_holder,
+    read_place,
+)
 from tests.simulation.comparison import Comparison
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import copy
 import weakref
 from typing import Any
 
-from fencedlock.backends.redis.floors import Floors
+from fencedlock.backends.redis.lock import Floors
 from fencedlock.client import Client
 from fencedlock.core.backend import BackendFactory
 from fencedlock.core.claims import Hold

@@ -338,7 +338,7 @@ def system_of(*modules: Any) -> Iterator[Patches]:
                 patches.set(module, "secrets", _SECRETS)
             if getattr(module, "random", None) is random and module not in modules:
                 patches.set(module, "random", _RANDOM)
-        from fencedlock.primitives.locks import RLock
+        from fencedlock.locks import RLock
 
         patches.set(RLock, "_owner", staticmethod(current_owner))
         patches.set(acquiring, "Bell", Bell)

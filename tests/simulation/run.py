@@ -20,9 +20,9 @@ import fencedlock
 from fencedlock.client import Client
 from fencedlock.clock import Deadline
 from fencedlock.core.backend import BackendFactory
-from fencedlock.fencing.base import stale_token
-from fencedlock.runtime import at_exit
-from fencedlock.runtime.callbacks import Callbacks
+from fencedlock.fencing import stale_token
+from fencedlock.runtime import lifecycle
+from fencedlock.runtime.reporting import Callbacks
 from tests.faults import plants, registers, worker
 from tests.faults.history import NOTE, Event, History, Violation
 from tests.faults.rules import overlaps, violations
@@ -259,7 +259,7 @@ class Run:
                     client._table.heartbeat._stop_by = Deadline(0.0)
                 world.close(self._processes)
                 for client in self.clients:
-                    at_exit.tables.discard(client._table)
+                    lifecycle.tables.discard(client._table)
                     del client._table
         return self._judge()
 

@@ -44,13 +44,13 @@ class RedisSystem:
     url = "redis:"
 
     def __init__(self, lease_seconds: float = 0.8) -> None:
-        from fencedlock.backends.redis import backend, server
+        from fencedlock.backends.redis import backend, lock
         from tests.simulation import redis_nemeses, redis_network
 
         self.lease_seconds: float = lease_seconds
         self.compares: bool = False
         self._library = backend
-        self._server = server
+        self._server = lock
         self._network = redis_network
         self.nemeses: Mapping[str, SimulatedNemesis] = redis_nemeses.NEMESES
         self.plants: Mapping[str, Plant] = plants.OF_ONE_SERVER
@@ -119,7 +119,7 @@ class EtcdSystem:
         return cluster
 
     def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:  # noqa: ARG002
-        from fencedlock.backends.etcd.settings import Settings
+        from fencedlock.backends.urls import Settings
 
         members: list[str] = [f"member:{member.number}" for member in server.members]
         process.world.rng.shuffle(members)

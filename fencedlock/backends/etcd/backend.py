@@ -6,18 +6,25 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from typing import Any, TypeVar
 
-from fencedlock.backends.etcd.connections import RANGE, STATUS
-from fencedlock.backends.etcd.keys import after, lock_keys, locks_prefix, name_of
-from fencedlock.backends.etcd.leases import Lease
+from fencedlock.backends.etcd.connections import RANGE, STATUS, Connections
+from fencedlock.backends.etcd.inbox import Inbox
+from fencedlock.backends.etcd.leases import EtcdTicket, Lease, Leases, Places, ticket_of
 from fencedlock.backends.etcd.lock import EtcdLock
-from fencedlock.backends.etcd.messages import messages
-from fencedlock.backends.etcd.server import EtcdCluster, EtcdTicket, ticket_of
+from fencedlock.backends.etcd.messages import after, lock_keys, locks_prefix, messages, name_of
 from fencedlock.backends.thread_calls import ThreadCalls
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import ClaimAnswer, Gone, NotOurs, RenewAnswer, Renewed
-from fencedlock.core.backend import Backend, Listener
+from fencedlock.core.backend import (
+    Backend,
+    ClaimAnswer,
+    Gone,
+    Listener,
+    NotOurs,
+    RenewAnswer,
+    Renewed,
+)
+from fencedlock.core.checks import checked_namespace
 from fencedlock.core.claims import Claim, Hold, ThreadWaker
-from fencedlock.errors import BackendError, FencedLockError
+from fencedlock.errors import BackendError, BackendMisconfiguredError, FencedLockError
 from fencedlock.runtime.interrupts import raise_if_handlers
 
 _PAGE = 1000
@@ -29,8 +36,42 @@ _Target = TypeVar("_Target", Hold, Claim)
 _Answer = TypeVar("_Answer")
 
 
-class EtcdBackend(EtcdCluster):
-    """Implements :class:`fencedlock.core.backend.Backend` on one cluster."""
+class EtcdBackend:
+    """The connections, leases, places in queues, inbox and highest known revision of a client."""
+
+    def __init__(
+        self,
+        connections: Connections,
+        namespace: str,
+        request_timeout_seconds: float,
+        lock_delay_seconds: float = 0.0,
+    ) -> None:
+        self.request_timeout_seconds: float = request_timeout_seconds
+        self.lock_delay_seconds: float = lock_delay_seconds
+        self.most_lease_seconds: float = float("inf")
+        self.quarantine_seconds: float | None = None
+        self._namespace = checked_namespace(namespace)
+        self.connections: Connections = connections
+        self.leases: Leases = Leases(connections, namespace, lock_delay_seconds)
+        self.places: Places = Places()
+        self.inbox: Inbox = Inbox(connections, request_timeout_seconds)
+        self.highest_revision: int = 0
+        """The highest revision of the cluster that this client has seen; 0 before the first."""
+
+    def saw_revision(self, revision: int, at_least: int) -> None:
+        """Record the revision at which the cluster answered a transaction.
+
+        ``at_least`` is the highest revision that was known before the transaction was sent. Raises
+        BackendMisconfiguredError if ``revision`` is lower, because tokens would go back too.
+        """
+        if revision < at_least:
+            raise BackendMisconfiguredError(
+                f"etcd's revision has gone back from {at_least} to {revision}, and fencing tokens "
+                "with it: it was restored from a backup, or replaced. Restore it with "
+                "--bump-revision, or raise the floor of each lock that has a fence; then connect "
+                "anew"
+            )
+        self.highest_revision = max(self.highest_revision, revision)
 
     # --- the operations of many locks
 
@@ -104,7 +145,7 @@ class EtcdBackend(EtcdCluster):
 
     def inherit(self, parent: Backend) -> None:
         assert isinstance(parent, EtcdBackend)
-        self.highest_revision: int = parent.highest_revision
+        self.highest_revision = parent.highest_revision
 
     # The inbox opens in the background, so the timeout is not used.
     def listen(self, listener: Listener, timeout_seconds: float) -> None:  # noqa: ARG002

@@ -23,7 +23,7 @@ from fencedlock.backends.etcd.grpc_process import (
     make_interruptible,
 )
 from fencedlock.backends.etcd.messages import messages
-from fencedlock.backends.etcd.settings import Settings
+from fencedlock.backends.urls import Settings
 from fencedlock.clock import now_seconds
 from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock.runtime.interrupts import make_mutex, raised_by_handler

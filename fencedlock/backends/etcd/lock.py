@@ -5,22 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fencedlock.backends.etcd.connections import RANGE, TXN, LeaseGoneError
-from fencedlock.backends.etcd.keys import (
-    FloorHistory,
-    LockKeys,
-    LockState,
-    claim_of_holder,
-    claims_in,
-    first_values_of,
-    holder_value,
-    place_value,
-    read_holder,
-    read_place,
-)
-from fencedlock.backends.etcd.leases import Lease
+from fencedlock.backends.etcd.inbox import GRACE_SECONDS
+from fencedlock.backends.etcd.leases import EtcdTicket, Lease, ticket_of
 from fencedlock.backends.etcd.messages import (
     CREATE,
     EQUAL,
@@ -30,13 +19,21 @@ from fencedlock.backends.etcd.messages import (
     OLDEST_FIRST,
     VALUE,
     VERSION,
+    FloorHistory,
+    LockKeys,
+    LockState,
     LockTransactions,
+    claim_of_holder,
+    claims_in,
+    first_values_of,
+    holder_value,
     messages,
+    place_value,
+    read_holder,
+    read_place,
 )
-from fencedlock.backends.etcd.queue import GRACE_SECONDS
-from fencedlock.backends.etcd.server import EtcdCluster, EtcdTicket, ticket_of
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import (
+from fencedlock.core.backend import (
     RELEASED,
     Busy,
     ClaimAnswer,
@@ -51,6 +48,9 @@ from fencedlock.core.answers import (
 from fencedlock.core.claims import KEPT, Claim, Hold
 from fencedlock.errors import BackendUnavailableError
 from fencedlock.runtime.interrupts import make_mutex
+
+if TYPE_CHECKING:
+    from fencedlock.backends.etcd.backend import EtcdBackend
 
 RECHECK_SECONDS = 30.0
 """The interval at which a waiter asks by itself while its queue is followed.
@@ -89,7 +89,7 @@ class EtcdLock:
 
     __slots__ = ("_transactions", "changing", "cluster", "keys", "last_grant", "name")
 
-    def __init__(self, cluster: EtcdCluster, name: str, keys: LockKeys) -> None:
+    def __init__(self, cluster: EtcdBackend, name: str, keys: LockKeys) -> None:
         self.name: str = name
         self.keys: LockKeys = keys
         self.changing: AbstractContextManager[bool] = make_mutex()
@@ -99,7 +99,7 @@ class EtcdLock:
         """
         self.last_grant: int = 0
         """The revision of the last grant to a claim of this client."""
-        self.cluster: EtcdCluster = cluster
+        self.cluster: EtcdBackend = cluster
         self._transactions = LockTransactions.of(keys)
 
     # --- acquire

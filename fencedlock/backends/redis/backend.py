@@ -9,17 +9,12 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from fencedlock.backends.redis.connections import left_of
-from fencedlock.backends.redis.floors import Floors
-from fencedlock.backends.redis.keys import keys_of, lock_key, name_of, scan_pattern
-from fencedlock.backends.redis.lock import RedisLock
+from fencedlock.backends.redis.lock import MOST_LATE, Floors, RedisLock, RedisServer, clock_jumps
 from fencedlock.backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
-from fencedlock.backends.redis.scripts import pack
-from fencedlock.backends.redis.server import RedisServer
-from fencedlock.backends.redis.server_time import MOST_LATE, clock_jumps
+from fencedlock.backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock.backends.redis.wire import Wire
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import ClaimAnswer, RenewAnswer
-from fencedlock.core.backend import Backend, Listener
+from fencedlock.core.backend import Backend, ClaimAnswer, Listener, RenewAnswer
 from fencedlock.core.claims import Claim, Hold, ThreadWaker
 from fencedlock.errors import BackendError, FencedLockError
 

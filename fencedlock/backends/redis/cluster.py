@@ -8,18 +8,22 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from fencedlock.backends.redis.backend import RedisBackend
-from fencedlock.backends.redis.connector import Connector
-from fencedlock.backends.redis.floors import Floors
 from fencedlock.backends.redis.inbox import Inbox
-from fencedlock.backends.redis.keys import keys_of, lock_key
-from fencedlock.backends.redis.lock import RedisLock, RedisTicket
+from fencedlock.backends.redis.lock import Floors, RedisLock, RedisTicket
 from fencedlock.backends.redis.loop_calls import InboxLoopCalls
-from fencedlock.backends.redis.scripts import Scripts, pack
+from fencedlock.backends.redis.scripts import Scripts, keys_of, lock_key, pack
+from fencedlock.backends.redis.wire import Connector
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import ClaimAnswer, LockInfo, ReleaseAnswer, RenewAnswer
-from fencedlock.core.backend import Backend, Listener
+from fencedlock.core.backend import (
+    Backend,
+    ClaimAnswer,
+    Listener,
+    LockInfo,
+    ReleaseAnswer,
+    RenewAnswer,
+)
+from fencedlock.core.checks import checked_namespace
 from fencedlock.core.claims import Claim, Hold, ThreadWaker
-from fencedlock.core.names import checked_namespace
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import make_mutex, raise_if_handlers
 from fencedlock.runtime.threads import ThreadPool

@@ -10,7 +10,7 @@ from importlib import import_module
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
-from fencedlock.backends.redis.connector import Connector
+from fencedlock.backends.redis.wire import Connector
 from fencedlock.clock import now_seconds
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 from fencedlock.runtime.interrupts import make_mutex

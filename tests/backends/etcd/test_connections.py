@@ -19,7 +19,7 @@ from fencedlock.backends.etcd import connections as wire
 from fencedlock.backends.etcd.connections import Connections, LeaseGoneError
 from fencedlock.backends.etcd.grpc_process import TASKS
 from fencedlock.backends.etcd.messages import CREATE, EQUAL, messages
-from fencedlock.backends.etcd.settings import Settings
+from fencedlock.backends.urls import Settings
 from tests.etcd_servers import EtcdServer
 from tests.servers import free_port
 

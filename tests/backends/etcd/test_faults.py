@@ -14,8 +14,7 @@ import pytest
 import fencedlock
 from fencedlock import FencingToken
 from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.keys import lock_keys
-from fencedlock.backends.etcd.messages import messages
+from fencedlock.backends.etcd.messages import lock_keys, messages
 from tests.conftest import eventually
 from tests.contenders import Contender
 from tests.etcd_proxy import Call, EtcdProxy

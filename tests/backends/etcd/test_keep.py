@@ -12,7 +12,7 @@ from fencedlock.backends.etcd.connections import LEASE_TIME_TO_LIVE, LeaseGoneEr
 from fencedlock.backends.etcd.leases import Leases
 from fencedlock.backends.etcd.messages import messages
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import RELEASED
+from fencedlock.core.backend import RELEASED
 from fencedlock.core.claims import KEPT
 from tests.etcd_servers import EtcdServer
 

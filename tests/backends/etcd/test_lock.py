@@ -14,10 +14,9 @@ import pytest
 
 import fencedlock
 from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.keys import lock_keys
+from fencedlock.backends.etcd.leases import ticket_of
 from fencedlock.backends.etcd.lock import EtcdLock
-from fencedlock.backends.etcd.messages import messages
-from fencedlock.backends.etcd.server import ticket_of
+from fencedlock.backends.etcd.messages import lock_keys, messages
 from fencedlock.clock import now_seconds
 from tests.conftest import eventually
 from tests.contenders import Contender, visit

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fencedlock.backends.etcd.queue import GRACE_SECONDS, SUSPICION_SECONDS, LockQueue
+from fencedlock.backends.etcd.inbox import GRACE_SECONDS, SUSPICION_SECONDS, LockQueue
 
 
 def queue(*claim_ids: str, held: bool = True, ours: str = "") -> LockQueue:

@@ -11,7 +11,7 @@ import pytest
 
 import fencedlock
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import Gone, NotOurs
+from fencedlock.core.backend import Gone, NotOurs
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.runtime.owners import this_thread
 from tests.conftest import eventually

@@ -14,7 +14,7 @@ import redis
 import fencedlock
 from fencedlock.asyncio import FairLock, Lock, RLock
 from fencedlock.asyncio.session import session_of
-from fencedlock.backends.redis.pipe import Pipe
+from fencedlock.backends.redis.loop_calls import Pipe
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import Claim
 from fencedlock.runtime.owners import current_owner

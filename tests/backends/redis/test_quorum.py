@@ -19,14 +19,13 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError
 from fencedlock.backends.redis.connections import Connections
-from fencedlock.backends.redis.keys import keys_of, lock_key
 from fencedlock.backends.redis.quorum import lock as quorum_lock
-from fencedlock.backends.redis.quorum.asking import _Calls
-from fencedlock.backends.redis.quorum.nodes import LockAtServer, Messages
+from fencedlock.backends.redis.quorum.nodes import LockAtServer, Messages, _Calls
 from fencedlock.backends.redis.quorum.votes import Ballot, Vote, id_of_whole, id_parts, key_of
+from fencedlock.backends.redis.scripts import keys_of, lock_key
 from fencedlock.cli import main
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import Busy, Gone, NotOurs, Renewed, Waiting
+from fencedlock.core.backend import Busy, Gone, NotOurs, Renewed, Waiting
 from fencedlock.core.claims import Claim
 from fencedlock.runtime.owners import this_thread
 from tests.conftest import eventually, is_free, queue_up

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import fencedlock
-from fencedlock.core.lease import LeaseState
+from fencedlock.core.claims import LeaseState
 from tests.conftest import eventually
 from tests.contenders import Contender
 from tests.proxy import HOLD_AND_CUT, LOSE, Proxy

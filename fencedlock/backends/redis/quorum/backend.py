@@ -8,19 +8,26 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Any
 
-from fencedlock.backends.redis.floors import Floors
-from fencedlock.backends.redis.quorum.asking import ask_all, finish, have_most_answered
+from fencedlock.backends.redis.lock import Floors
 from fencedlock.backends.redis.quorum.lock import (
     SPLIT_SECONDS,
     QuorumLock,
     raise_if_few,
 )
-from fencedlock.backends.redis.quorum.nodes import Node
+from fencedlock.backends.redis.quorum.nodes import Node, ask_all, finish, have_most_answered
 from fencedlock.backends.redis.quorum.votes import Standing, Vote
 from fencedlock.backends.thread_calls import ThreadCalls
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import ClaimAnswer, Gone, NotOurs, RenewAnswer, Renewed, Waiting
-from fencedlock.core.backend import Backend, Listener
+from fencedlock.core.backend import (
+    Backend,
+    ClaimAnswer,
+    Gone,
+    Listener,
+    NotOurs,
+    RenewAnswer,
+    Renewed,
+    Waiting,
+)
 from fencedlock.core.claims import Claim, Hold, ThreadWaker
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import make_mutex

@@ -12,14 +12,17 @@ from functools import partial
 from typing import Any
 
 from fencedlock.backends.redis.lock import RedisLock
-from fencedlock.backends.redis.quorum.asking import (
+from fencedlock.backends.redis.quorum.nodes import (
     LEAST_GRACE_SECONDS,
     UNDECIDED,
+    LockAtServer,
+    Node,
+    Steps,
+    StillAskingError,
     ask_all,
     have_most_answered,
     is_clear,
 )
-from fencedlock.backends.redis.quorum.nodes import LockAtServer, Node, Steps, StillAskingError
 from fencedlock.backends.redis.quorum.votes import (
     Ballot,
     Standing,
@@ -29,7 +32,7 @@ from fencedlock.backends.redis.quorum.votes import (
     key_of,
 )
 from fencedlock.clock import now_seconds
-from fencedlock.core.answers import (
+from fencedlock.core.backend import (
     RELEASED,
     Busy,
     ClaimAnswer,

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from fencedlock.core.answers import Busy, ClaimAnswer, Gone, Grant, RenewAnswer, Renewed, Waiting
+from fencedlock.core.backend import Busy, ClaimAnswer, Gone, Grant, RenewAnswer, Renewed, Waiting
 from fencedlock.core.claims import BoundLock, Claim, Hold
 
 BUSY_SECONDS = 0.1

@@ -1,14 +1,20 @@
-"""What the log tells of the locks of a client, and of its server."""
+"""How users are told what happens to their locks: by the log, and by callbacks."""
 
 from __future__ import annotations
 
 import logging
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Any, NamedTuple
 
-from fencedlock.clock import now_seconds
-from fencedlock.core.answers import ClaimAnswer, LockInfo, Waiting
+from fencedlock.clock import Deadline, now_seconds
+from fencedlock.core.backend import ClaimAnswer, LockInfo, Waiting
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.core.waiting import SLOW_SECONDS
-from fencedlock.errors import BackendUnavailableError, FencedLockError
+from fencedlock.errors import BackendUnavailableError, ConfigurationError, FencedLockError
+from fencedlock.runtime.threads import Worker
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -113,3 +119,99 @@ class Outage:
         since, self.since = self.since, None
         if since is not None:
             self._observer.outage_ended(now_seconds() - since)
+
+
+LossCallback = Callable[[Any, str], object]
+"""The type of ``on_lost``: a function that receives the lost lock and the reason."""
+
+RiskCallback = Callable[[Any, float], object]
+"""The type of ``on_at_risk``: a function that receives the lock and the seconds that are left."""
+
+SafetyCallback = Callable[[Any], object]
+"""The type of ``on_safe``: a function that receives the lock."""
+
+
+class Callbacks(NamedTuple):
+    """The functions of one handle, or of one client, whose handles may have none of their own."""
+
+    on_lost: LossCallback | None = None
+    on_at_risk: RiskCallback | None = None
+    on_safe: SafetyCallback | None = None
+
+    def checked(self) -> Callbacks:
+        """Return these callbacks. Raise ConfigurationError for one that can't be called."""
+        for kind, callback in self._asdict().items():
+            if callback is not None and not callable(callback):
+                raise ConfigurationError(f"{kind} must be a function, not {callback!r}")
+        return self
+
+
+def finish_coroutine(coroutine: Coroutine[Any, Any, object], loop: Any) -> None:
+    """Run what a coroutine function has returned: in this event loop, or without one in a new one.
+
+    It is called on the thread of the callbacks, and does not wait for the event loop.
+    """
+    import asyncio  # only who has coroutine functions needs it here
+
+    if loop is None or not loop.is_running():
+        asyncio.run(coroutine)
+        return
+
+    def look_at(done: Future[object]) -> None:
+        if not done.cancelled() and done.exception() is not None:
+            logger.error("fencedlock: a callback failed", exc_info=done.exception())
+
+    asyncio.run_coroutine_threadsafe(coroutine, loop).add_done_callback(look_at)
+
+
+class _ThisThread(threading.local):
+    makes_calls: bool = False
+    """True if the calling thread makes such calls."""
+
+
+callback_thread: _ThisThread = _ThisThread()
+
+
+class Calls:
+    """A queue of calls of such functions, in order, and the thread that makes them."""
+
+    def __init__(self) -> None:
+        self._queue: SimpleQueue[tuple[str, str, Callable[[], object]] | None] = SimpleQueue()
+        self._worker = Worker(self._run, "fencedlock-callbacks")
+
+    def add(self, kind: str, name: str, what: str, call: Callable[[], object]) -> None:
+        """Have the call made on the thread.
+
+        If no thread can be started, the log tells ``what`` has happened to the lock of this name.
+        """
+        self._queue.put((kind, name, call))
+        try:
+            self._worker.start()
+        except RuntimeError as error:
+            logger.error(  # noqa: TRY400 - a traceback would not help here
+                "fencedlock: %s of lock %r was not called, because no thread can be started (%s); "
+                "%s",
+                kind,
+                name,
+                error,
+                what,
+            )
+
+    def close(self) -> None:
+        """End the thread after it has made all calls in the queue."""
+        self._queue.put(None)
+
+    def wait(self, deadline: Deadline) -> None:
+        """Wait until the thread has ended, if it was started."""
+        self._worker.wait(deadline.left())
+
+    def _run(self) -> None:
+        callback_thread.makes_calls = True
+        while (item := self._queue.get()) is not None:
+            kind, name, call = item
+            try:
+                call()
+            except BaseException:  # sys.exit() must not end the calls for other locks
+                logger.exception("fencedlock: %s of lock %r failed", kind, name)
+            # Otherwise the lock would stay alive until the next call.
+            item = call = None  # type: ignore[assignment]

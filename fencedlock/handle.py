@@ -10,31 +10,25 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.claims import Hold
-from fencedlock.core.lease import (
-    NOT_OURS_REASON,
-    LeaseEvent,
-    LeaseState,
-    checked_keep,
-    checked_max_hold,
-    checked_ttl,
-)
+from fencedlock.core.checks import checked_keep, checked_max_hold, checked_ttl
+from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent, LeaseState
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
-from fencedlock.runtime.callbacks import (
+from fencedlock.runtime.client_state import HandleSettings
+from fencedlock.runtime.holding import raise_if_lost, report_lost
+from fencedlock.runtime.owners import HandleOwner, Owner, current_owner
+from fencedlock.runtime.process import become_own, own
+from fencedlock.runtime.reporting import (
     Callbacks,
     LossCallback,
     RiskCallback,
     SafetyCallback,
     finish_coroutine,
 )
-from fencedlock.runtime.client_state import HandleSettings
-from fencedlock.runtime.holding import raise_if_lost, report_lost
-from fencedlock.runtime.owners import HandleOwner, Owner, current_owner
-from fencedlock.runtime.process import become_own, own
 from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
     from fencedlock.client import Client
+
 
 FOR_EVER = math.inf
 

@@ -14,11 +14,11 @@ from functools import partial
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from fencedlock.core.answers import LockInfo
-from fencedlock.core.claims import Hold
-from fencedlock.core.lease import LeaseState, checked_ttl
+from fencedlock.core.backend import LockInfo
+from fencedlock.core.checks import checked_ttl
+from fencedlock.core.claims import Hold, LeaseState
 from fencedlock.errors import FencedLockError
-from fencedlock.primitives.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
+from fencedlock.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
 from fencedlock.runtime.acquiring import Cancellation, acquire, attach
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import (

@@ -19,8 +19,8 @@ from fencedlock.errors import (
     FencedLockError,
     LockLostError,
 )
-from fencedlock.primitives.handle import FOR_EVER, Handle, seconds_to_wait
-from fencedlock.primitives.locks import NamedLock
+from fencedlock.handle import FOR_EVER, Handle, seconds_to_wait
+from fencedlock.locks import NamedLock
 from fencedlock.runtime.acquiring import Cancellation
 from fencedlock.runtime.owners import current_owner
 from fencedlock.token import FencingToken
@@ -142,7 +142,7 @@ class _ExitOfAll:
     """Gives each ``with`` statement an ``__exit__`` of its own, which has those of its locks.
 
     If it is dropped without having run, each of them is dropped, and the heartbeats release the
-    locks. See :class:`fencedlock.primitives.locks.ExitOfWith`.
+    locks. See :class:`fencedlock.locks.ExitOfWith`.
     """
 
     def __get__(self, lock: MultiLock | None, cls: type[MultiLock]) -> Callable[..., None]:

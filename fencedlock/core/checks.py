@@ -1,4 +1,4 @@
-"""The checks of names and namespaces that apply to every backend."""
+"""The checks of names and times that users pass. They apply to every backend."""
 
 from __future__ import annotations
 
@@ -53,3 +53,52 @@ def encoded(name: str, needs_encoding: re.Pattern[str]) -> str:
     Two different names never get the same key, provided that the pattern finds ``%`` too.
     """
     return needs_encoding.sub(lambda match: quote(match[0], safe=""), name)
+
+
+LEAST_TTL_SECONDS = 0.1
+
+
+MOST_TTL_SECONDS = 366 * 24 * 3600.0
+"""The longest lease, in seconds. The shortest is ``LEAST_TTL_SECONDS``."""
+
+
+def checked_ttl(ttl: float) -> float:
+    """Return the length of a lease in seconds as a float.
+
+    Raises ConfigurationError if it is not a valid length.
+    """
+    return checked_seconds("ttl", ttl, LEAST_TTL_SECONDS, MOST_TTL_SECONDS)
+
+
+def checked_seconds(name: str, seconds: float, least: float, most: float) -> float:
+    """Return the value of a setting as a float.
+
+    Raises ConfigurationError if it is not a number of seconds within these bounds.
+    """
+    if (
+        isinstance(seconds, bool)
+        or not isinstance(seconds, (int, float))
+        or not least <= seconds <= most
+    ):
+        raise ConfigurationError(
+            f"{name} must be a number of seconds from {least:g} to {most:.0f}, not {seconds!r}"
+        )
+    return float(seconds)
+
+
+def checked_max_hold(max_hold: float | None, lease_seconds: float) -> float | None:
+    """Return the longest time, in seconds, for which a hold is renewed. None if there is no limit.
+
+    Raises ConfigurationError if it is no number of seconds, or shorter than the lease.
+    """
+    if max_hold is None:
+        return None
+    return checked_seconds("max_hold", max_hold, lease_seconds, MOST_TTL_SECONDS)
+
+
+def checked_keep(keep: float, setting: str = "keep") -> float:
+    """Return for how many seconds a lock stays closed after its release.
+
+    Raises ConfigurationError if it is no number of seconds.
+    """
+    return checked_seconds(setting, keep, 0.0, MOST_TTL_SECONDS)

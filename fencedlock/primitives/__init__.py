@@ -1,1 +1,0 @@
-"""What users hold in their hands: locks."""
