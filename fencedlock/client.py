@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Any, NamedTuple, Self, TypedDict, Unpack
 
-from fencedlock.backends.targets import without_password
+from fencedlock.backends.urls import without_password
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import BackendFactory, LockInfo
 from fencedlock.core.checks import checked_name
@@ -235,7 +235,7 @@ class Client:
         if info.token is None or not bound.force_release(info.token, seconds):
             return None
         logger.warning(
-            "fencedlock: lock %r was taken from %s, token %d, by force_release",
+            "lock %r was taken from %s, token %d, by force_release",
             name,
             info.holder,
             info.token,

@@ -8,9 +8,10 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict, Unpack
 
-from fencedlock.backends.targets import BackendSettings, backend_factory
+from fencedlock.backends.targets import backend_factory
 from fencedlock.backends.urls import parsed
 from fencedlock.client import Client, Recipe
+from fencedlock.core.backend import BackendSettings
 from fencedlock.core.checks import (
     LEAST_TTL_SECONDS,
     MOST_TTL_SECONDS,

@@ -6,12 +6,13 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 import fencedlock
 from fencedlock.core import waiting
-from fencedlock.runtime.acquiring import ThreadWait
+from fencedlock.runtime import acquiring
 from tests.conftest import eventually
 from tests.servers import LockServer
 
@@ -72,7 +73,6 @@ def test_a_long_wait_names_the_holder(
     waiter.join()
     (record,) = [record for record in caplog.records if "waits for lock" in record.getMessage()]
     assert f"/{waiter.native_id} " in record.getMessage()
-    assert record.getMessage().startswith("fencedlock: ")
     assert repr(name) in record.getMessage()
     assert str(holder) in record.getMessage()
 
@@ -87,13 +87,13 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
 ) -> None:
     """Each once did, and got the whole queue, so a thousand waiters brought the server down."""
     told = threading.Semaphore(0)
-    tell = ThreadWait._tell_observer
+    tell = acquiring.tell_who_holds
 
-    def tell_and_count(wait: ThreadWait) -> None:
-        tell(wait)
+    def tell_and_count(*arguments: Any) -> None:
+        tell(*arguments)
         told.release()
 
-    monkeypatch.setattr(ThreadWait, "_tell_observer", tell_and_count)
+    monkeypatch.setattr(acquiring, "tell_who_holds", tell_and_count)
     monkeypatch.setattr(waiting, "SLOW_SECONDS", 0.05)
     other = connect(server.url)
 
@@ -166,7 +166,7 @@ def test_the_beginning_of_a_hold_is_told(client: fencedlock.Client, name: str) -
         assert lock.info().held_since == since
 
 
-def test_every_message_of_the_log_begins_with_the_library_s_name() -> None:
+def test_no_line_of_the_log_repeats_the_name_of_its_logger() -> None:
     import re
     from pathlib import Path
 
@@ -175,4 +175,4 @@ def test_every_message_of_the_log_begins_with_the_library_s_name() -> None:
             r"logger\.(?:debug|info|warning|error|exception)\(\s*(?:#[^\n]*\n\s*)?f?\"([^\"]*)",
             path.read_text(),
         ):
-            assert call[1].startswith("fencedlock: "), f"{path.name}: {call[1]}"
+            assert not call[1].startswith("fencedlock: "), f"{path.name}: {call[1]}"

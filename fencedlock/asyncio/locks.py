@@ -259,7 +259,7 @@ def _call_in_loop(
     try:
         result = callback(lock, *arguments)
     except Exception:
-        logger.exception("fencedlock: a callback of lock %r failed", lock.name)
+        logger.exception("a callback of lock %r failed", lock.name)
         return
     if asyncio.iscoroutine(result):
         task = asyncio.get_running_loop().create_task(_finish(lock, result))
@@ -271,7 +271,7 @@ async def _finish(lock: TaskLock, coroutine: Coroutine[Any, Any, object]) -> Non
     try:
         await coroutine
     except Exception:
-        logger.exception("fencedlock: a callback of lock %r failed", lock.name)
+        logger.exception("a callback of lock %r failed", lock.name)
 
 
 class RLock(TaskLock):

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 from fencedlock.asyncio.session import Session, TaskBell, session_of
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import ClaimAnswer, Grant, ReleaseAnswer, SleepOn, Waiting
-from fencedlock.core.claims import KEPT, Claim, Hold, LeaseState
+from fencedlock.core.claims import Claim, Hold, LeaseState
 from fencedlock.core.waiting import Ask, KeepPlace, Outcome, Pause, Sleep, Step, wait_for_grant
 from fencedlock.errors import (
     BackendError,
@@ -22,12 +22,12 @@ from fencedlock.runtime import holding
 from fencedlock.runtime.acquiring import (
     LISTENING_SECONDS,
     WITHDRAW_SECONDS,
-    about,
     enter,
     leave,
     no_such_hold,
     raise_if_client_closed,
     raise_if_held_by_thread_of_loop,
+    record_failure,
     tell_who_holds,
     withdraw_later,
 )
@@ -40,11 +40,11 @@ from fencedlock.runtime.client_state import (
 from fencedlock.runtime.holding import (
     detached_by,
     detaching,
+    end_here,
     error_of_answer,
     raise_unless_none,
     release_in_background,
     release_lost,
-    take_from_owner,
     tell_safe,
 )
 from fencedlock.runtime.owners import Owner, new_claim_id
@@ -170,21 +170,17 @@ async def _ask(
             await session.listen(min(timeout_seconds, LISTENING_SECONDS))
             timeout_seconds = max(LEAST_REQUEST_SECONDS, began_at + timeout_seconds - now_seconds())
         # Whoever closes the client has set this before, and then looks for claims.
-        state.expect(claim)
+        state.claims[claim.id] = claim
         raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
         answer = await session.calls.acquire(claim, join, timeout_seconds, sleep)
         if state.outage.since is not None:
             state.outage.answered(answer)
         return answer
-    except BackendUnavailableError as error:
-        if not error.sent:
-            claim.may_exist = before
-        if not state.closed:
-            state.outage.began(error)
-        return about(error, claim)
     except BackendError as error:
-        raise about(error, claim) from error.__cause__
+        if record_failure(error, state, claim, may_exist=before):
+            return error
+        raise
 
 
 async def _wait(
@@ -199,7 +195,7 @@ async def _wait(
     if claim.patient and resource.holds and not claim.detached:
         raise_if_held_by_thread_of_loop(resource)
     claim.bell = bell = TaskBell(session)
-    state.expect(claim)
+    state.claims[claim.id] = claim
     steps = wait_for_grant(
         claim,
         outcome,
@@ -277,7 +273,7 @@ def _give_up(session: Session, claim: Claim) -> asyncio.Future[None] | None:
     return ended
 
 
-_HELD, _LOST, _RELEASED = LeaseState.HELD, LeaseState.LOST, LeaseState.RELEASED
+_HELD = LeaseState.HELD
 
 
 class Release:
@@ -336,12 +332,8 @@ def release(
         lost = release_lost(state, hold)
         if lost is not None:
             return Release.ended(lost)
-    if not take_from_owner(hold):
+    if not end_here(hold, keep_seconds):
         return Release.ended(None)  # whoever closes the client has it, and releases it
-    if hold.state is not _LOST:
-        hold.state = _RELEASED
-    if keep_seconds:
-        hold.leave_to(KEPT, keep_seconds, now_seconds())
     if session is None:
         release_in_background(state, hold, None)
         return Release.ended(None)

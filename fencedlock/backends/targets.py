@@ -6,42 +6,24 @@ import os
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from fencedlock.backends.urls import Address, Host, without_password
-from fencedlock.core.backend import Backend, BackendFactory, not_on_quorum
+from fencedlock.backends.urls import (
+    Address,
+    Host,
+    client_of,
+    master_of,
+    nodes_of,
+    nodes_of_client,
+    servers_of,
+    settings_of,
+)
+from fencedlock.core.backend import Backend, BackendFactory, BackendSettings, not_on_quorum
 from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from fencedlock.backends.etcd.connections import Connections
-    from fencedlock.backends.redis.scripts import Scripts
-
-__all__ = ["BackendSettings", "backend_factory", "without_password"]
-
-
-class BackendSettings(NamedTuple):
-    """The settings of a client that its backend needs, whatever the server."""
-
-    namespace: str
-    socket_timeout_seconds: float
-    token_memory_seconds: float | None
-    """None means the usual time of the server."""
-    ttl_seconds: float = 30.0
-    min_replicas: int = 0
-    """How many replicas have to confirm a grant."""
-    lock_delay_seconds: float = 0.0
-    """How long a lock stays closed after a lease that has ended without a release."""
-
-    quarantine_seconds: float | None = None
-    """How long a server of a quorum does not count after a restart. None means ``ttl_seconds``."""
-
-    def refuse_replicas(self, server: str) -> None:
-        """Raise ConfigurationError if replicas are to confirm grants, where there are none."""
-        if self.min_replicas:
-            raise ConfigurationError(
-                f"min_replicas is for a Redis server with replicas, and not for {server}"
-            )
 
 
 def backend_factory(target: Any, settings: BackendSettings) -> BackendFactory:
@@ -73,8 +55,6 @@ def backend_factory(target: Any, settings: BackendSettings) -> BackendFactory:
     if is_ready_client(target):
         return _ready_etcd3_client(target, settings)
     if any((cls.__module__, cls.__name__) in _CLUSTERS for cls in type(target).__mro__):
-        from fencedlock.backends.urls import nodes_of_client
-
         remap = getattr(target.nodes_manager, "address_remap", None)
         return _cluster(*nodes_of_client(target), settings, remap)
     if is_quorum:
@@ -90,20 +70,14 @@ LEAST_SERVERS = 3
 
 
 def _redis_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.urls import client_of
-
     return _ready_client(client_of(address, settings.socket_timeout_seconds), settings)
 
 
 def _sentinel_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.urls import master_of
-
     return _ready_client(master_of(address, settings.socket_timeout_seconds), settings)
 
 
 def _cluster_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.urls import nodes_of
-
     return _cluster(*nodes_of(address, settings.socket_timeout_seconds), settings)
 
 
@@ -122,27 +96,16 @@ def _cluster(
     nodes = ClusterNodes(first, client_of, reached_at)
     for place in first:
         nodes.connector_of(place)  # raises ConfigurationError now instead of at the first use
-    return lambda client_id: ClusterBackend(
-        nodes,
-        client_id,
-        settings.namespace,
-        settings.socket_timeout_seconds,
-        _scripts(settings),
-        min_replicas=settings.min_replicas,
-        lock_delay_seconds=settings.lock_delay_seconds,
-    )
+    return partial(ClusterBackend, nodes, settings)
 
 
 def _quorum_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.urls import servers_of
-
     return _quorum(servers_of(address, settings.socket_timeout_seconds), settings)
 
 
 def _quorum(clients: Sequence[Any], settings: BackendSettings) -> BackendFactory:
     """Return a function that makes the backend of a quorum of these servers."""
     from fencedlock.backends.redis.quorum.backend import QuorumBackend
-    from fencedlock.backends.redis.quorum.nodes import Node
     from fencedlock.backends.redis.wire import Connector
 
     if len(clients) < LEAST_SERVERS:
@@ -153,40 +116,13 @@ def _quorum(clients: Sequence[Any], settings: BackendSettings) -> BackendFactory
     settings.refuse_replicas("a quorum, whose servers confirm each grant themselves")
     if settings.lock_delay_seconds:
         raise not_on_quorum("lock_delay")
-    quarantine_seconds = (
-        settings.ttl_seconds if settings.quarantine_seconds is None else settings.quarantine_seconds
-    )
     places = [Connector(client).where for client in clients]  # raises ConfigurationError
     if len(set(places)) < len(places):
         (twice, _), *_ = Counter(places).most_common(1)
         raise ConfigurationError(
             f"the servers of a quorum have to be independent, and {twice} is named twice"
         )
-
-    def make(client_id: str) -> Backend:
-        nodes = [
-            Node(
-                Connector(client),
-                client_id,
-                settings.namespace,
-                settings.socket_timeout_seconds,
-                _scripts(settings),
-                lambda: None,
-                quarantine_seconds=quarantine_seconds,
-            )
-            for client in clients
-        ]
-        return QuorumBackend(nodes, client_id, settings.socket_timeout_seconds)
-
-    return make
-
-
-def _scripts(settings: BackendSettings) -> Scripts:
-    from fencedlock.backends.redis.scripts import scripts_of
-
-    if settings.token_memory_seconds is None:
-        return scripts_of()
-    return scripts_of(settings.token_memory_seconds)
+    return partial(QuorumBackend, clients, settings)
 
 
 def _ready_client(client: Any, settings: BackendSettings) -> BackendFactory:
@@ -234,21 +170,11 @@ def _redis_backend(
         settings.socket_timeout_seconds,
         connector.socket_timeout_seconds or settings.socket_timeout_seconds,
     )
-    return RedisBackend(
-        connector,
-        client_id,
-        settings.namespace,
-        timeout_seconds,
-        _scripts(settings),
-        on_close,
-        min_replicas=settings.min_replicas,
-        lock_delay_seconds=settings.lock_delay_seconds,
-    )
+    settings = settings._replace(socket_timeout_seconds=timeout_seconds)
+    return RedisBackend(connector, settings, client_id, on_close=on_close)
 
 
 def _etcd_url(address: Address, settings: BackendSettings) -> BackendFactory:
-    from fencedlock.backends.urls import settings_of
-
     of_etcd = settings_of(address)
     from fencedlock.backends.etcd.connections import Connections
 
@@ -270,12 +196,7 @@ def _etcd_backend(connect: Callable[[], Connections], settings: BackendSettings)
     settings.refuse_replicas("etcd, where a majority of the members confirms each grant")
     from fencedlock.backends.etcd.backend import EtcdBackend
 
-    return lambda _client_id: EtcdBackend(
-        connect(),
-        settings.namespace,
-        settings.socket_timeout_seconds,
-        settings.lock_delay_seconds,
-    )
+    return lambda _client_id: EtcdBackend(connect(), settings)
 
 
 _SCHEMES: dict[str, Callable[[Address, BackendSettings], BackendFactory]] = {

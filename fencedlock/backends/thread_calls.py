@@ -15,7 +15,6 @@ from fencedlock.core.backend import (
     ClaimAnswer,
     Listener,
     ReleaseAnswer,
-    RenewAnswer,
     SleepOn,
 )
 from fencedlock.core.claims import Claim, Hold
@@ -121,14 +120,6 @@ class ThreadCalls:
             self._submit(self._backend.beat, claims, timeout_seconds)
         )
         return answers
-
-    async def renew(self, hold: Hold, timeout_seconds: float) -> RenewAnswer:
-        answers: list[RenewAnswer | Exception] = await asyncio.wrap_future(
-            self._submit(self._backend.renew, [hold], timeout_seconds)
-        )
-        if isinstance(answers[0], Exception):
-            raise answers[0]
-        return answers[0]
 
     def release(
         self,

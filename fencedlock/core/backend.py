@@ -206,9 +206,6 @@ class LoopCalls(Protocol):
     ) -> Awaitable[list[ClaimAnswer | Exception]]:
         """Keep the places of waiting claims in their queues."""
 
-    def renew(self, hold: Hold, timeout_seconds: float) -> Awaitable[RenewAnswer]:
-        """Extend the lease of the hold and store its depth."""
-
     def release(
         self,
         hold: Hold,
@@ -241,7 +238,7 @@ class Backend(Protocol):
     """For how long a lock stays closed after a lease that has ended without a release."""
     most_lease_seconds: float
     """The longest lease for which the server remembers who holds a lock."""
-    quarantine_seconds: float | None
+    quarantine_seconds: float | None = None
     """For how long a server of a quorum does not count after a restart. None without a quorum.
 
     A quorum keeps no lease for longer than that, and none that its owner does not renew.
@@ -276,6 +273,7 @@ class Backend(Protocol):
 
         The caller knows that the last beat of the target was not later than ``since``.
         """
+        return since + target.lease_seconds
 
     def saw(self, name: str, token: int, now: float) -> None:
         """Record a token that a message brought.
@@ -283,6 +281,7 @@ class Backend(Protocol):
         From then on this client gets only greater tokens, even if the server loses its data. The
         backend itself records the tokens that come in answers.
         """
+        return
 
     def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> LoopCalls:
         """Return the calls for the tasks of this event loop, without I/O.
@@ -308,12 +307,14 @@ class Backend(Protocol):
         ``on_switch`` is for when another server takes over, which may not know the last grants.
         ``wake_by`` has :meth:`maintain` called at this local time or earlier.
         """
+        return
 
     def wait(self, claim: Claim, bell: ThreadWaker, timeout_seconds: float) -> None:
         """Let the calling thread sleep until the bell of its claim rings or until the timeout.
 
         The backend may use the thread to read incoming messages meanwhile.
         """
+        bell.wait(timeout_seconds)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         """Return the names of the locks that are held or waited for now."""
@@ -345,3 +346,27 @@ class Backend(Protocol):
 
 BackendFactory: TypeAlias = Callable[[str], Backend]
 """A function that makes the backend of a client from the id of the client, without I/O."""
+
+
+class BackendSettings(NamedTuple):
+    """The settings of a client that its backend needs, whatever the server."""
+
+    namespace: str
+    socket_timeout_seconds: float
+    token_memory_seconds: float | None = None
+    """None means the usual time of the server."""
+    ttl_seconds: float = 30.0
+    min_replicas: int = 0
+    """How many replicas have to confirm a grant."""
+    lock_delay_seconds: float = 0.0
+    """How long a lock stays closed after a lease that has ended without a release."""
+
+    quarantine_seconds: float | None = None
+    """How long a server of a quorum does not count after a restart. None means ``ttl_seconds``."""
+
+    def refuse_replicas(self, server: str) -> None:
+        """Raise ConfigurationError if replicas are to confirm grants, where there are none."""
+        if self.min_replicas:
+            raise ConfigurationError(
+                f"min_replicas is for a Redis server with replicas, and not for {server}"
+            )

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from fencedlock.backends.etcd import messages
+from fencedlock.backends.etcd.backend import EtcdBackend
+from fencedlock.backends.etcd.connections import TXN, ReadyConnections, is_ready_client
+from fencedlock.backends.etcd.lock import EtcdLock
 from fencedlock.client import Client
+from fencedlock.core.backend import BackendSettings
 from fencedlock.errors import BackendError, ConfigurationError, StaleTokenError
 from fencedlock.fencing import checked_resource
 from fencedlock.token import FencingToken
-
-if TYPE_CHECKING:
-    from fencedlock.backends.etcd.lock import EtcdLock
 
 
 class EtcdFence:
@@ -39,11 +41,10 @@ class EtcdFence:
                 f"timeout must be a number of seconds above 0, at most an hour, not {timeout!r}"
             )
         self._timeout = float(timeout)
-        from fencedlock.backends.etcd.backend import EtcdBackend
-        from fencedlock.backends.etcd.connections import ReadyConnections, is_ready_client
-
         if is_ready_client(client):
-            backend = EtcdBackend(ReadyConnections(client, os.getpid()), namespace, self._timeout)
+            backend = EtcdBackend(
+                ReadyConnections(client, os.getpid()), BackendSettings(namespace, self._timeout)
+            )
             self._backend: Callable[[], Any] = lambda: backend
         elif isinstance(client, Client) and isinstance(client._table.backend, EtcdBackend):
             table = client._table
@@ -81,29 +82,16 @@ class EtcdFence:
         harm then. Raises BackendError if etcd refuses the transaction, ConfigurationError if there
         is nothing to put or delete, and TypeError for wrong types.
         """
-        from fencedlock.backends.etcd.connections import TXN
-        from fencedlock.backends.etcd.messages import CREATE, EQUAL, messages
-
-        known = messages()
-        operations = [
-            known.RequestOp(request_put=known.PutRequest(key=_bytes(key), value=_bytes(value)))
-            for key, value in (put or {}).items()
-        ]
-        operations += [
-            known.RequestOp(request_delete_range=known.DeleteRangeRequest(key=_bytes(key)))
-            for key in delete
-        ]
+        writes = (put or {}).items()
+        operations = [messages.put(_bytes(key), _bytes(value)) for key, value in writes]
+        operations += [messages.delete(_bytes(key)) for key in delete]
         if not operations:
             raise ConfigurationError(
                 "a transaction without put= or delete= protects nothing: name what it writes"
             )
         holder, revision = self._holder_of(token)
-        request = known.TxnRequest(
-            compare=[
-                known.Compare(result=EQUAL, target=CREATE, key=holder, create_revision=revision)
-            ],
-            success=operations,
-        )
+        is_held = messages.created_at(revision, holder)
+        request = messages.messages().TxnRequest(compare=[is_held], success=operations)
         answer = self._bind(token.lock).cluster.connections.call(TXN, request, self._timeout)
         if not answer.succeeded:
             raise self.stale(token)

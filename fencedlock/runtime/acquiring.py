@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
+from typing import TypeGuard
 
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import ClaimAnswer, Grant, LockInfo, Waiting
@@ -49,7 +49,7 @@ from fencedlock.runtime.owners import (
     this_thread,
 )
 from fencedlock.runtime.process import CopiedProcessError, become_own, own
-from fencedlock.runtime.reporting import callback_thread
+from fencedlock.runtime.reporting import callback_thread, log_long_wait
 
 WITHDRAW_SECONDS = 0.25
 """How long a caller that gives up waits for the withdrawal. It goes on in the background then."""
@@ -72,7 +72,6 @@ LONGEST_SLEEP_SECONDS = 5.0
 A signal handler may have made the copy, and nobody wakes the copy's thread.
 """
 
-_Error = TypeVar("_Error", bound=BackendError)
 _NEVER = float("inf")
 _RELEASED = LeaseState.RELEASED
 
@@ -149,7 +148,7 @@ def ask(
             state.listen(min(timeout_seconds, LISTENING_SECONDS))
             timeout_seconds = max(LEAST_REQUEST_SECONDS, began_at + timeout_seconds - now_seconds())
         # Whoever closes the client has set this before, and then looks for claims.
-        state.claims[claim.id] = claim  # expect(), spelt out because each acquisition runs it
+        state.claims[claim.id] = claim
         if state.closed:
             raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
@@ -157,14 +156,10 @@ def ask(
         if state.outage.since is not None:
             state.outage.answered(answer)
         return answer
-    except BackendUnavailableError as error:
-        if not error.sent:
-            claim.may_exist = before
-        if not state.closed:
-            state.outage.began(error)
-        return about(error, claim)
     except BackendError as error:
-        raise about(error, claim) from error.__cause__
+        if record_failure(error, state, claim, may_exist=before):
+            return error
+        raise
 
 
 def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) -> bool:
@@ -194,7 +189,7 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     # Whoever closes the client sets this first, and looks for holds then. So one of us sees the
     # other.
     if state.closed:
-        forget(state, hold, LeaseEvent.RELEASED)
+        forget(state, hold)
         return False
     if claim.bell is not None:  # it has waited, so the heartbeat may know it
         state.heartbeat.discard(claim)
@@ -254,7 +249,7 @@ def leave(settings: HandleSettings, claim: Claim) -> None:
     """Take back what enter did, if Ctrl-C came in its middle."""
     for hold in list(settings.resource.holds.values()):
         if hold.claim_id == claim.id:
-            forget(settings.state, hold, LeaseEvent.RELEASED)
+            forget(settings.state, hold)
 
 
 def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool:
@@ -291,13 +286,22 @@ def withdraw_later(state: ClientState, claim: Claim) -> None:
     )
 
 
-def about(error: _Error, claim: Claim) -> _Error:
-    """Return the same error after adding to it which lock and claim it is about."""
-    name = claim.bound.name
+def record_failure(
+    error: BackendError, state: ClientState, claim: Claim, *, may_exist: bool
+) -> TypeGuard[BackendUnavailableError]:
+    """Name the lock in the error of a question. Return True if the claim may ask again.
+
+    ``may_exist`` is what the claim knew before the question.
+    """
+    if isinstance(error, BackendUnavailableError):
+        if not error.sent:
+            claim.may_exist = may_exist
+        if not state.closed:
+            state.outage.began(error)
     if error.lock is None:
-        error.lock, error.owner = name, claim.id
-        error.args = (f"lock {name!r}: {error.args[0]}", *error.args[1:])
-    return error
+        error.lock, error.owner = claim.bound.name, claim.id
+        error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
+    return isinstance(error, BackendUnavailableError)
 
 
 def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -> None:
@@ -331,7 +335,7 @@ class ThreadWait:
         self._state = state
         self._claim = claim
         self._bell = claim.bell = Bell()
-        state.expect(claim)
+        state.claims[claim.id] = claim
         self._deadline = deadline
         self._cancel = cancel
         # A wait without a limit is interrupted once, to look whether this thread waits for itself.
@@ -410,7 +414,7 @@ class ThreadWait:
             self._bell.wait(step.until - now_seconds())
             self._raise_if_ended()
         else:
-            self._tell_observer()
+            tell_who_holds(state, claim, self._deadline)
         return None
 
     def _sleep(self, until: float) -> None:
@@ -438,17 +442,9 @@ class ThreadWait:
         self._raise_if_copied()
         raise_if_ended(self._state, self._claim.bound.name, self._cancel)
 
-    def _tell_observer(self) -> None:
-        """Tell the log who holds the lock.
-
-        After so long a wait, the holder often hangs, or the waiting thread holds the lock itself by
-        another client.
-        """
-        tell_who_holds(self._state, self._claim, self._deadline)
-
 
 def tell_who_holds(state: ClientState, claim: Claim, deadline: float) -> None:
-    """Tell the observer who holds the lock that a claim waits for. Asks the server.
+    """Log who holds the lock that a claim waits for. Asks the server.
 
     One waiter of a crowd does so. The answer contains the whole queue, so if each of a thousand
     waiters asked, the server would have time for nothing else.
@@ -464,7 +460,7 @@ def tell_who_holds(state: ClientState, claim: Claim, deadline: float) -> None:
         info = claim.bound.inspect(state.seconds_to_ask(claim, deadline))
     except FencedLockError as error:
         info = error
-    state.observer.waits_long(claim, info)
+    log_long_wait(claim, info)
 
 
 class Bell:

@@ -16,7 +16,7 @@ from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.owners import new_client_id
 from fencedlock.runtime.process import own
-from fencedlock.runtime.reporting import Callbacks, Calls, Observer, Outage
+from fencedlock.runtime.reporting import Callbacks, Calls, Outage
 
 if TYPE_CHECKING:
     from fencedlock.asyncio.session import Session
@@ -58,7 +58,6 @@ class ClientState:
         self.callbacks: Callbacks = callbacks
         self.make_handle: weakref.WeakMethod[Callable[[str], Any]] = make_handle
         self._make_backend = make_backend
-        self.observer: Observer = Observer()
         self.closed: bool = False
         self.at_exit: bool = False
         """True once everything was released because the interpreter ends.
@@ -88,7 +87,7 @@ class ClientState:
         self.calls: Calls = Calls()
         self.sessions: dict[Any, Session] = {}
         """Maps each event loop whose tasks use this client to what they share."""
-        self.outage: Outage = Outage(self.observer)
+        self.outage: Outage = Outage()
 
     def raise_if_closed(self) -> None:
         """Raise ConfigurationError if the client is closed."""
@@ -150,10 +149,6 @@ class ClientState:
         """
         self.backend.listen(self, timeout_seconds)
         self.listening = True
-
-    def expect(self, claim: Claim) -> None:
-        """Pass messages for this claim to it, and end it when the client is closed."""
-        self.claims[claim.id] = claim
 
     def doorbell(self, claim_id: str, token: int, abandoned: bool) -> None:
         """Record that a release has granted the lock to this claim.

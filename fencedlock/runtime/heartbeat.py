@@ -245,7 +245,7 @@ class Heartbeat:
                 maintain_at = self._state.backend.maintain(now_seconds())
             except BaseException:
                 # Signal handlers do not run in this thread, so even SystemExit is not meant for it.
-                logger.exception("fencedlock: unexpected error in the heartbeat, which goes on")
+                logger.exception("unexpected error in the heartbeat, which goes on")
                 if self._stop_by is not None:
                     return
 
@@ -259,7 +259,7 @@ class Heartbeat:
     def _warn_of_settings(self) -> None:
         try:
             for warning in self._state.backend.check_settings(self._spare_seconds()):
-                self._state.observer.server_warned(warning)
+                logger.warning("the lock server endangers locks: %s", warning)
         except FencedLockError:
             pass  # the server does not answer, which the beats will report
 
@@ -309,7 +309,7 @@ class Heartbeat:
         try:
             beat(due)
         except BaseException:  # as in _run
-            logger.exception("fencedlock: unexpected error while sending beats; trying again")
+            logger.exception("unexpected error while sending beats; trying again")
             for target in due:
                 self.add(target, target.lease_seconds / 10)
 
@@ -329,7 +329,8 @@ class Heartbeat:
                 if isinstance(answer, BackendUnavailableError):
                     self._state.outage.began(answer)
                 elif hold.state is LeaseState.HELD:
-                    self._state.observer.beat_failed(hold, answer)
+                    text = "a beat for lock %r failed; trying again until its lease ends: %s"
+                    logger.warning(text, hold.bound.name, answer)
                 beat_failed(self._state, hold)
                 retry_seconds = min(LONGEST_RETRY_SECONDS, hold.lease_seconds / 10)
                 self.add(hold, min(retry_seconds, max(0.0, hold.deadline - now)))
@@ -441,7 +442,7 @@ class Undos:
             except IndexError:
                 break
             logger.debug(
-                "fencedlock: %s is given up, because too many wait; its lease ends by itself",
+                "%s is given up, because too many wait; its lease ends by itself",
                 given_up.what,
             )
 
@@ -476,15 +477,13 @@ class Undos:
             try:
                 undo.action(timeout_seconds(now))
             except FencedLockError as error:
-                logger.debug(
-                    "fencedlock: %s failed, trying again until its lease ends: %s", undo.what, error
-                )
+                logger.debug("%s failed, trying again until its lease ends: %s", undo.what, error)
                 kept.append(undo)
                 if isinstance(error, BackendUnavailableError):
                     self._retry_at = now_seconds() + RETRY_SECONDS
                     break
             except Exception:
-                logger.exception("fencedlock: unexpected error in %s", undo.what)
+                logger.exception("unexpected error in %s", undo.what)
         if kept and now_seconds() >= self._retry_at:
             self._retry_at = now_seconds() + RETRY_SECONDS
         self._undos.extend(kept)

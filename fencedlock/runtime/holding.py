@@ -37,6 +37,7 @@ from fencedlock.runtime.client_state import ClientState, HandleSettings
 from fencedlock.runtime.interrupts import Event, make_mutex
 from fencedlock.runtime.owners import Owner
 from fencedlock.runtime.process import in_child
+from fencedlock.runtime.reporting import logger
 
 _HELD, _LOST, _RELEASED = LeaseState.HELD, LeaseState.LOST, LeaseState.RELEASED
 # Reentrant, because a destructor that the garbage collector runs inside may use a lock too.
@@ -56,13 +57,8 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         raise_unless_none(release_lost(state, hold))
     try:
         claim = hold.claim
-        if not take_from_owner(hold):
+        if not end_here(hold, keep_seconds):
             return  # whoever closes the client has it, and releases it
-        # Twin of _unwind, spelt out because it is on the way of each release.
-        if hold.state is not _LOST:
-            hold.state = _RELEASED
-        if keep_seconds:
-            hold.leave_to(KEPT, keep_seconds, now_seconds())
         seconds = (
             settings.request_seconds
             if hold.lease_seconds == settings.lease_seconds
@@ -82,6 +78,24 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         tell_safe(state, hold)
 
 
+def end_here(hold: Hold, keep_seconds: float = 0.0) -> bool:
+    """Take a hold from its owner, as released. Return False if another thread has done so."""
+    siblings, owner = hold.siblings, hold.claim.owner
+    if owner.thread is not None:
+        taken = siblings.pop(owner.id, None)
+    else:
+        # Another thread may have released it, and a third one may have the next hold.
+        with hold.changing:
+            taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is hold else None
+    if taken is not hold:
+        return False
+    if hold.state is not _LOST:  # twin of Hold.happened, because each release runs this
+        hold.state = _RELEASED
+    if keep_seconds:
+        hold.leave_to(KEPT, keep_seconds, now_seconds())
+    return True
+
+
 def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     """End the hold here, but not on the server, where it lasts for this time. Return its secret."""
     with detaching(state, hold, lease_seconds) as secret:
@@ -99,17 +113,17 @@ def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[
     if hold.state is not _HELD or now_seconds() >= hold.deadline:
         raise_unless_none(release_lost(state, hold))
     try:
-        if not take_from_owner(hold):
+        if not end_here(hold):
             name = hold.bound.name
             raise NotOwnedError(f"somebody else releases lock {name!r} just now", lock=name)
         secret = secrets.token_urlsafe(32)
         hold.leave_to(detached_by(secret), lease_seconds, now_seconds())
-        forget(state, hold, LeaseEvent.RELEASED)
+        forget(state, hold)
         yield secret
     except NotOwnedError:
         raise
     except BaseException:
-        forget(state, hold, LeaseEvent.RELEASED)
+        forget(state, hold)
         _undo(state, hold, partial(hold.bound.force_release, hold.token))
         raise
 
@@ -126,17 +140,6 @@ def detached_by(secret: str) -> str:
     return DETACHED + hashlib.sha256(secret.encode(errors="surrogatepass")).hexdigest()
 
 
-def take_from_owner(hold: Hold) -> bool:
-    """Remove a hold from its owner. Return False if another thread has done so."""
-    siblings, owner = hold.siblings, hold.claim.owner
-    if owner.thread is not None:
-        return siblings.pop(owner.id, None) is hold
-    with hold.changing:  # another thread may have released it, and a third one have the next hold
-        if siblings.get(owner.id) is not hold:
-            return False
-        return siblings.pop(owner.id, None) is hold  # a signal handler may close the client
-
-
 def raise_unless_none(error: LockLostError | None) -> None:
     """Raise the error, if there is one."""
     try:
@@ -149,10 +152,11 @@ def raise_unless_none(error: LockLostError | None) -> None:
 
 def release_in_background(state: ClientState, hold: Hold, error: BaseException | None) -> None:
     """Have the background release a hold, after a release that ended with this error."""
-    forget(state, hold, LeaseEvent.RELEASED)
+    forget(state, hold)
     _release_later(state, hold)
     if isinstance(error, FencedLockError):
-        state.observer.release_unanswered(hold, error)
+        text = "the release of lock %r had no answer; trying again until its lease ends: %s"
+        logger.warning(text, hold.bound.name, error)
 
 
 def error_of_answer(state: ClientState, hold: Hold, answer: ReleaseAnswer) -> LockLostError | None:
@@ -180,7 +184,7 @@ def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
     try:
         raise_if_lost(state, hold)
     except LockLostError as error:
-        forget(state, hold, LeaseEvent.RELEASED)
+        forget(state, hold)
         if hold.claim.ticket.unanswered:  # an old packet may still be under way
             _release_later(state, hold)
         elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
@@ -205,19 +209,14 @@ def _undo(state: ClientState, hold: Hold, action: Callable[[float], object]) -> 
     )
 
 
-def forget(state: ClientState, hold: Hold, event: LeaseEvent) -> None:
+def forget(state: ClientState, hold: Hold) -> None:
     """Record that the owner is done with the hold, however it ended."""
-    _unwind(hold, event)
+    if hold.siblings.get(hold.owner.id) is hold:
+        end_here(hold)  # another thread, which closes the client, may do the same
+    hold.happened(LeaseEvent.RELEASED)
     state.heartbeat.discard(hold)
     if hold.told_at_risk:
         tell_safe(state, hold)
-
-
-def _unwind(hold: Hold, event: LeaseEvent) -> None:
-    """Record that the owner does not hold the lock any more."""
-    if hold.siblings.get(hold.owner.id) is hold:
-        take_from_owner(hold)  # another thread, which closes the client, may do the same
-    hold.happened(event)
 
 
 def release_dropped(state: ClientState, hold: Hold) -> None:
@@ -229,16 +228,17 @@ def release_dropped(state: ClientState, hold: Hold) -> None:
         return
     if hold.depth > 1:
         set_depth(state, hold, hold.depth - 1)
-    elif take_from_owner(hold):
-        forget(state, hold, LeaseEvent.RELEASED)
+    elif end_here(hold):
+        forget(state, hold)
         _release_later(state, hold)
 
 
 def release_collected(state: ClientState, hold: Hold) -> None:
     """Release a hold whose last handle was collected. The heartbeat calls this."""
     if hold.wants_beats():
-        state.observer.collected(hold)
-        forget(state, hold, LeaseEvent.RELEASED)
+        text = "the last handle of held lock %r was collected; it is released"
+        logger.warning(text, hold.bound.name)
+        forget(state, hold)
         _release_later(state, hold)
 
 
@@ -256,7 +256,7 @@ def release_quickly(
     if is_being_released and (closer is None or holder.thread is not closer.thread):
         return reachable
     if is_being_released or closer is None or holder is closer or not holder.alive():
-        forget(state, hold, LeaseEvent.RELEASED)
+        forget(state, hold)
     else:  # somebody still works under the lock, and has to learn that it is gone
         report_lost(state, hold, LeaseEvent.NOT_OURS, CLOSED_REASON)
     if reachable and now_seconds() < hold.deadline and deadline.left() > 0:
@@ -265,7 +265,8 @@ def release_quickly(
                 hold, min(state.request_seconds(hold.lease_seconds), deadline.left())
             )
         except FencedLockError as error:
-            state.observer.left_to_its_lease(hold, error)
+            text = "lock %r was not released, and its lease runs out: %s"
+            logger.warning(text, hold.bound.name, error)
             return False
     return reachable
 
@@ -320,7 +321,7 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
             what = f"the lock was lost: {reason}"
             state.calls.add("on_lost", hold.bound.name, what, lambda: call(reason))
     state.heartbeat.discard(hold)
-    state.observer.lost(hold)
+    logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
     if event is LeaseEvent.OWNER_DIED:
         hold.siblings.pop(hold.owner.id, None)
     if event in (LeaseEvent.OWNER_DIED, LeaseEvent.DEADLINE_PASSED):

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from fencedlock.clock import Deadline, now_seconds
 from fencedlock.core.backend import ClaimAnswer, LockInfo, Waiting
-from fencedlock.core.claims import Claim, Hold
+from fencedlock.core.claims import Claim
 from fencedlock.core.waiting import SLOW_SECONDS
 from fencedlock.errors import BackendUnavailableError, ConfigurationError, FencedLockError
 from fencedlock.runtime.threads import Worker
@@ -19,90 +19,21 @@ from fencedlock.runtime.threads import Worker
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 
-class Observer:
-    """Writes to the logger ``fencedlock`` what happens to the locks of one client."""
-
-    def outage_began(self, error: BackendUnavailableError) -> None:
-        """The lock server does not answer any more."""
-        logger.warning(
-            "fencedlock: %s. Locks that are held stay so until their leases end; calls are tried "
-            "again",
-            str(error).rstrip("."),
-        )
-
-    def outage_ended(self, seconds: float) -> None:
-        """The lock server answers again, after this time."""
-        logger.warning("fencedlock: the lock server answers again, after %.1f s", seconds)
-
-    def server_warned(self, warning: str) -> None:
-        """A setting of the lock server endangers locks."""
-        logger.warning("fencedlock: the lock server endangers locks: %s", warning)
-
-    def waits_long(self, claim: Claim, info: LockInfo | FencedLockError) -> None:
-        """A claim has waited for 10 s. ``info`` is about the lock, or says why nothing is known."""
-        if isinstance(info, FencedLockError):
-            logger.warning(
-                "fencedlock: %s (host/process/thread) waits for lock %r for %.0f s so far, and the "
-                "server does not say who holds it: %s",
-                claim.owner.holder,
-                claim.bound.name,
-                SLOW_SECONDS,
-                info,
-            )
-            return
-        logger.warning(
-            "fencedlock: %s (host/process/thread) waits for lock %r for %.0f s so far; it is held "
-            "by %s, token %s, and %d wait",
-            claim.owner.holder,
-            claim.bound.name,
-            SLOW_SECONDS,
-            info.holder or "nobody just now",
-            info.token,
-            len(info.waiters),
-        )
-
-    def beat_failed(self, hold: Hold, error: Exception) -> None:
-        """The server refused a beat, and the lease has not ended."""
-        logger.warning(
-            "fencedlock: a beat for lock %r failed; trying again until its lease ends: %s",
-            hold.bound.name,
-            error,
-        )
-
-    def lost(self, hold: Hold) -> None:
-        """A lease has ended without a release. The reason is in the hold."""
-        logger.warning("fencedlock: lock %r was lost: %s", hold.bound.name, hold.reason)
-
-    def release_unanswered(self, hold: Hold, error: FencedLockError) -> None:
-        """A release had no answer and is repeated in the background."""
-        logger.warning(
-            "fencedlock: the release of lock %r had no answer; trying again until its lease "
-            "ends: %s",
-            hold.bound.name,
-            error,
-        )
-
-    def left_to_its_lease(self, hold: Hold, error: FencedLockError) -> None:
-        """A hold could not be released when its client was closed."""
-        logger.warning(
-            "fencedlock: lock %r was not released, and its lease runs out: %s",
-            hold.bound.name,
-            error,
-        )
-
-    def collected(self, hold: Hold) -> None:
-        """The last handle of a held lock was collected, so the lock is released."""
-        logger.warning(
-            "fencedlock: the last handle of held lock %r was collected; it is released",
-            hold.bound.name,
-        )
+def log_long_wait(claim: Claim, info: LockInfo | FencedLockError) -> None:
+    """Log that a claim has waited for long. ``info`` is about the lock, or says why it is not."""
+    if isinstance(info, FencedLockError):
+        held = f"the server does not say who holds it: {info}"
+    else:
+        held = f"it is held by {info.holder or 'nobody just now'}, token {info.token}, "
+        held += f"and {len(info.waiters)} wait"
+    text = "%s (host/process/thread) waits for lock %r for %.0f s so far; %s"
+    logger.warning(text, claim.owner.holder, claim.bound.name, SLOW_SECONDS, held)
 
 
 class Outage:
     """Knows from the calls of one client whether its server answers."""
 
-    def __init__(self, observer: Observer) -> None:
-        self._observer = observer
+    def __init__(self) -> None:
         self.since: float | None = None
         """The local time of the first call that had no answer. None while calls are answered."""
 
@@ -110,7 +41,8 @@ class Outage:
         """Record that a call had no answer."""
         if self.since is None:
             self.since = now_seconds()
-            self._observer.outage_began(error)
+            text = "%s. Locks that are held stay so until their leases end; calls are tried again"
+            logger.warning(text, str(error).rstrip("."))
 
     def answered(self, answer: ClaimAnswer) -> None:
         """Record that a question for a lock was answered."""
@@ -118,7 +50,7 @@ class Outage:
             return
         since, self.since = self.since, None
         if since is not None:
-            self._observer.outage_ended(now_seconds() - since)
+            logger.warning("the lock server answers again, after %.1f s", now_seconds() - since)
 
 
 LossCallback = Callable[[Any, str], object]
@@ -159,7 +91,7 @@ def finish_coroutine(coroutine: Coroutine[Any, Any, object], loop: Any) -> None:
 
     def look_at(done: Future[object]) -> None:
         if not done.cancelled() and done.exception() is not None:
-            logger.error("fencedlock: a callback failed", exc_info=done.exception())
+            logger.error("a callback failed", exc_info=done.exception())
 
     asyncio.run_coroutine_threadsafe(coroutine, loop).add_done_callback(look_at)
 
@@ -189,8 +121,7 @@ class Calls:
             self._worker.start()
         except RuntimeError as error:
             logger.error(  # noqa: TRY400 - a traceback would not help here
-                "fencedlock: %s of lock %r was not called, because no thread can be started (%s); "
-                "%s",
+                "%s of lock %r was not called, because no thread can be started (%s); %s",
                 kind,
                 name,
                 error,
@@ -212,6 +143,6 @@ class Calls:
             try:
                 call()
             except BaseException:  # sys.exit() must not end the calls for other locks
-                logger.exception("fencedlock: %s of lock %r failed", kind, name)
+                logger.exception("%s of lock %r failed", kind, name)
             # Otherwise the lock would stay alive until the next call.
             item = call = None  # type: ignore[assignment]

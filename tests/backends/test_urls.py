@@ -24,8 +24,7 @@ from hypothesis import strategies as st
 
 import fencedlock
 from fencedlock.backends.redis.scripts import scripts_of
-from fencedlock.backends.targets import without_password
-from fencedlock.backends.urls import Host, client_of, parsed, settings_of
+from fencedlock.backends.urls import Host, client_of, parsed, settings_of, without_password
 from tests.servers import RedisServer, free_port
 
 SECRET = "S3cret"

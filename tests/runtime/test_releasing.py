@@ -51,7 +51,8 @@ def test_a_release_leaves_what_unwinding_leaves(
     released, unwound = a_hold(state, siblings), a_hold(state, siblings)
     released.depth = unwound.depth = depth
     holding.release(cast("HandleSettings", nothing), released)
-    holding._unwind(unwound, LeaseEvent.RELEASED)
+    unwound.happened(LeaseEvent.RELEASED)
+    del unwound.siblings[1]
     assert (released.state, released.reason, released.depth, set(released.siblings)) == (
         unwound.state,
         unwound.reason,

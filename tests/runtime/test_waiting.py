@@ -82,7 +82,7 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
         closed=False,
         at_exit=False,
         client_id="c",
-        expect=lambda _: None,
+        claims={},
     )
     wait = ThreadWait(cast("ClientState", state), claim, deadline, None)
     grant = wait._sleep_once(answer)
@@ -112,7 +112,7 @@ def test_a_sleep_without_a_grant_goes_on_by_the_steps(monkeypatch: pytest.Monkey
         closed=False,
         at_exit=False,
         client_id="c",
-        expect=lambda _: None,
+        claims={},
         listening=True,
         outage_timeout=5.0,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
+from fencedlock.core.backend import BackendSettings
 from tests.faults import plants
 from tests.faults.plants import Plant
 from tests.faults.rules import Bounds
@@ -14,6 +15,7 @@ from tests.simulation.primitives import Patches
 from tests.simulation.world import Process, World
 
 SOCKET_TIMEOUT_SECONDS = 0.5
+SETTINGS = BackendSettings("fencedlock", SOCKET_TIMEOUT_SECONDS)
 
 
 class System(Protocol):
@@ -69,12 +71,9 @@ class RedisSystem:
         return server
 
     def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:
-        from fencedlock.backends.redis.scripts import scripts_of
 
         connector: Any = self._network.Connector(process, server, link)
-        backend: Any = self._library.RedisBackend(
-            connector, client_id, "fencedlock", SOCKET_TIMEOUT_SECONDS, scripts_of(), lambda: None
-        )
+        backend: Any = self._library.RedisBackend(connector, SETTINGS, client_id)
         backend.check_settings = lambda _seconds: []
         return backend
 
@@ -125,7 +124,7 @@ class EtcdSystem:
         process.world.rng.shuffle(members)
         connected = self._connections.Connections(Settings(tuple(members)))
         connected._grpc = self._network.grpc_of(process, link, server)
-        backend: Any = self._library.EtcdBackend(connected, "fencedlock", SOCKET_TIMEOUT_SECONDS)
+        backend: Any = self._library.EtcdBackend(connected, SETTINGS)
         backend.check_settings = lambda _seconds: []
         return backend
 

@@ -15,6 +15,7 @@ from fencedlock.backends.thread_calls import ThreadCalls
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
     Backend,
+    BackendSettings,
     ClaimAnswer,
     Gone,
     Listener,
@@ -23,9 +24,8 @@ from fencedlock.core.backend import (
     Renewed,
 )
 from fencedlock.core.checks import checked_namespace
-from fencedlock.core.claims import Claim, Hold, ThreadWaker
+from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendError, BackendMisconfiguredError, FencedLockError
-from fencedlock.runtime.interrupts import raise_if_handlers
 
 _PAGE = 1000
 
@@ -36,25 +36,18 @@ _Target = TypeVar("_Target", Hold, Claim)
 _Answer = TypeVar("_Answer")
 
 
-class EtcdBackend:
+class EtcdBackend(Backend):
     """The connections, leases, places in queues, inbox and highest known revision of a client."""
 
-    def __init__(
-        self,
-        connections: Connections,
-        namespace: str,
-        request_timeout_seconds: float,
-        lock_delay_seconds: float = 0.0,
-    ) -> None:
-        self.request_timeout_seconds: float = request_timeout_seconds
-        self.lock_delay_seconds: float = lock_delay_seconds
+    def __init__(self, connections: Connections, settings: BackendSettings) -> None:
+        self.request_timeout_seconds: float = settings.socket_timeout_seconds
+        self.lock_delay_seconds: float = settings.lock_delay_seconds
         self.most_lease_seconds: float = float("inf")
-        self.quarantine_seconds: float | None = None
-        self._namespace = checked_namespace(namespace)
+        self._namespace = checked_namespace(settings.namespace)
         self.connections: Connections = connections
-        self.leases: Leases = Leases(connections, namespace, lock_delay_seconds)
+        self.leases: Leases = Leases(connections, self._namespace, self.lock_delay_seconds)
         self.places: Places = Places()
-        self.inbox: Inbox = Inbox(connections, request_timeout_seconds)
+        self.inbox: Inbox = Inbox(connections, self.request_timeout_seconds)
         self.highest_revision: int = 0
         """The highest revision of the cluster that this client has seen; 0 before the first."""
 
@@ -116,11 +109,6 @@ class EtcdBackend:
             return since if self.leases.give_up_if_over(lease) else float("inf")
         return since if lease.gone else lease.deadline
 
-    def tell_switch(
-        self, on_switch: Callable[[], object], wake_by: Callable[[float], object]
-    ) -> None:
-        """Do nothing, because the cluster remains what it is, whoever leads it."""
-
     def ping(self, timeout_seconds: float) -> None:
         self.connections.call(
             RANGE, messages().RangeRequest(key=locks_prefix(self._namespace, "")), timeout_seconds
@@ -129,15 +117,11 @@ class EtcdBackend:
     def check_settings(self, timeout_seconds: float) -> list[str]:
         try:
             status = self.connections.call(STATUS, messages().StatusRequest(), timeout_seconds)
-        except BackendError as error:
-            raise_if_handlers(error)
+        except BackendError:
             return []
         return [
             f"etcd raised an alarm, so it may refuse new locks: {error}" for error in status.errors
         ]
-
-    def saw(self, name: str, token: int, now: float) -> None:
-        """Do nothing: tokens follow the cluster's revision, which :meth:`saw_revision` checks."""
 
     # gRPC's own asyncio interface would be a second set of connections.
     def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> ThreadCalls:  # noqa: ARG002
@@ -150,9 +134,6 @@ class EtcdBackend:
     # The inbox opens in the background, so the timeout is not used.
     def listen(self, listener: Listener, timeout_seconds: float) -> None:  # noqa: ARG002
         self.inbox.open(listener)
-
-    def wait(self, claim: Claim, bell: ThreadWaker, timeout_seconds: float) -> None:  # noqa: ARG002
-        bell.wait(timeout_seconds)
 
     def maintain(self, now: float) -> float | None:
         times = [
@@ -194,7 +175,6 @@ class _Round:
         try:
             return ask(target)
         except FencedLockError as error:
-            raise_if_handlers(error)
             return error
 
     def beat(self, claim: Claim) -> ClaimAnswer:
@@ -247,7 +227,6 @@ class _Round:
         try:
             self._backend.leases.renew(lease, self._seconds_left())
         except FencedLockError as error:
-            raise_if_handlers(error)
             self._failed[lease] = error
             raise
 

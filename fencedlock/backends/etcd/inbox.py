@@ -217,17 +217,17 @@ class Inbox:
             try:
                 self._read_until_cut()
             except BackendUnavailableError as error:
-                logger.debug("fencedlock: the inbox was cut: %s", error)
+                logger.debug("the inbox was cut: %s", error)
             except BackendError as error:
                 if not self._warned:
                     self._warned = True
                     logger.warning(
-                        "fencedlock: queues can't be followed, so hand-offs take seconds instead "
+                        "queues can't be followed, so hand-offs take seconds instead "
                         "of milliseconds: %s",
                         error,
                     )
             except Exception:
-                logger.exception("fencedlock: unexpected error in the inbox, which goes on")
+                logger.exception("unexpected error in the inbox, which goes on")
             pause = (
                 0.01
                 if now_seconds() - began_at > LONGEST_PAUSE_SECONDS

@@ -26,7 +26,7 @@ from fencedlock.backends.etcd.messages import locks_prefix, messages
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import COUNTED_SHARE, Claim, Hold
 from fencedlock.errors import BackendError, BackendUnavailableError
-from fencedlock.runtime.interrupts import make_mutex, raise_if_handlers
+from fencedlock.runtime.interrupts import make_mutex
 
 _Result = TypeVar("_Result")
 
@@ -245,8 +245,7 @@ class Leases:
         for lease in leases:
             try:
                 self._revoke(lease.id, timeout_seconds)
-            except BackendUnavailableError as error:
-                raise_if_handlers(error)
+            except BackendUnavailableError:
                 return
 
     def _revoke(self, lease_id: int, timeout_seconds: float) -> None:
@@ -257,8 +256,8 @@ class Leases:
             )
         except BackendUnavailableError:
             raise
-        except BackendError as error:
-            raise_if_handlers(error)
+        except BackendError:
+            pass  # it has ended already
 
     def _alone(self, length: int, timeout_seconds: float, action: Callable[[], _Result]) -> _Result:
         mutex = self._mutexes.setdefault(length, make_mutex())

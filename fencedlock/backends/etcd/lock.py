@@ -11,11 +11,9 @@ from fencedlock.backends.etcd.connections import RANGE, TXN, LeaseGoneError
 from fencedlock.backends.etcd.inbox import GRACE_SECONDS
 from fencedlock.backends.etcd.leases import EtcdTicket, Lease, ticket_of
 from fencedlock.backends.etcd.messages import (
-    CREATE,
     EQUAL,
     GREATER,
     LESS,
-    MOD,
     OLDEST_FIRST,
     VALUE,
     VERSION,
@@ -25,10 +23,15 @@ from fencedlock.backends.etcd.messages import (
     LockTransactions,
     claim_of_holder,
     claims_in,
+    created_at,
+    delete,
     first_values_of,
+    get,
     holder_value,
     messages,
+    modified_at,
     place_value,
+    put,
     read_holder,
     read_place,
 )
@@ -212,15 +215,9 @@ class EtcdLock:
 
     def _put_over(self, holder: Any, value: bytes, lease: Lease, give_up_at: float) -> None:
         """Write the holder's key, and tie it to this lease. Raises LeaseGoneError if it changed."""
-        known = messages()
-        put = known.PutRequest(key=holder.key, value=value, lease=lease.id)
-        request = known.TxnRequest(
-            compare=[
-                known.Compare(
-                    result=EQUAL, target=MOD, key=holder.key, mod_revision=holder.mod_revision
-                )
-            ],
-            success=[known.RequestOp(request_put=put)],
+        request = messages().TxnRequest(
+            compare=[modified_at(holder.mod_revision, holder.key)],
+            success=[put(holder.key, value, lease.id)],
         )
         if not self.cluster.connections.call(TXN, request, give_up_at - now_seconds()).succeeded:
             raise LeaseGoneError("the grant ended together with its lease")
@@ -276,16 +273,11 @@ class EtcdLock:
         if ticket.place or ticket.unanswered:
             take.extend(self._leave(claim, ticket.number))
         if join:
-            take_place, place = (
-                request.failure[2].request_txn,
-                self.keys.place_of(claim.id, ticket.number),
-            )
-            put = take_place.success[0].request_put
-            put.key, put.value, put.lease = (
-                place,
-                place_value(claim.id, claim.owner.holder),
-                ticket.lease.id,
-            )
+            take_place = request.failure[2].request_txn
+            place = self.keys.place_of(claim.id, ticket.number)
+            entry = take_place.success[0].request_put
+            entry.key, entry.lease = place, ticket.lease.id
+            entry.value = place_value(claim.id, claim.owner.holder)
             for compared, read, key in zip(
                 take_place.compare, take_place.failure, (place, tombstone), strict=True
             ):
@@ -352,19 +344,10 @@ class EtcdLock:
             hold.owner.holder,
             ticket.asked_ms,
         )
-        put = known.PutRequest(key=self.keys.holder, value=value, lease=lease.id)
         request = known.TxnRequest(
-            compare=[
-                known.Compare(
-                    result=EQUAL,
-                    target=CREATE,
-                    key=self.keys.holder,
-                    create_revision=ticket.revision,
-                ),
-                known.Compare(result=LESS, target=VALUE, key=self.keys.holder, value=value),
-            ],
-            success=[known.RequestOp(request_put=put)],
-            failure=[known.RequestOp(request_range=known.RangeRequest(key=self.keys.holder))],
+            compare=self._may_write(ticket, value),
+            success=[put(self.keys.holder, value, lease.id)],
+            failure=[get(self.keys.holder)],
         )
         answer = self.cluster.connections.call(TXN, request, timeout_seconds)
         if not answer.succeeded:
@@ -378,6 +361,11 @@ class EtcdLock:
         ticket.maybe_lease = lease
         ticket.written = max(ticket.written, operation)
         return True
+
+    def _may_write(self, ticket: EtcdTicket, value: bytes) -> list[Any]:
+        """Return the conditions that the hold exists, and that this value is later than its own."""
+        is_later = messages().Compare(result=LESS, target=VALUE, key=self.keys.holder, value=value)
+        return [created_at(ticket.revision, self.keys.holder), is_later]
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
         if hold.successor:
@@ -418,27 +406,15 @@ class EtcdLock:
             hold.owner.holder,
             ticket.asked_ms,
         )
-        put = known.RequestOp(
-            request_put=known.PutRequest(key=keys.holder, value=value, lease=lease_id)
-        )
-        look = known.RangeRequest(key=keys.grant, range_end=keys.holder_end)
         # The mark tells the next holder that the hold was abandoned.
-        clean = [_delete(keys.grant)] if hold.successor == KEPT else []
+        clean = [delete(keys.grant)] if hold.successor == KEPT else []
 
         def make(marks: list[Any]) -> Any:
             bury = [*self._leave(hold.claim, ticket.number), *marks] if marks else []
             return known.TxnRequest(
-                compare=[
-                    known.Compare(
-                        result=EQUAL,
-                        target=CREATE,
-                        key=keys.holder,
-                        create_revision=ticket.revision,
-                    ),
-                    known.Compare(result=LESS, target=VALUE, key=keys.holder, value=value),
-                ],
-                success=[put, *clean, *bury],
-                failure=[known.RequestOp(request_range=look), *bury],
+                compare=self._may_write(ticket, value),
+                success=[put(keys.holder, value, lease_id), *clean, *bury],
+                failure=[get(keys.grant, keys.holder_end), *bury],
             )
 
         answer, sent = self._end_claim(
@@ -514,7 +490,7 @@ class EtcdLock:
         clean = known.TxnRequest(
             # A mark that was there before the grant is that of an earlier hold, and stays.
             compare=[known.Compare(result=EQUAL, target=VERSION, key=keys.grant, version=1)],
-            success=[_delete(keys.grant)],
+            success=[delete(keys.grant)],
         )
         compare = [
             known.Compare(result=GREATER, target=VALUE, key=keys.holder, value=first),
@@ -525,7 +501,7 @@ class EtcdLock:
             forget = [*leave, *marks]
             return known.TxnRequest(
                 compare=compare,
-                success=[_delete(keys.holder), known.RequestOp(request_txn=clean), *forget],
+                success=[delete(keys.holder), known.RequestOp(request_txn=clean), *forget],
                 failure=forget,
             )
 
@@ -537,7 +513,7 @@ class EtcdLock:
 
     def _leave(self, claim: Claim, number: int) -> list[Any]:
         """Return the operation that deletes the claim's place, or none if ``number`` is 0."""
-        return [_delete(self.keys.place_of(claim.id, number))] if number else []
+        return [delete(self.keys.place_of(claim.id, number))] if number else []
 
     def _end_claim(
         self,
@@ -555,7 +531,7 @@ class EtcdLock:
 
         Return the answer, and how often the transaction was sent.
         """
-        known, cluster, ticket = messages(), self.cluster, ticket_of(claim)
+        cluster, ticket = self.cluster, ticket_of(claim)
         if not (ticket.unanswered or leaving):
             return cluster.connections.call_counted(
                 TXN, make([]), timeout_seconds, attempts=attempts
@@ -563,14 +539,11 @@ class EtcdLock:
         give_up_at = now_seconds() + timeout_seconds
         for last_try in (False, True):
             lease_id = cluster.leases.shared_id(TOMBSTONE_SECONDS, give_up_at - now_seconds())
-            puts = []
+            marks = []
             if ticket.unanswered:
-                puts.append(known.PutRequest(key=self.keys.tombstone_of(claim.id), lease=lease_id))
+                marks.append(put(self.keys.tombstone_of(claim.id), b"", lease_id))
             if leaving:
-                puts.append(
-                    known.PutRequest(key=self.keys.left, value=claim.id.encode(), lease=lease_id)
-                )
-            marks = [known.RequestOp(request_put=put) for put in puts]
+                marks.append(put(self.keys.left, claim.id.encode(), lease_id))
             try:
                 answer, sent = cluster.connections.call_counted(
                     TXN, make(marks), give_up_at - now_seconds(), attempts=attempts
@@ -634,9 +607,7 @@ class EtcdLock:
         A key that was made later stays, so a late copy of the request does no harm. If the key is a
         holder's, its mark stays too, by which the next holder knows that the hold was abandoned.
         """
-        known = messages()
-        compare = [known.Compare(result=EQUAL, target=CREATE, key=key, create_revision=revision)]
-        request = known.TxnRequest(compare=compare, success=[_delete(key)])
+        request = messages().TxnRequest(compare=[created_at(revision, key)], success=[delete(key)])
         answer, sent = self.cluster.connections.call_counted(TXN, request, timeout_seconds)
         return answer.succeeded or sent > 1
 
@@ -650,10 +621,7 @@ class EtcdLock:
                 return
             value = floors.raised_by(token - answer.header.revision)
             request = known.TxnRequest(
-                compare=[
-                    known.Compare(result=EQUAL, target=MOD, key=key, mod_revision=floors.since)
-                ],
-                success=[known.RequestOp(request_put=known.PutRequest(key=key, value=value))],
+                compare=[modified_at(floors.since, key)], success=[put(key, value)]
             )
             if call(TXN, request, give_up_at - now_seconds()).succeeded:
                 return
@@ -664,8 +632,3 @@ class EtcdLock:
             RANGE, messages().RangeRequest(key=self.keys.floor), timeout_seconds
         ).kvs
         return FloorHistory.read(kvs[0] if kvs else None).revision_of(token)
-
-
-def _delete(key: bytes) -> Any:
-    known = messages()
-    return known.RequestOp(request_delete_range=known.DeleteRangeRequest(key=key))

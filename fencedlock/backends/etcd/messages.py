@@ -396,34 +396,20 @@ class LockTransactions(NamedTuple):
     @functools.lru_cache(1024)  # a lock that is only looked at has new ones each time
     def of(keys: LockKeys) -> LockTransactions:
         known = messages()
-        look = known.RequestOp(
-            request_range=known.RangeRequest(key=keys.floor, range_end=keys.holder_end)
-        )
+        look = get(keys.floor, keys.holder_end)
+        missing = known.Compare(result=EQUAL, target=VERSION, version=0)
         attempt = known.TxnRequest(
+            # The second one is for the tombstone.
             compare=[
-                known.Compare(result=EQUAL, target=CREATE, key=keys.holder, create_revision=0),
-                known.Compare(result=EQUAL, target=VERSION, version=0),  # the tombstone
-                known.Compare(
-                    result=EQUAL,
-                    target=CREATE,
-                    key=keys.queue,
-                    range_end=keys.queue_end,
-                    create_revision=0,
-                ),
+                created_at(0, keys.holder),
+                missing,
+                created_at(0, keys.queue, keys.queue_end),
             ],
-            success=[
-                look,
-                known.RequestOp(request_put=known.PutRequest(key=keys.holder)),
-                known.RequestOp(request_put=known.PutRequest(key=keys.grant)),
-            ],
+            success=[look, put(keys.holder), put(keys.grant)],
             failure=[look],
         )
-        join = known.TxnRequest(
-            # Here and below, the first one is for the place, and the second for the tombstone.
-            compare=[known.Compare(result=EQUAL, target=VERSION, version=0)] * 2,
-            success=[known.RequestOp(request_put=known.PutRequest())],
-            failure=[known.RequestOp(request_range=known.RangeRequest())] * 2,
-        )
+        # Of each pair, the first one is for the place, and the second one for the tombstone.
+        join = known.TxnRequest(compare=[missing] * 2, success=[put(b"")], failure=[get(b"")] * 2)
         line = known.RangeRequest(
             key=keys.queue, range_end=keys.queue_end, limit=MOST_IN_LINE, **OLDEST_FIRST
         )
@@ -431,17 +417,41 @@ class LockTransactions(NamedTuple):
             failure=[known.RequestOp(request_range=line), known.RequestOp(request_txn=join)]
         )
         release = known.TxnRequest(
-            compare=[known.Compare(result=EQUAL, target=CREATE, key=keys.holder)],
-            success=[
-                known.RequestOp(
-                    request_delete_range=known.DeleteRangeRequest(
-                        key=keys.grant, range_end=keys.holder_end
-                    )
-                )
-            ],
-            failure=[known.RequestOp(request_range=known.RangeRequest(key=keys.grant))],
+            compare=[created_at(0, keys.holder)],
+            success=[delete(keys.grant, keys.holder_end)],
+            failure=[get(keys.grant)],
         )
         first = attempt.SerializeToString()
         return LockTransactions(
             first, first + queue.SerializeToString(), release.SerializeToString()
         )
+
+
+def put(key: bytes, value: bytes = b"", lease_id: int = 0) -> Any:
+    """Return the operation that writes a key, and ties it to this lease."""
+    known = messages()
+    return known.RequestOp(request_put=known.PutRequest(key=key, value=value, lease=lease_id))
+
+
+def get(key: bytes, range_end: bytes = b"") -> Any:
+    """Return the operation that reads a key, or a range of keys."""
+    known = messages()
+    return known.RequestOp(request_range=known.RangeRequest(key=key, range_end=range_end))
+
+
+def delete(key: bytes, range_end: bytes = b"") -> Any:
+    """Return the operation that deletes a key, or a range of keys."""
+    request = messages().DeleteRangeRequest(key=key, range_end=range_end)
+    return messages().RequestOp(request_delete_range=request)
+
+
+def created_at(revision: int, key: bytes, range_end: bytes = b"") -> Any:
+    """Return the condition that a key was made at this revision. With 0, it must not exist."""
+    return messages().Compare(
+        result=EQUAL, target=CREATE, key=key, range_end=range_end, create_revision=revision
+    )
+
+
+def modified_at(revision: int, key: bytes) -> Any:
+    """Return the condition that a key was last written at this revision."""
+    return messages().Compare(result=EQUAL, target=MOD, key=key, mod_revision=revision)

@@ -38,7 +38,7 @@ _Make: TypeAlias = Callable[[_Target, int], bytes]
 _Read: TypeAlias = Callable[[_Target, bytes, float], _Answer | None]
 
 
-class RedisBackend(RedisServer):
+class RedisBackend(RedisServer, Backend):
     """Implements :class:`fencedlock.core.backend.Backend` on one server."""
 
     # --- the operations of many locks
@@ -144,9 +144,6 @@ class RedisBackend(RedisServer):
         )
         return [warning]
 
-    def forgets_at(self, target: Claim | Hold, since: float) -> float:
-        return since + target.lease_seconds
-
     def saw(self, name: str, token: int, now: float) -> None:
         self.floors.saw(name, token, int(now * 1e6 + self.ahead_us), int(now * 1e6))
 
@@ -184,7 +181,7 @@ class RedisBackend(RedisServer):
     def close(self, timeout_seconds: float) -> None:
         self._inbox.close(timeout_seconds)  # event loops close theirs
         self.connections.close()
-        self._connector.close()
+        self.connector.close()
         self._on_close()
 
     def forget_connections(self) -> None:

@@ -11,18 +11,18 @@ from fencedlock.backends.redis.backend import RedisBackend
 from fencedlock.backends.redis.inbox import Inbox
 from fencedlock.backends.redis.lock import Floors, RedisLock, RedisTicket
 from fencedlock.backends.redis.loop_calls import InboxLoopCalls
-from fencedlock.backends.redis.scripts import Scripts, keys_of, lock_key, pack
+from fencedlock.backends.redis.scripts import keys_of, lock_key, pack, scripts_of
 from fencedlock.backends.redis.wire import Connector
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
     Backend,
+    BackendSettings,
     ClaimAnswer,
     Listener,
     LockInfo,
     ReleaseAnswer,
     RenewAnswer,
 )
-from fencedlock.core.checks import checked_namespace
 from fencedlock.core.claims import Claim, Hold, ThreadWaker
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import make_mutex, raise_if_handlers
@@ -243,32 +243,22 @@ class ClusterLock:
         self._ask(lambda lock, left: lock.raise_floor(token, left), timeout_seconds)
 
 
-class ClusterBackend:
+class ClusterBackend(Backend):
     """Implements :class:`fencedlock.core.backend.Backend` with a backend for each master.
 
     The nodes share the floors of tokens.
     """
 
-    def __init__(
-        self,
-        nodes: ClusterNodes,
-        client_id: str,
-        namespace: str,
-        request_timeout_seconds: float,
-        scripts: Scripts,
-        **protection: Any,
-    ) -> None:
-        self._protection = protection
-        """The last arguments of :class:`RedisServer`."""
-        self.namespace: str = checked_namespace(namespace)
-        self.request_timeout_seconds: float = request_timeout_seconds
-        self.floors: Floors = Floors()
+    def __init__(self, nodes: ClusterNodes, settings: BackendSettings, client_id: str) -> None:
         self._nodes = nodes
+        self._settings = settings
         self._client_id = client_id
-        self._scripts = scripts
-        self.lock_delay_seconds: float = protection["lock_delay_seconds"]
-        self.most_lease_seconds: float = scripts.memory_seconds - self.lock_delay_seconds
-        self.quarantine_seconds: float | None = None
+        self.namespace: str = settings.namespace
+        self.request_timeout_seconds: float = settings.socket_timeout_seconds
+        self.floors: Floors = Floors()
+        self.lock_delay_seconds: float = settings.lock_delay_seconds
+        memory_seconds = scripts_of(settings.token_memory_seconds).memory_seconds
+        self.most_lease_seconds: float = memory_seconds - self.lock_delay_seconds
         self._masters: dict[Place, RedisBackend] = {}
         self._map: list[_Slots] = []
         self._refresh_from = 0.0
@@ -289,16 +279,9 @@ class ClusterBackend:
         node = self._masters.get(place)
         if node is None:
             node = self._masters[place] = RedisBackend(
-                self._nodes.connector_of(place),
-                self._client_id,
-                self.namespace,
-                self.request_timeout_seconds,
-                self._scripts,
-                lambda: None,
-                in_cluster=True,
-                **self._protection,
+                self._nodes.connector_of(place), self._settings, self._client_id, in_cluster=True
             )
-            node.use(self.floors)
+            node.floors = self.floors
             node.tell_switch(self._on_switch, self._wake_by)
         return node
 
@@ -497,9 +480,6 @@ class ClusterBackend:
             node = self._node(place)
         _bound(hold).at(node)
         return node.renew_elsewhere(hold, timeout_seconds)
-
-    def forgets_at(self, target: Claim | Hold, since: float) -> float:
-        return since + target.lease_seconds
 
     def saw(self, name: str, token: int, now: float) -> None:
         self.master_of(ClusterLock(self, name).slot).saw(name, token, now)

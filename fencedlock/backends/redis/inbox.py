@@ -263,7 +263,7 @@ class Inbox:
             try:
                 stream.read_until(self._keeper, now_seconds(), to_the_end=True)
             except Exception:
-                logger.exception("fencedlock: unexpected error in the inbox, which goes on")
+                logger.exception("unexpected error in the inbox, which goes on")
             finally:
                 self._turn.release()
             if stream.cut:
@@ -280,12 +280,12 @@ class Inbox:
             self._pass_turn()
             listener.reconnected()
         except BackendUnavailableError as error:
-            logger.debug("fencedlock: the inbox could not be opened: %s", error)
+            logger.debug("the inbox could not be opened: %s", error)
         except BackendError as error:
             self._warn(error)
             return REFUSED_PAUSE_SECONDS
         except Exception:
-            logger.exception("fencedlock: unexpected error in the inbox, which goes on")
+            logger.exception("unexpected error in the inbox, which goes on")
         finally:
             self._tried.set()
         return min(LONGEST_PAUSE_SECONDS, 2 * pause + 0.01)
@@ -320,9 +320,7 @@ class Inbox:
         except (BackendError, TypeError, ValueError):
             return  # without this permission, the scripts can't look either, and always ring
         if listeners == 0 and self._stream is stream:
-            logger.debug(
-                "fencedlock: the inbox was at another server than the calls, and is opened anew"
-            )
+            logger.debug("the inbox was at another server than the calls, and is opened anew")
             stream.hang_up()
             if self._loop is None:  # otherwise the loop finds out, and lets go
                 self._let_go(stream)
@@ -339,7 +337,7 @@ class Inbox:
         if not self._warned:
             self._warned = True
             logger.warning(
-                "fencedlock: doorbells can't be heard, so a hand-off takes up to half a second "
+                "doorbells can't be heard, so a hand-off takes up to half a second "
                 "instead of milliseconds. The user needs the permissions +subscribe and &%s*: %s",
                 self._channel.rpartition(":")[0] + ":",
                 error,
@@ -401,7 +399,7 @@ class _Stream:
         except (OSError, ValueError) as error:
             if raised_by_handler(error) is not None:
                 raise
-            logger.debug("fencedlock: the inbox was cut: %s", error)
+            logger.debug("the inbox was cut: %s", error)
             self.cut = True
         finally:
             bell.alarm = None
@@ -418,7 +416,7 @@ class _Stream:
         except NOT_NOW:
             pass
         except (OSError, ValueError) as error:
-            logger.debug("fencedlock: the inbox was cut: %s", error)
+            logger.debug("the inbox was cut: %s", error)
             self.cut = True
 
     def end_if_silent(self, now: float) -> None:
@@ -430,7 +428,7 @@ class _Stream:
             try:
                 self._break_silence(now)
             except OSError as error:
-                logger.debug("fencedlock: the inbox was cut: %s", error)
+                logger.debug("the inbox was cut: %s", error)
                 self.cut = True
             if self.cut:
                 self.hang_up()
@@ -509,9 +507,7 @@ class _Stream:
         elif len(words) == 2 and words[1] == b"look":
             self._listener.look_again(words[0].decode(errors="replace"))
         else:
-            logger.warning(
-                "fencedlock: ignored a message on the inbox that is no doorbell: %r", message[:100]
-            )
+            logger.warning("ignored a message on the inbox that is no doorbell: %r", message[:100])
 
 
 class _Select:

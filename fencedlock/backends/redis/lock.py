@@ -12,11 +12,12 @@ from typing import Any
 
 from fencedlock.backends.redis.connections import ConfirmedConnections, Connections, left_of
 from fencedlock.backends.redis.inbox import Inbox
-from fencedlock.backends.redis.scripts import Scripts, bulks, pack, whole_ms
+from fencedlock.backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
 from fencedlock.backends.redis.wire import Connector
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
     RELEASED,
+    BackendSettings,
     Busy,
     ClaimAnswer,
     Gone,
@@ -28,7 +29,7 @@ from fencedlock.core.backend import (
     Waiter,
     Waiting,
 )
-from fencedlock.core.checks import MOST_TTL_SECONDS, checked_namespace
+from fencedlock.core.checks import MOST_TTL_SECONDS
 from fencedlock.core.claims import COUNTED_SHARE, Claim, Hold
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import make_mutex
@@ -382,33 +383,28 @@ class RedisServer(ServerTime):
     def __init__(
         self,
         connector: Connector,
+        settings: BackendSettings,
         client_id: str,
-        namespace: str,
-        request_timeout_seconds: float,
-        scripts: Scripts,
-        on_close: Callable[[], None],
         *,
+        on_close: Callable[[], None] = lambda: None,
         in_cluster: bool = False,
-        min_replicas: int = 0,
-        lock_delay_seconds: float = 0.0,
     ) -> None:
         super().__init__()
-        self.lock_delay_seconds: float = lock_delay_seconds
+        self.lock_delay_seconds: float = settings.lock_delay_seconds
         """How much longer a lease is on the server than its client counts on it."""
-        self._min_replicas = min_replicas
-        self.scripts: Scripts = scripts
-        self.most_lease_seconds: float = scripts.memory_seconds - lock_delay_seconds
-        self.quarantine_seconds: float | None = None
-        self.request_timeout_seconds: float = request_timeout_seconds
-        self._connector = connector
+        self._min_replicas = settings.min_replicas
+        self.scripts: Scripts = scripts_of(settings.token_memory_seconds)
+        self.most_lease_seconds: float = self.scripts.memory_seconds - self.lock_delay_seconds
+        self.request_timeout_seconds: float = settings.socket_timeout_seconds
+        self.connector: Connector = connector
         self._on_close = on_close
-        self._namespace = checked_namespace(namespace)
+        self._namespace = settings.namespace
         self.connections: Connections = (
-            ConfirmedConnections(connector, min_replicas, scripts)
-            if min_replicas
+            ConfirmedConnections(connector, settings.min_replicas, self.scripts)
+            if settings.min_replicas
             else Connections(connector)
         )
-        inbox_prefix = f"{namespace}:inbox:"
+        inbox_prefix = f"{settings.namespace}:inbox:"
         self._inbox_prefix = inbox_prefix
         self._inboxes: dict[str, Inbox] = {}
         """The inboxes by the client ids that claims begin with: the client's, and its loops'."""
@@ -427,15 +423,6 @@ class RedisServer(ServerTime):
             self.channels, self.holder_text
         )
         self.floors: Floors = Floors()
-
-    @property
-    def connector(self) -> Connector:
-        """Opens connections to this server."""
-        return self._connector
-
-    def use(self, floors: Floors) -> None:
-        """Share the floors of tokens with other servers."""
-        self.floors = floors
 
     def inbox_of(self, client_id: str) -> Inbox:
         """Return the inbox of the client, or of one of its event loops."""

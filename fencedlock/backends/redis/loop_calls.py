@@ -35,7 +35,6 @@ from fencedlock.core.backend import (
     Gone,
     Listener,
     ReleaseAnswer,
-    RenewAnswer,
     SleepOn,
     Waiting,
 )
@@ -137,34 +136,12 @@ class RedisLoopCalls:
 
     async def _beat(self, claim: Claim, timeout_seconds: float) -> ClaimAnswer:
         server, bound = self._server, _lock_of(claim)
-
-        def pack(not_after_us: int) -> bytes:
-            return bound.pack_acquire(claim, not_after_us, "beat")
-
-        answer: ClaimAnswer = await self._ask(
-            pack, partial(server.read_claim_answer, claim), timeout_seconds
-        )
-        return answer
-
-    async def renew(self, hold: Hold, timeout_seconds: float) -> RenewAnswer:
-        answer: RenewAnswer = await self._ask(
-            partial(_lock_of(hold).pack_renew, hold),
-            partial(self._server.read_renew_answer, hold),
-            timeout_seconds,
-        )
-        return answer
-
-    async def _ask(
-        self,
-        pack: Callable[[int], bytes],
-        read: Callable[[bytes, float], Any],
-        timeout_seconds: float,
-    ) -> Any:
         for _ in range(MOST_LATE):
             asked_at = now_seconds()
-            make = partial(pack, self._server.server_us(asked_at + timeout_seconds))
+            not_after_us = server.server_us(asked_at + timeout_seconds)
+            make = partial(bound.pack_acquire, claim, not_after_us, "beat")
             reply, _ = await self._call(make, timeout_seconds)
-            answer = read(reply, asked_at)
+            answer = server.read_claim_answer(claim, reply, asked_at)
             if answer is not None:
                 return answer
             timeout_seconds = left_of(timeout_seconds, asked_at)

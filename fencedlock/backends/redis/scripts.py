@@ -129,10 +129,12 @@ class Scripts:
         self.list: Script = Script("list", 3, constants, keys=0)
 
 
-@lru_cache(maxsize=32)
-def scripts_of(token_memory_seconds: float = TOKEN_MEMORY_SECONDS) -> Scripts:
+_shared_scripts = lru_cache(maxsize=32)(Scripts)
+
+
+def scripts_of(token_memory_seconds: float | None = None) -> Scripts:
     """Return the scripts for this setting. All clients of this process with it share them."""
-    return Scripts(token_memory_seconds)
+    return _shared_scripts(token_memory_seconds or TOKEN_MEMORY_SECONDS)
 
 
 _NEEDS_ENCODING = re.compile(r"[%{}\x00-\x1f\x7f-\x9f]")

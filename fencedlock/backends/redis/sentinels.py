@@ -142,9 +142,7 @@ class Sentinels:
                     return before
             self._master = said
         if before is not None and said.address != before.address:
-            logger.info(
-                "fencedlock: %s:%d is the master of %s now", *said.address, self.service_name
-            )
+            logger.info("%s:%d is the master of %s now", *said.address, self.service_name)
             self.on_switch()
         return said
 
@@ -177,7 +175,7 @@ class Sentinels:
                 self._ask_all()
                 channel.get_message(timeout=LOOK_SECONDS)
         except Exception as error:
-            logger.debug("fencedlock: a sentinel can't be listened to: %s", error)
+            logger.debug("a sentinel can't be listened to: %s", error)
         finally:
             channel.close()
 

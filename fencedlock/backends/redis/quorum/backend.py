@@ -16,10 +16,12 @@ from fencedlock.backends.redis.quorum.lock import (
 )
 from fencedlock.backends.redis.quorum.nodes import Node, ask_all, finish, have_most_answered
 from fencedlock.backends.redis.quorum.votes import Standing, Vote
+from fencedlock.backends.redis.wire import Connector
 from fencedlock.backends.thread_calls import ThreadCalls
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
     Backend,
+    BackendSettings,
     ClaimAnswer,
     Gone,
     Listener,
@@ -28,7 +30,7 @@ from fencedlock.core.backend import (
     Renewed,
     Waiting,
 )
-from fencedlock.core.claims import Claim, Hold, ThreadWaker
+from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import make_mutex
 
@@ -43,13 +45,12 @@ Answers = dict[Hold, list[RenewAnswer]]
 """The answers of the servers to the renewals of some holds."""
 
 
-class QuorumBackend:
+class QuorumBackend(Backend):
     """Implements :class:`fencedlock.core.backend.Backend` on several servers."""
 
-    def __init__(
-        self, nodes: Sequence[Node], client_id: str, request_timeout_seconds: float
-    ) -> None:
-        self.request_timeout_seconds: float = request_timeout_seconds
+    def __init__(self, clients: Sequence[Any], settings: BackendSettings, client_id: str) -> None:
+        nodes = [Node(Connector(client), settings, client_id) for client in clients]
+        self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = 0.0
         self.most_lease_seconds: float = nodes[0].most_lease_seconds
         self.quarantine_seconds: float | None = nodes[0].quarantine_seconds
@@ -64,7 +65,7 @@ class QuorumBackend:
         self._looks: dict[str, float] = {}
         """Claims that only some servers have granted, with the local time to look at them."""
         for node in nodes:
-            node.use(self.floors)
+            node.floors = self.floors
 
     def _propose(self) -> None:
         now = now_seconds()
@@ -288,9 +289,6 @@ class QuorumBackend:
                 errors.append(error)
         raise_if_few(self._nodes, [*errors, *[None] * (len(self._nodes) - len(errors))])
 
-    def forgets_at(self, target: Claim | Hold, since: float) -> float:
-        return since + target.lease_seconds
-
     def saw(self, name: str, token: int, now: float) -> None:
         # The time of a server that has never answered is not known.
         known = [node for node in self._nodes if node.ahead_us]
@@ -304,7 +302,7 @@ class QuorumBackend:
         assert isinstance(parent, QuorumBackend)
         self.floors = parent.floors.inherited()
         for node in self._nodes:
-            node.use(self.floors)
+            node.floors = self.floors
 
     # --- connections
 
@@ -317,9 +315,6 @@ class QuorumBackend:
     ) -> None:
         # No other server takes over: one that was replaced has forgotten its locks.
         self._beat_holds, self._wake_by = on_switch, wake_by
-
-    def wait(self, claim: Claim, bell: ThreadWaker, timeout_seconds: float) -> None:  # noqa: ARG002
-        bell.wait(timeout_seconds)
 
     def maintain(self, now: float) -> float | None:
         for claim_id, at in list(self._looks.items()):

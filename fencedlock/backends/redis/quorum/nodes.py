@@ -18,9 +18,9 @@ from fencedlock.backends.redis.backend import RedisBackend
 from fencedlock.backends.redis.connections import left_of
 from fencedlock.backends.redis.lock import RedisLock, RedisTicket, mode_of, released_or_not
 from fencedlock.backends.redis.scripts import keys_of, lock_key, pack
-from fencedlock.backends.redis.wire import Wire
+from fencedlock.backends.redis.wire import Connector, Wire
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import ClaimAnswer, Listener, NotOurs, ReleaseAnswer
+from fencedlock.core.backend import BackendSettings, ClaimAnswer, Listener, NotOurs, ReleaseAnswer
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.acquiring import Bell
@@ -110,9 +110,10 @@ class Node(RedisBackend):
     So its grants do not count until all leases from before have ended.
     """
 
-    def __init__(self, *arguments: Any, quarantine_seconds: float, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self.quarantine_seconds: float = quarantine_seconds
+    def __init__(self, connector: Connector, settings: BackendSettings, client_id: str) -> None:
+        super().__init__(connector, settings, client_id)
+        given = settings.quarantine_seconds
+        self.quarantine_seconds: float = settings.ttl_seconds if given is None else given
         self.counts_from: float = 0.0
         """The local time from which the server's grants count."""
         self.run_id: str = ""
@@ -191,8 +192,7 @@ class Node(RedisBackend):
         ):
             self._away_since = now_seconds()
             logger.warning(
-                "fencedlock: a server of the quorum can't be used, so locks depend on the others: "
-                "%s",
+                "a server of the quorum can't be used, so locks depend on the others: %s",
                 error,
             )
 
@@ -201,7 +201,7 @@ class Node(RedisBackend):
         since, self._away_since = self._away_since, None
         if since is not None:
             logger.warning(
-                "fencedlock: the lock server at %s serves its quorum again, after %.1f s",
+                "the lock server at %s serves its quorum again, after %.1f s",
                 self.connector.where,
                 now_seconds() - since,
             )
