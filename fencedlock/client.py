@@ -28,7 +28,7 @@ from fencedlock.token import FencingToken
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 
-MOST_FLOOR = 2**52
+MAX_FLOOR = 2**52
 """The highest floor. Tokens above it would soon exceed what Redis' scripts can count exactly."""
 
 
@@ -149,7 +149,7 @@ class Client:
         return _FairLock(name, client=self, **options)
 
     def attach(self, secret: str, name: str, **options: Unpack[LockOptions]) -> _Lock:
-        """Go on holding the lock of this name that was detached with this secret.
+        """Take over the detached hold of this secret.
 
         Returns the :class:`fencedlock.Lock` that holds it now, with the token of the hold that was
         detached. Release it at the end. ``with client.Lock(name).attaching(secret) as token:`` does
@@ -267,10 +267,10 @@ class Client:
         if (
             isinstance(token.value, bool)
             or not isinstance(token.value, int)
-            or not 0 <= token.value <= MOST_FLOOR
+            or not 0 <= token.value <= MAX_FLOOR
         ):
             raise ConfigurationError(
-                f"a floor must be from 0 to {MOST_FLOOR}, not {token}: is it a token of this lock?"
+                f"a floor must be from 0 to {MAX_FLOOR}, not {token}: is it a token of this lock?"
             )
         backend = self._table.backend
         backend.bind_lock(token.lock).raise_floor(int(token), backend.request_timeout_seconds)

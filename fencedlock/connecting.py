@@ -13,8 +13,8 @@ from fencedlock.backends.urls import parsed
 from fencedlock.client import Client, Recipe
 from fencedlock.core.backend import BackendSettings
 from fencedlock.core.checks import (
-    LEAST_TTL_SECONDS,
-    MOST_TTL_SECONDS,
+    MAX_TTL_SECONDS,
+    MIN_TTL_SECONDS,
     checked_namespace,
     checked_seconds,
 )
@@ -26,11 +26,11 @@ from fencedlock.runtime.reporting import Callbacks, LossCallback, RiskCallback, 
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 
-LEAST_TIMEOUT_SECONDS = 0.001
-MOST_SECONDS = 10 * 365 * 86400
+MIN_TIMEOUT_SECONDS = 0.001
+MAX_SECONDS = 10 * 365 * 86400
 """The most that any setting in seconds can be: ten years."""
 
-MOST_UNPICKLED = 32
+MAX_UNPICKLED = 32
 """The number of clients made for unpickled locks that are kept when no handle uses them."""
 
 _mutex = make_mutex()
@@ -197,7 +197,7 @@ def connect_again(url: str, settings: dict[str, Any], origin: str) -> Client:
             client = _connect(url, settings, origin=origin)
             _unpickled.pop(origin, None)
             _unpickled[origin] = client
-            while len(_unpickled) > MOST_UNPICKLED:
+            while len(_unpickled) > MAX_UNPICKLED:
                 del _unpickled[next(iter(_unpickled))]
         return client
 
@@ -267,18 +267,18 @@ def _checked_count(name: str, value: Any) -> int:
     return value
 
 
-def _from(least_seconds: float, most_seconds: float) -> Callable[[str, Any], float]:
-    return lambda name, value: checked_seconds(name, value, least_seconds, most_seconds)
+def _from(min_seconds: float, max_seconds: float) -> Callable[[str, Any], float]:
+    return lambda name, value: checked_seconds(name, value, min_seconds, max_seconds)
 
 
 _SETTINGS: dict[str, tuple[Any, Callable[[str, Any], Any]]] = {
-    "ttl": (30.0, _from(LEAST_TTL_SECONDS, MOST_TTL_SECONDS)),
+    "ttl": (30.0, _from(MIN_TTL_SECONDS, MAX_TTL_SECONDS)),
     "namespace": ("fencedlock", lambda _name, value: checked_namespace(value)),
-    "outage_timeout": (30.0, _from(LEAST_TIMEOUT_SECONDS, MOST_SECONDS)),
-    "socket_timeout": (5.0, _from(LEAST_TIMEOUT_SECONDS, MOST_SECONDS)),
-    "token_memory": (None, _from(60.0, MOST_SECONDS)),
+    "outage_timeout": (30.0, _from(MIN_TIMEOUT_SECONDS, MAX_SECONDS)),
+    "socket_timeout": (5.0, _from(MIN_TIMEOUT_SECONDS, MAX_SECONDS)),
+    "token_memory": (None, _from(60.0, MAX_SECONDS)),
     "min_replicas": (0, _checked_count),
-    "lock_delay": (0.0, _from(0.0, MOST_TTL_SECONDS)),
-    "quarantine": (None, _from(0.0, MOST_TTL_SECONDS)),
+    "lock_delay": (0.0, _from(0.0, MAX_TTL_SECONDS)),
+    "quarantine": (None, _from(0.0, MAX_TTL_SECONDS)),
 }
 """The default value of each setting, and the function that checks another one."""

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 FOR_EVER = math.inf
 
-MOST_CLOCK_SECONDS = 2**63 / 1e9
+MAX_CLOCK_SECONDS = 2**63 / 1e9
 """The longest time, in seconds, that CPython can count in nanoseconds. It refuses a longer timeout
 before it checks anything else about it.
 """
@@ -114,7 +114,8 @@ class Handle:
         lease_seconds = hold.lease_seconds if ttl is None else checked_ttl(ttl)
         if hold.depth > 1:
             raise ConfigurationError(
-                f"lock {self.name!r} is held {hold.depth} times: detach it where it is held once"
+                f"can't detach {self.name!r}: it is held {hold.depth} times; release the inner "
+                "levels first"
             )
         return hold, lease_seconds
 
@@ -352,7 +353,7 @@ def seconds_to_wait(blocking: bool, timeout: float) -> float:
         timeout = operator.index(timeout)
     if math.isnan(timeout):
         raise ValueError("Invalid value NaN (not a number)")
-    if abs(timeout) > MOST_CLOCK_SECONDS:
+    if abs(timeout) > MAX_CLOCK_SECONDS:
         raise OverflowError("timeout value is too large")
     if not blocking and timeout != -1:
         raise ValueError("can't specify a timeout for a non-blocking call")

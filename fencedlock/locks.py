@@ -22,14 +22,14 @@ from fencedlock.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
 from fencedlock.runtime.acquiring import Cancellation, acquire, attach
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import (
-    deepen,
+    acquire_nested,
     detach,
     lost_error,
     lost_event,
     release,
+    release_nested,
     renew,
     set_depth,
-    undeepen,
 )
 from fencedlock.runtime.owners import Dropped, Owner, current_owner
 from fencedlock.runtime.process import become_own, own
@@ -99,7 +99,7 @@ class NamedLock(WithStatement, Handle):
         raise NotImplementedError
 
     def detach(self, *, ttl: float | None = None) -> str:
-        """Let go of a held lock without releasing it, so that somebody else can go on holding it.
+        """Give a held lock away without releasing it, so that another process can take it over.
 
         Returns a secret. Whoever passes it to :meth:`attach`, to :meth:`attaching`, or to
         :meth:`fencedlock.Client.attach`, in this process or on another host, holds the lock with
@@ -110,7 +110,8 @@ class NamedLock(WithStatement, Handle):
         statement whose body has detached the lock releases nothing, also if the body has attached
         it again.
 
-        Who knows the secret can take the lock, so keep it out of logs. The server does not know it.
+        Anybody with the secret can take the lock, so keep it out of logs. The server does not know
+        it.
 
         Raises NotOwnedError if this thread does not hold the lock, LockLostError if the lease ended
         before, and ConfigurationError, and changes nothing, if the ttl is not valid, if the lock is
@@ -122,9 +123,9 @@ class NamedLock(WithStatement, Handle):
         return detach(self._settings.state, hold, lease_seconds)
 
     def attach(self, secret: str) -> None:
-        """Go on holding the lock that was detached with this secret. Release it as any other hold.
+        """Take over a detached hold. Its fencing token stays the same.
 
-        The token is that of the hold that was detached, and the lease is that of this handle. For a
+        The lease is that of this handle. Release the hold like any other one. For a
         ``with`` statement, see :meth:`attaching`.
 
         Raises NotOwnedError if the secret is that of another lock or was used before, if the lease
@@ -138,7 +139,7 @@ class NamedLock(WithStatement, Handle):
         attach(self._settings, self._attacher(), secret)
 
     def attaching(self, secret: str) -> Attaching:
-        """Return a context manager that goes on with the hold of this secret, and releases it.
+        """Return a context manager that takes over a detached hold, and releases it.
 
         ``with lock.attaching(secret) as token:`` raises what :meth:`attach` raises, and otherwise
         behaves like ``with lock as token:``.
@@ -413,7 +414,7 @@ class RLock(NamedLock):
         owner, settings = self._owner(), self._settings
         hold = settings.resource.holds.get(owner.id)
         if hold is not None and hold.state is not _RELEASED:
-            deepen(settings.state, hold)
+            acquire_nested(settings.state, hold)
             return True
         return acquire(settings, owner, timeout_seconds, cancel)
 
@@ -440,7 +441,7 @@ class RLock(NamedLock):
         if hold.depth > 1:
             if keep_seconds:
                 raise self._keep_refused(hold.depth)
-            undeepen(settings.state, hold)
+            release_nested(settings.state, hold)
         else:
             release(settings, hold, keep_seconds)
 

@@ -28,7 +28,7 @@ from fencedlock.token import FencingToken
 _Handle = TypeVar("_Handle", bound=Handle)
 
 
-class Together(Generic[_Handle]):
+class _MultiLockBase(Generic[_Handle]):
     """What a MultiLock for threads and one for tasks have in common."""
 
     _kind: ClassVar[type[Handle]]
@@ -182,7 +182,7 @@ def _leave(exits: list[Callable[..., None]], *error: Any) -> None:
             _leave(exits, *error)
 
 
-class MultiLock(Together[NamedLock]):
+class MultiLock(_MultiLockBase[NamedLock]):
     """Several locks that are held together, or not at all.
 
     ``with MultiLock([a, b]) as (token_a, token_b):`` acquires both. They may be of several servers

@@ -196,7 +196,7 @@ def test_only_so_many_are_kept_for_locks_that_are_gone(
     server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connecting, "_unpickled", {})
-    monkeypatch.setattr(connecting, "MOST_UNPICKLED", 2)
+    monkeypatch.setattr(connecting, "MAX_UNPICKLED", 2)
     held = pickle.loads(_packed_elsewhere(server.url, name))
     seen = [
         weakref.ref(pickle.loads(_packed_elsewhere(server.url, name))._client) for _ in range(4)

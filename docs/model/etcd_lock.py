@@ -150,7 +150,7 @@ def end_lease(lock: Lock, lease: Any) -> Lock:
 
 LEASE = 2
 """The length of a lease in ticks."""
-MOST_LEASES = 2
+MAX_LEASES = 2
 """The number of leases that a client takes, one after another."""
 
 
@@ -303,7 +303,7 @@ class Model:
 
     def _new_lease(self, world: World, number: int) -> Iterator[Step]:
         name, claim = self.names[number], world.claims[number]
-        if claim.lease < MOST_LEASES:
+        if claim.lease < MAX_LEASES:
             lease = f"{name}{claim.lease + 1}"
             after = claim._replace(lease=claim.lease + 1, left=LEASE, place=0, renewal=None)
             leases = tuple(sorted((*world.leases, (lease, LEASE))))

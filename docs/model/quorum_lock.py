@@ -31,7 +31,7 @@ SERVERS = 3
 LEASE = 2
 """The length of a lease in ticks."""
 LAST_TICK = 4
-MOST_RESTARTS = 2
+MAX_RESTARTS = 2
 TOKENS_PER_TICK = 10
 
 
@@ -158,7 +158,7 @@ class Model:
             is_over = "jump" in self.faults and data.owner != ""
             return Data("", data.token, 0, data.is_abandoned or is_over)
 
-        may_restart = "restart" in self.faults and world.restarts < MOST_RESTARTS
+        may_restart = "restart" in self.faults and world.restarts < MAX_RESTARTS
         servers = tuple(
             Server(
                 data_of(server.data),
@@ -196,7 +196,7 @@ class Model:
                 yield f"{name} releases the lock", self._end(world, number)
         yield from self._withdraw(world)
         # A server whose clock is set forward has failed, and of three servers only one may fail so.
-        if "restart" in self.faults and world.restarts < MOST_RESTARTS and not world.jumps:
+        if "restart" in self.faults and world.restarts < MAX_RESTARTS and not world.jumps:
             yield from self._restart(world)
         if "jump" in self.faults and not world.jumps and not world.restarts:
             yield from self._jump(world)

@@ -19,8 +19,8 @@ from docs.model.search import run
 RULES = {
     "same-grant": "a repeated question of the owner gets the same grant",
     "late": "a question that arrives too late is refused",
-    "bury": "a claim that is over is buried until no packet of it can arrive",
-    "doorbell": "a doorbell counts only if its token is above those of earlier answers",
+    "tombstone": "a claim that is over has a tombstone until no packet of it can arrive",
+    "notification": "a notification counts only if its token is above those of earlier answers",
     "question": "a lease counts from the moment of the question, and not of the answer",
     "hand-over": "a lease by hand-over counts from the waiter's last answered beat",
     "warning": "a grant that nobody used passes on the warning of an abandoned hold",
@@ -44,14 +44,14 @@ class Lock(NamedTuple):
     """The hold before this one ended without a release."""
     queue: tuple[tuple[str, int], ...] = ()
     """The waiting claims, each with the time for which it counts as alive."""
-    buried: tuple[tuple[str, int], ...] = ()
+    tombstones: tuple[tuple[str, int], ...] = ()
     """The claims whose packets are refused, each with the time for which they are."""
 
 
 Answer = tuple[Any, ...]
-Bell = tuple[str, int, bool]
+Wakeup = tuple[str, int, bool]
 """A message to a claim: its token, and whether the hold before was abandoned."""
-Outcome = tuple[Lock, Answer, Bell | None]
+Outcome = tuple[Lock, Answer, Wakeup | None]
 
 
 def ends_abandoned(lock: Lock) -> bool:
@@ -71,7 +71,7 @@ def hand_over(
     listens: Callable[[str], bool],
     caller: str = "",
     caller_lease: int = 0,
-) -> tuple[Lock, Bell | None]:
+) -> tuple[Lock, Wakeup | None]:
     """Grant the lock to the first waiter that can be reached, or free it."""
     passed_over: tuple[tuple[str, int], ...] = ()
     for place, (claim, left) in enumerate(lock.queue):
@@ -86,11 +86,11 @@ def hand_over(
     return lock._replace(owner="", left=0, abandoned=abandoned, queue=passed_over), None
 
 
-def bury(lock: Lock, claim: str, left: int) -> Lock:
+def add_tombstone(lock: Lock, claim: str, left: int) -> Lock:
     if left <= 0:
         return lock
-    others = tuple(each for each in lock.buried if each[0] != claim and each[1] > 0)
-    return lock._replace(buried=(*others, (claim, left)))
+    others = tuple(each for each in lock.tombstones if each[0] != claim and each[1] > 0)
+    return lock._replace(tombstones=(*others, (claim, left)))
 
 
 def acquire(  # noqa: C901, PLR0911 - in the order of acquire.lua
@@ -111,7 +111,7 @@ def acquire(  # noqa: C901, PLR0911 - in the order of acquire.lua
     if lock.owner == claim and without != "same-grant":
         lock = lock._replace(left=max(lock.left, lease))
         return lock, ("granted", lock.token, lock.left, lock.abandoned), None
-    if any(each[0] == claim for each in lock.buried):
+    if any(each[0] == claim for each in lock.tombstones):
         return lock, ("gone",), None
     has_place = any(each[0] == claim for each in lock.queue)
     if mode == "b" and not has_place:
@@ -119,7 +119,7 @@ def acquire(  # noqa: C901, PLR0911 - in the order of acquire.lua
             return lock, ("gone",), None
         lock = lock._replace(owner=claim, left=lease)
         return lock, ("granted", lock.token, lease, lock.abandoned), None
-    is_held, others = lock.left > 0, bool(lock.queue or lock.buried)
+    is_held, others = lock.left > 0, bool(lock.queue or lock.tombstones)
     if has_place:
         if is_held or fair:
             queue = tuple((each, span if each == claim else left) for each, left in lock.queue)
@@ -128,79 +128,81 @@ def acquire(  # noqa: C901, PLR0911 - in the order of acquire.lua
         lock = lock._replace(queue=(*lock.queue, (claim, span)))
     if is_held:
         return lock, ("busy",) if mode == "t" else ("waiting", lock.token, lock.left), None
-    abandoned, bell, before = ends_abandoned(lock), None, lock.token
+    abandoned, wakeup, before = ends_abandoned(lock), None, lock.token
     if fair and others:
-        lock, bell = hand_over(lock, abandoned, listens, claim, lease)
+        lock, wakeup = hand_over(lock, abandoned, listens, claim, lease)
     else:
         lock = lock._replace(queue=tuple(each for each in lock.queue if each[0] != claim))
     if lock.token == before and (mode == "t" or not (fair and others)):
         lock = grant(lock, claim, lease, abandoned)
     if lock.owner == claim:
         return lock, ("granted", lock.token, lock.left, lock.abandoned), None
-    return lock, ("busy",) if mode == "t" else ("waiting", lock.token, lock.left), bell
+    return lock, ("busy",) if mode == "t" else ("waiting", lock.token, lock.left), wakeup
 
 
 def lost(lock: Lock, claim: str, token: int, listens: Callable[[str], bool]) -> Outcome:
     """Hand the lock on if its owner's lease has ended and nobody has had the lock since."""
-    bell = None
+    wakeup = None
     if (lock.owner, lock.token) == (claim, token):
-        lock, bell = hand_over(lock, True, listens)
-    return lock, ("lost",), bell
+        lock, wakeup = hand_over(lock, True, listens)
+    return lock, ("lost",), wakeup
 
 
 def release(
     lock: Lock,
     claim: str,
     token: int,
-    bury_for: int | None,
+    tombstone_for: int | None,
     listens: Callable[[str], bool],
     without: str = "",
     successor: str = "",
     lease: int = 0,
 ) -> Outcome:
-    """End a hold. ``bury_for`` is None if all questions of the claim were answered.
+    """End a hold. ``tombstone_for`` is None if all questions of the claim were answered.
 
     With a ``successor``, the lock stays closed for this lease.
     """
     if successor and (lock.owner, lock.token) == (successor, token):
         return lock, ("released",), None
-    is_ours = (lock.owner, lock.token) == (claim, token) and (lock.left > 0 or bury_for is None)
-    lock = bury(lock, claim, bury_for or 0)
+    is_ours = (lock.owner, lock.token) == (claim, token) and (
+        lock.left > 0 or tombstone_for is None
+    )
+    lock = add_tombstone(lock, claim, tombstone_for or 0)
     if not is_ours:
         if without == "lapsed":
             return lock, ("lost",), None
         return lost(lock, claim, token, listens)
     if successor:
         return lock._replace(owner=successor, left=lease), ("released",), None
-    lock, bell = hand_over(lock, False, listens)
-    return lock, ("released",), bell
+    lock, wakeup = hand_over(lock, False, listens)
+    return lock, ("released",), wakeup
 
 
 def withdraw(
     lock: Lock,
     claim: str,
-    bury_for: int,
+    tombstone_for: int,
     listens: Callable[[str], bool],
     without: str = "",
     detached: str = "",
 ) -> Outcome:
     """Forget a claim. A ``detached`` hold that it has attached is detached again."""
     queue = tuple(each for each in lock.queue if each[0] != claim)
-    lock = bury(lock._replace(queue=queue), claim, bury_for)
+    lock = add_tombstone(lock._replace(queue=queue), claim, tombstone_for)
     if lock.owner == claim and detached:
         return lock._replace(owner=detached), ("withdrawn",), None
-    bell = None
+    wakeup = None
     if lock.owner == claim:
         abandoned = lock.abandoned and without != "warning"
-        lock, bell = hand_over(lock, abandoned, listens)
-    return lock, ("withdrawn",), bell
+        lock, wakeup = hand_over(lock, abandoned, listens)
+    return lock, ("withdrawn",), wakeup
 
 
 def force_release(lock: Lock, token: int, listens: Callable[[str], bool]) -> Outcome:
     if lock.left <= 0 or lock.token != token:
         return lock, ("lost",), None
-    lock, bell = hand_over(lock, True, listens)
-    return lock, ("forced",), bell
+    lock, wakeup = hand_over(lock, True, listens)
+    return lock, ("forced",), wakeup
 
 
 # --- the clients, their packets, and time
@@ -220,7 +222,7 @@ class Packet(NamedTuple):
     left: int
     """The ticks for which the server accepts it."""
     token: int = 0
-    bury_for: int | None = None
+    tombstone_for: int | None = None
     """The ticks for which an unanswered question may still arrive, or None if there is none."""
 
 
@@ -249,7 +251,7 @@ class Claim(NamedTuple):
     token: int = 0
     left: int = 0
     """What is left of the lease, as far as the holder knows."""
-    bells: tuple[tuple[int, bool], ...] = ()
+    wakeups: tuple[tuple[int, bool], ...] = ()
     """Messages on their way."""
 
 
@@ -307,7 +309,7 @@ class Model:
                 late = claim.late - {packet}
                 mine = after_world.claims[number]._replace(late=late)
                 yield f"late, {text}", self._with(after_world, number, mine)
-            for token, abandoned in claim.bells:
+            for token, abandoned in claim.wakeups:
                 yield self._ring(world, number, token, abandoned)
             if claim.question is not None and claim.question.answer is not None:
                 yield self._read(world, number, claim.question)
@@ -321,8 +323,10 @@ class Model:
 
     def _ask(self, claim: Claim, state: str, kind: str) -> Claim:
         left = FOR_EVER if len(kind) > 1 or self.without == "late" else ON_THE_WAY
-        buried = None if len(kind) == 1 or self.without == "bury" else claim.unanswered or None
-        packet = Packet(kind, left, claim.token if kind == "release" else 0, buried)
+        tombstones = (
+            None if len(kind) == 1 or self.without == "tombstone" else claim.unanswered or None
+        )
+        packet = Packet(kind, left, claim.token if kind == "release" else 0, tombstones)
         return claim._replace(state=state, question=Question(packet))
 
     def _of_client(self, name: str, claim: Claim) -> Iterator[tuple[str, Claim]]:
@@ -359,13 +363,15 @@ class Model:
             lock = lock._replace(token=max(lock.token, world.highest))
             before = lock.token
         if packet.kind == "release":
-            after, answer, bell = release(
-                lock, name, packet.token, packet.bury_for, listens, self.without
+            after, answer, wakeup = release(
+                lock, name, packet.token, packet.tombstone_for, listens, self.without
             )
         elif packet.kind == "withdraw":
-            after, answer, bell = withdraw(lock, name, packet.bury_for or 0, listens, self.without)
+            after, answer, wakeup = withdraw(
+                lock, name, packet.tombstone_for or 0, listens, self.without
+            )
         else:
-            after, answer, bell = acquire(
+            after, answer, wakeup = acquire(
                 lock, name, packet.kind, LEASE, LEASE, listens, without=self.without
             )
         inside, is_damaged = world.inside, world.is_damaged
@@ -381,20 +387,20 @@ class Model:
             inside=inside,
             is_damaged=is_damaged,
         )
-        if bell is not None:
-            number = self.names.index(bell[0])
+        if wakeup is not None:
+            number = self.names.index(wakeup[0])
             claim = world.claims[number]
-            bells = tuple(sorted({*claim.bells, bell[1:]}))
-            world = self._with(world, number, claim._replace(bells=bells))
+            wakeups = tuple(sorted({*claim.wakeups, wakeup[1:]}))
+            world = self._with(world, number, claim._replace(wakeups=wakeups))
         said = f"granted, token {answer[1]}" if answer[0] == "granted" else answer[0]
         return f"the server answers the {_NAMES[packet.kind]} of {name}: {said}", world, answer
 
     def _ring(self, world: World, number: int, token: int, abandoned: bool) -> Step:
         """Let a message arrive."""
         name, claim = self.names[number], world.claims[number]
-        claim = claim._replace(bells=tuple(each for each in claim.bells if each[0] != token))
-        text = f"the doorbell of {name} rings for token {token}"
-        is_new = token > claim.issued or self.without == "doorbell"
+        claim = claim._replace(wakeups=tuple(each for each in claim.wakeups if each[0] != token))
+        text = f"the notification of {name} arrives for token {token}"
+        is_new = token > claim.issued or self.without == "notification"
         if claim.state == "waits" and is_new and claim.alive > 0:
             left = LEASE if self.without == "hand-over" else claim.alive
             claim = _without_question(claim)
@@ -431,14 +437,18 @@ class Model:
         if world.is_damaged and not abandoned and not world.was_wiped:
             damage = f"{name} is not warned that a hold before it was abandoned"
             world = world._replace(damage=damage)
-        claim = claim._replace(state="holds", token=token, left=left, issued=-1, alive=0, bells=())
+        claim = claim._replace(
+            state="holds", token=token, left=left, issued=-1, alive=0, wakeups=()
+        )
         return self._with(world, number, claim)._replace(inside=name, is_damaged=False)
 
     def _tick(self, world: World) -> World:
         lock = world.lock._replace(
             left=max(0, world.lock.left - 1),
             queue=tuple((claim, max(0, left - 1)) for claim, left in world.lock.queue),
-            buried=tuple((claim, left - 1) for claim, left in world.lock.buried if left > 1),
+            tombstones=tuple(
+                (claim, left - 1) for claim, left in world.lock.tombstones if left > 1
+            ),
         )
         return world._replace(lock=lock, claims=tuple(map(_older, world.claims)))
 
@@ -477,8 +487,8 @@ def _without_question(claim: Claim) -> Claim:
 
 def _older_packet(packet: Packet) -> Packet:
     left = packet.left if packet.left == FOR_EVER else packet.left - 1
-    bury_for = None if packet.bury_for is None else max(0, packet.bury_for - 1)
-    return packet._replace(left=left, bury_for=bury_for)
+    tombstone_for = None if packet.tombstone_for is None else max(0, packet.tombstone_for - 1)
+    return packet._replace(left=left, tombstone_for=tombstone_for)
 
 
 def _older(claim: Claim) -> Claim:
@@ -525,7 +535,7 @@ def with_small_tokens(world: World) -> World:
     """
     found = {0, -1, world.lock.token, world.highest}
     for claim in world.claims:
-        found |= {claim.issued, claim.token, *(token for token, _ in claim.bells)}
+        found |= {claim.issued, claim.token, *(token for token, _ in claim.wakeups)}
         found |= {packet.token for packet in claim.late}
         if claim.question is not None:
             if claim.question.packet is not None:
@@ -549,7 +559,7 @@ def with_small_tokens(world: World) -> World:
         claim._replace(
             issued=small[claim.issued],
             token=small[claim.token],
-            bells=tuple((small[token], abandoned) for token, abandoned in claim.bells),
+            wakeups=tuple((small[token], abandoned) for token, abandoned in claim.wakeups),
             late=frozenset(map(of_packet, claim.late)),
             question=None if claim.question is None else of_question(claim.question),
         )

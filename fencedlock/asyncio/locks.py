@@ -10,7 +10,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Generic, NoReturn, TypeVar
 
-from fencedlock.asyncio.operations import Release, acquire, attach, detach, release, undeepen
+from fencedlock.asyncio.operations import Release, acquire, attach, detach, release, release_nested
 from fencedlock.asyncio.session import Session, call_soon, finish, session_of
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import LockInfo
@@ -18,8 +18,8 @@ from fencedlock.core.checks import checked_ttl
 from fencedlock.core.claims import Hold, LeaseState
 from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
 from fencedlock.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
-from fencedlock.multi import Together, raise_first
-from fencedlock.runtime.holding import deepen, lost_error, lost_event, renew
+from fencedlock.multi import _MultiLockBase, raise_first
+from fencedlock.runtime.holding import acquire_nested, lost_error, lost_event, renew
 from fencedlock.runtime.interrupts import Event
 from fencedlock.runtime.owners import Owner, acting_for, current_owner
 from fencedlock.runtime.process import become_own, own
@@ -110,7 +110,7 @@ class TaskLock(Handle):
         return entered.pop(places[-1])[1] if places else None
 
     def detach(self, *, ttl: float | None = None) -> Answer[str]:
-        """Let go of a held lock without releasing it, so that somebody else can go on holding it.
+        """Give a held lock away without releasing it, so that another process can take it over.
 
         Await it. It returns a secret for :meth:`attach`, or for :meth:`fencedlock.Client.attach` in
         blocking code. See :meth:`fencedlock.RLock.detach`. An ``async with`` statement whose body
@@ -125,7 +125,7 @@ class TaskLock(Handle):
         return Answer(detach(self._settings.state, *self._detachable(ttl)))
 
     def attach(self, secret: str) -> Coroutine[Any, Any, None]:
-        """Go on holding the lock that was detached with this secret. Await it.
+        """Take over the detached hold of this secret. Await it.
 
         It raises what :meth:`fencedlock.RLock.attach` raises. If the task is cancelled meanwhile,
         the hold stays detached, and can be attached later.
@@ -139,7 +139,7 @@ class TaskLock(Handle):
         await attach(self._settings, owner or self._owner(), secret)
 
     def attaching(self, secret: str) -> Attaching:
-        """Return an async context manager that goes on with the hold of this secret.
+        """Return an async context manager that takes over a detached hold.
 
         ``async with lock.attaching(secret) as token:`` raises what :meth:`attach` raises, and
         otherwise behaves like ``async with lock as token:``.
@@ -322,7 +322,7 @@ class RLock(TaskLock):
     async def _acquire(self, owner: Owner, timeout_seconds: float) -> bool:
         hold = self._settings.resource.holds.get(owner.id)
         if hold is not None and hold.state is not LeaseState.RELEASED:
-            deepen(self._settings.state, hold)
+            acquire_nested(self._settings.state, hold)
             return True
         return await acquire(self._settings, owner, timeout_seconds)
 
@@ -348,7 +348,7 @@ class RLock(TaskLock):
             return self._end_hold(hold, keep)
         if keep:
             raise self._keep_refused(hold.depth)
-        return undeepen(self._settings.state, hold)
+        return release_nested(self._settings.state, hold)
 
 
 class FairLock(RLock):
@@ -553,7 +553,7 @@ class Cancelling:
             raise lost_error(self._hold) from error
 
 
-class MultiLock(Together[TaskLock]):
+class MultiLock(_MultiLockBase[TaskLock]):
     """Several locks of ``fencedlock.asyncio`` that a task holds together, or not at all.
 
     ``async with MultiLock([a, b]) as (token_a, token_b):`` acquires both. It does what

@@ -7,7 +7,7 @@ from collections.abc import Generator
 from functools import partial
 from typing import Any, NoReturn
 
-from fencedlock.asyncio.session import Session, TaskBell, session_of
+from fencedlock.asyncio.session import Session, TaskWakeup, session_of
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import ClaimAnswer, Grant, ReleaseAnswer, SleepOn, Waiting
 from fencedlock.core.claims import Claim, Hold, LeaseState
@@ -32,7 +32,7 @@ from fencedlock.runtime.acquiring import (
     withdraw_later,
 )
 from fencedlock.runtime.client_state import (
-    LEAST_REQUEST_SECONDS,
+    MIN_REQUEST_SECONDS,
     ClientState,
     HandleSettings,
     Resource,
@@ -100,7 +100,7 @@ async def acquire(
                 else claim.grant or await _wait(settings.resource, session, claim, answer, deadline)
             )
             if grant is not None and enter(settings, owner, claim, grant):
-                if claim.bell is not None:
+                if claim.wakeup is not None:
                     session.discard(claim)
                 return True
             withdrawn = _give_up(session, claim)
@@ -117,7 +117,7 @@ async def acquire(
 
 
 async def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
-    """Go on, as this owner, with the hold that was detached with this secret."""
+    """Take over the detached hold of this secret, for this owner."""
     if not await acquire(settings, owner, _NEVER, detached_by(secret)):
         raise no_such_hold(settings)
 
@@ -132,7 +132,7 @@ async def _ask_and_sleep(
     """
     # Twin of fencedlock.runtime.acquiring.ThreadWait._sleep_once.
     state = session.state
-    claim.bell = bell = TaskBell(session)
+    claim.wakeup = wakeup = TaskWakeup(session)
 
     def sleep(answer: Waiting, future: asyncio.Future[Any]) -> bool:
         with state.mutex:
@@ -145,13 +145,13 @@ async def _ask_and_sleep(
             raise_if_held_by_thread_of_loop(resource)
         except WouldDeadlockError:
             return False  # the task is told by _wait
-        bell.end(future, min(claim.first_beat_at, claim.recheck_at, deadline) - now_seconds())
+        wakeup.end(future, min(claim.first_beat_at, claim.recheck_at, deadline) - now_seconds())
         return True
 
     try:
         return await _ask(session, claim, True, timeout_seconds, sleep)
     finally:
-        bell.forget()
+        wakeup.forget()
 
 
 async def _ask(
@@ -168,7 +168,7 @@ async def _ask(
         if join and not session.listening:
             began_at = now_seconds()
             await session.listen(min(timeout_seconds, LISTENING_SECONDS))
-            timeout_seconds = max(LEAST_REQUEST_SECONDS, began_at + timeout_seconds - now_seconds())
+            timeout_seconds = max(MIN_REQUEST_SECONDS, began_at + timeout_seconds - now_seconds())
         # Whoever closes the client has set this before, and then looks for claims.
         state.claims[claim.id] = claim
         raise_if_client_closed(state, claim.bound.name)
@@ -194,7 +194,7 @@ async def _wait(
     state = session.state
     if claim.patient and resource.holds and not claim.detached:
         raise_if_held_by_thread_of_loop(resource)
-    claim.bell = bell = TaskBell(session)
+    claim.wakeup = wakeup = TaskWakeup(session)
     state.claims[claim.id] = claim
     steps = wait_for_grant(
         claim,
@@ -212,17 +212,17 @@ async def _wait(
         except StopIteration as stop:
             grant: Grant | None = stop.value
             return grant
-        answer = await _take(session, claim, bell, step)
+        answer = await _take(session, claim, wakeup, step)
         # A grant stays, so a task that was woken by it needs no mutex to see it.
         if claim.grant is not None and answer is None:
             return claim.grant
 
 
-async def _take(session: Session, claim: Claim, bell: TaskBell, step: Step) -> Outcome | None:
+async def _take(session: Session, claim: Claim, wakeup: TaskWakeup, step: Step) -> Outcome | None:
     state = session.state
     raise_if_client_closed(state, claim.bound.name)
     if isinstance(step, (Sleep, Pause)):
-        await bell.wait(step.until - now_seconds())
+        await wakeup.wait(step.until - now_seconds())
         raise_if_client_closed(state, claim.bound.name)
     elif isinstance(step, Ask):
         outcome = await _ask(
@@ -377,10 +377,10 @@ async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     return secret
 
 
-def undeepen(state: ClientState, hold: Hold) -> Release:
+def release_nested(state: ClientState, hold: Hold) -> Release:
     """Take away one level for a nested release, at once."""
     try:
-        holding.undeepen(state, hold)
+        holding.release_nested(state, hold)
     except LockLostError as error:
         return Release.ended(error)
     return Release.ended(None)

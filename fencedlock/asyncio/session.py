@@ -18,7 +18,7 @@ from fencedlock.runtime.heartbeat import Schedules
 from fencedlock.runtime.interrupts import Event
 from fencedlock.runtime.process import become_own, own
 
-MOST_THREADS = 8
+MAX_THREADS = 8
 """The number of threads of one event loop that make the calls that block."""
 
 DRAIN_SECONDS = 0.25
@@ -43,12 +43,12 @@ class Session:
         """The ids of the claims of the loop's tasks begin with it."""
         self.closed: bool = False
         self._was_tried = False
-        """True once it was tried to open the connection on which doorbells arrive."""
+        """True once it was tried to open the connection on which notifications arrive."""
         self._gate = asyncio.Lock()
         self._coming = 0
         """How many tasks are in :meth:`listen`."""
         self._opening: asyncio.Task[None] | None = None
-        self._threads = ThreadPoolExecutor(MOST_THREADS, thread_name_prefix="fencedlock-asyncio")
+        self._threads = ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="fencedlock-asyncio")
         self.calls: LoopCalls = state.backend.calls_of_loop(loop, self.client_id, self._threads)
         self._schedules = Schedules()
         self._beat_timer: asyncio.TimerHandle | None = None
@@ -175,11 +175,11 @@ class Session:
 
     @property
     def listening(self) -> bool:
-        """True once doorbells can arrive, and no task that waited for that is about to ask."""
+        """True once notifications can arrive, and no task that waited for that is about to ask."""
         return self._was_tried and not self._coming
 
     async def listen(self, timeout_seconds: float) -> None:
-        """Open the connection on which doorbells arrive, and wait for it until the timeout.
+        """Open the connection on which notifications arrive, and wait for it until the timeout.
 
         The tasks that wait for it go on in the order in which they came.
         """
@@ -191,7 +191,7 @@ class Session:
                 if not self._was_tried:
                     await asyncio.wait((self._opening,))
         except TimeoutError:
-            pass  # without doorbells, waiters ask more often
+            pass  # without notifications, waiters ask more often
         finally:
             self._coming -= 1
         self._was_tried = True
@@ -244,21 +244,21 @@ def session_of(state: ClientState) -> Session:
     return session
 
 
-class TaskBell:
+class TaskWakeup:
     """Wakes one sleeping task, from any thread.
 
-    A ring before the sleep is not lost, and several rings count as one.
+    A wake-up before the sleep is not lost, and several count as one.
     """
 
-    __slots__ = ("_rung", "_session", "_sleep", "_timer")
+    __slots__ = ("_session", "_sleep", "_timer", "_woken")
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._sleep: asyncio.Future[None] | None = None
-        self._rung = False
+        self._woken = False
         self._timer: asyncio.TimerHandle | None = None
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wake the task. If it does not sleep now, its next sleep ends at once."""
         if self._session.is_here():
             self._wake()
@@ -266,14 +266,14 @@ class TaskBell:
             call_soon(self._session.loop, self._wake)
 
     def _wake(self) -> None:
-        self._rung = True
+        self._woken = True
         if self._sleep is not None:
             finish(self._sleep)
 
     async def wait(self, timeout_seconds: float) -> None:
-        """Sleep until a ring or until the timeout."""
-        if self._rung or timeout_seconds <= 0:
-            self._rung = False
+        """Sleep until a wake-up or until the timeout."""
+        if self._woken or timeout_seconds <= 0:
+            self._woken = False
             return
         sleep = self._session.loop.create_future()
         self.end(sleep, timeout_seconds)
@@ -283,17 +283,17 @@ class TaskBell:
             self.forget()
 
     def end(self, sleep: asyncio.Future[Any], timeout_seconds: float) -> None:
-        """End a future, which a task awaits, by a ring or at the timeout."""
+        """End a future, which a task awaits, by a wake-up or at the timeout."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._session.loop.call_later(timeout_seconds, finish, sleep)
         self._sleep = sleep
 
     def forget(self) -> None:
-        """Forget the future, which is done, and the ring."""
+        """Forget the future, which is done, and the wake-up."""
         if self._timer is not None:
             self._timer.cancel()
-        self._sleep, self._rung, self._timer = None, False, None
+        self._sleep, self._woken, self._timer = None, False, None
 
 
 def call_soon(loop: Any, function: Callable[..., object], *arguments: object) -> bool:

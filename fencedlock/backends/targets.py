@@ -65,7 +65,7 @@ def backend_factory(target: Any, settings: BackendSettings) -> BackendFactory:
 _CLUSTERS = {("redis.cluster", "RedisCluster"), ("valkey.cluster", "ValkeyCluster")}
 """The classes of ready clients of a cluster. Comparing their names needs no import."""
 
-LEAST_SERVERS = 3
+MIN_SERVERS = 3
 """The least number of servers of a quorum."""
 
 
@@ -108,9 +108,9 @@ def _quorum(clients: Sequence[Any], settings: BackendSettings) -> BackendFactory
     from fencedlock.backends.redis.quorum.backend import QuorumBackend
     from fencedlock.backends.redis.wire import Connector
 
-    if len(clients) < LEAST_SERVERS:
+    if len(clients) < MIN_SERVERS:
         raise ConfigurationError(
-            f"a quorum needs at least {LEAST_SERVERS} independent Redis servers, and there "
+            f"a quorum needs at least {MIN_SERVERS} independent Redis servers, and there "
             f"{'is' if len(clients) == 1 else 'are'} {len(clients)}: with fewer, no server may fail"
         )
     settings.refuse_replicas("a quorum, whose servers confirm each grant themselves")

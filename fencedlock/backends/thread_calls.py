@@ -19,7 +19,7 @@ from fencedlock.core.backend import (
 )
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendUnavailableError
-from fencedlock.runtime.client_state import LEAST_REQUEST_SECONDS
+from fencedlock.runtime.client_state import MIN_REQUEST_SECONDS
 
 RELEASE_ATTEMPTS = 2
 
@@ -99,7 +99,7 @@ class ThreadCalls:
                 return Busy()
             try:
                 answer = claim.bound.acquire(
-                    claim, join, min(timeout_seconds, max(left, LEAST_REQUEST_SECONDS))
+                    claim, join, min(timeout_seconds, max(left, MIN_REQUEST_SECONDS))
                 )
             except BackendUnavailableError:
                 self._failed_at = now_seconds()

@@ -42,8 +42,8 @@ LOOK_SECONDS = 0.002
 ELECTION_SECONDS = 3.0
 """How long a failover takes at most after the master was found to be silent."""
 
-MOST_TRIPS = 20
-LEAST_SLOW_SECONDS = 0.05
+MAX_TRIPS = 20
+MIN_SLOW_SECONDS = 0.05
 """A hand-over without a message takes at least so long, and so many round trips."""
 
 OK, WARNING, ERROR = "ok", "warning", "error"
@@ -131,7 +131,7 @@ def _use(client: Client, trip: float) -> Iterator[Finding]:
         yield Finding(ERROR, f"fencing tokens do not rise: {tokens}")
     fastest = min(seconds)
     text = f"a waiting client gets a lock {1000 * fastest:.1f} ms after its release"
-    if fastest > max(LEAST_SLOW_SECONDS, MOST_TRIPS * trip):
+    if fastest > max(MIN_SLOW_SECONDS, MAX_TRIPS * trip):
         yield Finding(
             WARNING,
             f"{text}, which is slow: the messages between clients do not arrive. Allow the user "

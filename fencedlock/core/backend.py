@@ -160,7 +160,7 @@ def not_on_quorum(feature: str) -> ConfigurationError:
 class Listener(Protocol):
     """Receives the messages that the server sends without a request."""
 
-    def doorbell(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
         """Record that a release has granted the lock to this claim."""
 
     def look_again(self, claim_id: str) -> None:
@@ -170,7 +170,7 @@ class Listener(Protocol):
         """
 
     def reconnected(self) -> None:
-        """Send a beat for every waiting claim now, because doorbells may have been missed."""
+        """Send a beat for every waiting claim now, because notifications may have been missed."""
 
     def maintain_by(self, at: float) -> None:
         """Have :meth:`Backend.maintain` called at this local time or earlier."""
@@ -190,7 +190,7 @@ class LoopCalls(Protocol):
     """
 
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        """Open the connection on which doorbells arrive, and wait for it until the timeout."""
+        """Open the connection on which notifications arrive, and wait for it until the timeout."""
 
     async def acquire(
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
@@ -236,7 +236,7 @@ class Backend(Protocol):
     """
     lock_delay_seconds: float
     """For how long a lock stays closed after a lease that has ended without a release."""
-    most_lease_seconds: float
+    max_lease_seconds: float
     """The longest lease for which the server remembers who holds a lock."""
     quarantine_seconds: float | None = None
     """For how long a server of a quorum does not count after a restart. None without a quorum.
@@ -294,7 +294,7 @@ class Backend(Protocol):
         """Take over, in a forked child, what the backend of the parent knows about tokens."""
 
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        """Open the connection on which doorbells arrive, and wait for it until the timeout.
+        """Open the connection on which notifications arrive, and wait for it until the timeout.
 
         Without this connection, waiters ask the server more often.
         """
@@ -309,12 +309,12 @@ class Backend(Protocol):
         """
         return
 
-    def wait(self, claim: Claim, bell: ThreadWaker, timeout_seconds: float) -> None:
-        """Let the calling thread sleep until the bell of its claim rings or until the timeout.
+    def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:
+        """Let the calling thread sleep until the wakeup of its claim is set or until the timeout.
 
         The backend may use the thread to read incoming messages meanwhile.
         """
-        bell.wait(timeout_seconds)
+        wakeup.wait(timeout_seconds)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         """Return the names of the locks that are held or waited for now."""

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from fencedlock.errors import ConfigurationError
 
-MOST_NAME_BYTES = 4096
+MAX_NAME_BYTES = 4096
 
 _NEVER_IN_NAMESPACES = re.compile(r"[%{}\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
@@ -29,9 +29,9 @@ def checked_name(name: str) -> str:
         raise ConfigurationError(
             f"a lock's name must be encodable as UTF-8, and {name!r} is not: {error.reason}"
         ) from None
-    if size > MOST_NAME_BYTES:
+    if size > MAX_NAME_BYTES:
         raise ConfigurationError(
-            f"a lock's name must not be longer than {MOST_NAME_BYTES} bytes in UTF-8, and this one "
+            f"a lock's name must not be longer than {MAX_NAME_BYTES} bytes in UTF-8, and this one "
             f"has {size}: use a digest"
         )
     return name
@@ -55,11 +55,11 @@ def encoded(name: str, needs_encoding: re.Pattern[str]) -> str:
     return needs_encoding.sub(lambda match: quote(match[0], safe=""), name)
 
 
-LEAST_TTL_SECONDS = 0.1
+MIN_TTL_SECONDS = 0.1
 
 
-MOST_TTL_SECONDS = 366 * 24 * 3600.0
-"""The longest lease, in seconds. The shortest is ``LEAST_TTL_SECONDS``."""
+MAX_TTL_SECONDS = 366 * 24 * 3600.0
+"""The longest lease, in seconds. The shortest is ``MIN_TTL_SECONDS``."""
 
 
 def checked_ttl(ttl: float) -> float:
@@ -67,7 +67,7 @@ def checked_ttl(ttl: float) -> float:
 
     Raises ConfigurationError if it is not a valid length.
     """
-    return checked_seconds("ttl", ttl, LEAST_TTL_SECONDS, MOST_TTL_SECONDS)
+    return checked_seconds("ttl", ttl, MIN_TTL_SECONDS, MAX_TTL_SECONDS)
 
 
 def checked_seconds(name: str, seconds: float, least: float, most: float) -> float:
@@ -93,7 +93,7 @@ def checked_max_hold(max_hold: float | None, lease_seconds: float) -> float | No
     """
     if max_hold is None:
         return None
-    return checked_seconds("max_hold", max_hold, lease_seconds, MOST_TTL_SECONDS)
+    return checked_seconds("max_hold", max_hold, lease_seconds, MAX_TTL_SECONDS)
 
 
 def checked_keep(keep: float, setting: str = "keep") -> float:
@@ -101,4 +101,4 @@ def checked_keep(keep: float, setting: str = "keep") -> float:
 
     Raises ConfigurationError if it is no number of seconds.
     """
-    return checked_seconds(setting, keep, 0.0, MOST_TTL_SECONDS)
+    return checked_seconds(setting, keep, 0.0, MAX_TTL_SECONDS)

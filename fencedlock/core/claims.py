@@ -39,9 +39,9 @@ which is 15 ms in a lease of 30 s.
 """
 
 NOT_OURS_REASON = (
-    "the server says that it is not held by us any more: somebody called force_release, or the "
-    "server has lost its data (a restart without persistence, a failover, FLUSHALL, an eviction), "
-    "or this process was stopped for longer than its lease"
+    "the server no longer lists this process as its holder. Likely causes: force_release(), a "
+    "server that lost its data (restart, failover, FLUSHALL, eviction), or a process that stood "
+    "still for longer than its lease"
 )
 
 CLOSED_REASON = "its client was closed"
@@ -94,7 +94,7 @@ is.
 """
 
 
-MOST_SPAN_SECONDS = 10.0
+MAX_SPAN_SECONDS = 10.0
 """The longest time, in seconds, for which a waiter counts as alive after its last beat. With a
 shorter lease, that is the length of the lease.
 """
@@ -174,7 +174,7 @@ class Claim:
     """
 
     # These are class attributes because every acquisition makes a claim, and few claims need them.
-    bell: Waker | None = None
+    wakeup: Waker | None = None
     """Wakes the claiming thread. None until the thread has to wait."""
     schedule: Schedule | None = None
     """The schedule of the heartbeat in which the claim stands."""
@@ -199,7 +199,7 @@ class Claim:
     """
     issued: int | None = None
     """The highest token that was issued when the server last answered "wait", or None if it has not
-    answered so. A valid doorbell has a higher token.
+    answered so. A valid notification has a higher token.
     """
     give_up_at: float = float("inf")
     """The local time at which a task stops waiting."""
@@ -211,8 +211,8 @@ class Claim:
     """The local time at which the lease of the present holder ends unless it is renewed."""
     detached: str = ""
     """The name on the server of the detached hold that is asked for. Empty if the lock is."""
-    doorbell: tuple[int, bool] | None = None
-    """The token and the ``abandoned`` of a doorbell that came before the answer "wait"."""
+    notification: tuple[int, bool] | None = None
+    """The token and the ``abandoned`` of a notification that came before the answer "wait"."""
 
     def __init__(
         self,
@@ -237,7 +237,7 @@ class Claim:
     def span_seconds(self) -> float:
         """The time for which the server counts the waiter as alive after its last beat."""
         # min() takes longer.
-        return self.lease_seconds if self.lease_seconds < MOST_SPAN_SECONDS else MOST_SPAN_SECONDS  # noqa: FURB136
+        return self.lease_seconds if self.lease_seconds < MAX_SPAN_SECONDS else MAX_SPAN_SECONDS  # noqa: FURB136
 
     @property
     def beat_every_seconds(self) -> float:
@@ -253,10 +253,10 @@ class Claim:
         """Return True while a thread waits for the claim."""
         return not self.closed
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wake the claiming thread if it sleeps."""
-        if self.bell is not None:
-            self.bell.ring()
+        if self.wakeup is not None:
+            self.wakeup.wake()
 
     def granted(self, answer: Grant) -> None:
         """Record a grant that the server has answered."""
@@ -265,16 +265,16 @@ class Claim:
     def waiting(self, answer: Waiting) -> None:
         """Record the answer "wait".
 
-        A doorbell that came before this answer is taken into account now.
+        A notification that came before this answer is taken into account now.
         """
         asked_at, issued, self.recheck_at = answer.asked_at, answer.issued, answer.recheck_at
         if self.issued is None or issued > self.issued:
             self.issued = issued
         self.alive_until = max(self.alive_until, asked_at + self.span_seconds * COUNTED_SHARE)
-        if self.doorbell is not None:
-            token, abandoned = self.doorbell
-            self.doorbell = None
-            self.rung(token, abandoned, asked_at)
+        if self.notification is not None:
+            token, abandoned = self.notification
+            self.notification = None
+            self.notified(token, abandoned, asked_at)
 
     def beat_answered(self, answer: ClaimAnswer | Exception) -> bool:
         """Record the answer to a beat. Return True if the owner has to look at the claim.
@@ -290,19 +290,20 @@ class Claim:
             self.must_ask = True
         return self.must_ask or self.grant is not None or self.recheck_at < recheck_before
 
-    def rung(self, token: int, abandoned: bool, now: float) -> None:
-        """Record a doorbell: take the grant, keep the doorbell, or have the thread ask the server.
+    def notified(self, token: int, abandoned: bool, now: float) -> None:
+        """Record a notification: take its grant, keep it, or have the thread ask the server.
 
-        The doorbell may be old: the grant may have ended, and another owner may hold the lock. So
-        its token has to be greater than all tokens that were issued when the server last answered
+        The notification may be old: the grant may have ended, and another owner may hold the lock.
+        So its token has to be greater than all tokens that were issued when the server last
+        answered
         "wait", and the server must still count this waiter as alive. If the server has not answered
-        yet, the doorbell is kept until it does. If the waiter may count as dead, the thread asks
-        the server.
+        yet, the notification is kept until it does. If the waiter may count as dead, the thread
+        asks the server.
         """
         if self.grant is not None:
             return
         if self.issued is None:
-            self.doorbell = (token, abandoned)
+            self.notification = (token, abandoned)
         elif token <= self.issued:
             return
         elif now < self.alive_until:
@@ -508,26 +509,26 @@ class Hold:
 class Waker(Protocol):
     """Wakes whoever waits until its claim is granted: a thread or a task."""
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wake it. If it does not sleep now, its next sleep ends at once."""
 
 
 class ThreadWaker(Waker, Protocol):
     """Wakes a thread."""
 
-    rung: bool
-    """True from a ring until the sleep that it interrupts has ended."""
+    woken: bool
+    """True from a wake-up until the sleep that it interrupts has ended."""
     alarm: Callable[[], object] | None
     """A function that wakes the thread if it sleeps by other means than :meth:`sleep`."""
 
     def nudge(self) -> None:
-        """Wake the thread without a ring, so that it checks the state of its claim."""
+        """Wake the thread without a wake-up, so that it checks the state of its claim."""
 
     def sleep(self, timeout_seconds: float) -> None:
-        """Sleep until a ring or a nudge, or until the timeout."""
+        """Sleep until a wake-up or a nudge, or until the timeout."""
 
     def wait(self, timeout_seconds: float) -> None:
-        """Sleep like :meth:`sleep`, and clear :attr:`rung` afterwards."""
+        """Sleep like :meth:`sleep`, and clear :attr:`woken` afterwards."""
 
 
 class Ticket(Protocol):

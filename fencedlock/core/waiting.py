@@ -16,7 +16,7 @@ from fencedlock.core.claims import Claim
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 FIRST_PAUSE_SECONDS = 0.02
-LONGEST_PAUSE_SECONDS = 1.0
+MAX_PAUSE_SECONDS = 1.0
 """The longest pause, in seconds. A pause is random, from 0 to a bound. The bound doubles with each
 failure, beginning with ``FIRST_PAUSE_SECONDS`` for no failure, up to this time.
 """
@@ -44,13 +44,13 @@ class Ask(NamedTuple):
 
 
 class Sleep(NamedTuple):
-    """Sleep until the bell of the claim rings, or until this local time. May return early."""
+    """Sleep until the wakeup of the claim is set, or until this local time. May return early."""
 
     until: float
 
 
 class Pause(NamedTuple):
-    """Sleep until the bell rings or until this local time, while the server does not answer."""
+    """Sleep until the wakeup is set or until this local time, while the server does not answer."""
 
     until: float
 
@@ -182,4 +182,4 @@ def _give_up_at(deadline: float, failing_since: float | None, outage_timeout: fl
 def pause_seconds(failures: int) -> float:
     """Return how many seconds to wait after this number of requests in a row without an answer."""
     # This is jitter and needs no secure random numbers.
-    return random.uniform(0, min(LONGEST_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2**failures))  # noqa: S311
+    return random.uniform(0, min(MAX_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2**failures))  # noqa: S311

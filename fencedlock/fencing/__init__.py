@@ -23,14 +23,14 @@ from __future__ import annotations
 from fencedlock.errors import ConfigurationError, StaleTokenError
 from fencedlock.token import FencingToken
 
-MOST_RESOURCE_BYTES = 2600
+MAX_RESOURCE_BYTES = 2600
 """The most bytes in UTF-8 that the name of a lock or resource may have.
 
 PostgreSQL can index no longer ones: its limit is 2704 bytes with overhead. MySQL's InnoDB can index
 longer ones.
 """
 
-MOST_TOKEN = 2**63 - 1
+MAX_TOKEN = 2**63 - 1
 """The highest value of a token: the highest number that a BIGINT holds."""
 
 
@@ -59,9 +59,9 @@ def checked_resource(token: FencingToken, resource: str | None) -> str:
 
 
 def _check_value(value: int) -> None:
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MOST_TOKEN:
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MAX_TOKEN:
         raise TypeError(
-            f"a token's value must be an int from 0 to {MOST_TOKEN}, not {value!r:.80}: present "
+            f"a token's value must be an int from 0 to {MAX_TOKEN}, not {value!r:.80}: present "
             "the token of a lock"
         )
 
@@ -77,9 +77,9 @@ def _check_name(what: str, name: str) -> None:
         raise ConfigurationError(
             f"a {what}'s name must be encodable as UTF-8, and {name!r} is not: {error.reason}"
         ) from None
-    if not 0 < size <= MOST_RESOURCE_BYTES or "\0" in name:
+    if not 0 < size <= MAX_RESOURCE_BYTES or "\0" in name:
         raise ConfigurationError(
-            f"for a store a {what}'s name must have 1 to {MOST_RESOURCE_BYTES} bytes in UTF-8, "
+            f"for a store a {what}'s name must have 1 to {MAX_RESOURCE_BYTES} bytes in UTF-8, "
             f"and no NUL: use a digest of {name!r:.80}"
         )
 

@@ -17,15 +17,15 @@ from fencedlock.token import FencingToken
 LIFE_SECONDS = 7 * 24 * 3600.0
 """The default life of a fence: 7 days, as long as a lock's last token is remembered by default."""
 
-LEAST_KEY_TTL_SECONDS = 0.001
-MOST_KEY_TTL_SECONDS = 1e12
+MIN_KEY_TTL_SECONDS = 0.001
+MAX_KEY_TTL_SECONDS = 1e12
 
 _SET = "return redis.call('SET', KEYS[1], unpack(ARGV))"
 _HSET = "return redis.call('HSET', KEYS[1], unpack(ARGV))"
 _DELETE = "return redis.call('DEL', unpack(KEYS))"
 _CHECK = "return redis.status_reply('OK')"
 _SLOT_ERRORS = {"RedisClusterException", "ValkeyClusterException", "ClusterCrossSlotError"}
-_MOST_UNPACKED = 7000
+_MAX_UNPACKED = 7000
 """The most values in one call. Lua's ``unpack`` can return fewer than 8000 values."""
 
 
@@ -82,11 +82,11 @@ class RedisFence:
         if ttl is not None and (
             isinstance(ttl, bool)
             or not isinstance(ttl, int | float)
-            or not LEAST_KEY_TTL_SECONDS <= ttl <= MOST_KEY_TTL_SECONDS
+            or not MIN_KEY_TTL_SECONDS <= ttl <= MAX_KEY_TTL_SECONDS
         ):
             raise ValueError(
-                f"ttl must be a number of seconds from {LEAST_KEY_TTL_SECONDS} to "
-                f"{MOST_KEY_TTL_SECONDS:.0e}, not {ttl!r}"
+                f"ttl must be a number of seconds from {MIN_KEY_TTL_SECONDS} to "
+                f"{MAX_KEY_TTL_SECONDS:.0e}, not {ttl!r}"
             )
         options = () if ttl is None else ("PX", round(ttl * 1000))
         self.script(_SET)(client, token, [key], [value, *options], resource=resource)
@@ -179,9 +179,9 @@ class RedisFence:
 
     @staticmethod
     def _raise_if_long(parts: Sequence[Any]) -> None:
-        if not 0 < len(parts) <= _MOST_UNPACKED:
+        if not 0 < len(parts) <= _MAX_UNPACKED:
             raise ValueError(
-                f"from 1 to {_MOST_UNPACKED} values can go into one call, not {len(parts)}: write "
+                f"from 1 to {_MAX_UNPACKED} values can go into one call, not {len(parts)}: write "
                 "them in several"
             )
 

@@ -355,7 +355,7 @@ def _next(steps: Steps, answer: Any) -> Statement | None:
         return None
 
 
-MOST_PORTABLE_CHARACTERS = 400
+MAX_PORTABLE_CHARACTERS = 400
 """The number of characters that a key column can hold in any database."""
 
 

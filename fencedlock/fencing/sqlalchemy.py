@@ -32,7 +32,7 @@ from fencedlock.fencing import NO_TRANSACTION, checked_resource
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import (
-    MOST_PORTABLE_CHARACTERS,
+    MAX_PORTABLE_CHARACTERS,
     Driver,
     Gives,
     PortableFence,
@@ -258,9 +258,9 @@ class SQLAlchemyFence:
         return Table(
             name,
             MetaData(),
-            Column("resource", String(MOST_PORTABLE_CHARACTERS), primary_key=True),
+            Column("resource", String(MAX_PORTABLE_CHARACTERS), primary_key=True),
             Column("token", BigInteger, nullable=False),
-            Column("lock_name", String(MOST_PORTABLE_CHARACTERS)),
+            Column("lock_name", String(MAX_PORTABLE_CHARACTERS)),
             schema=schema or None,
         )
 

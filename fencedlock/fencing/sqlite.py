@@ -10,7 +10,7 @@ from fencedlock.errors import ConfigurationError
 from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps, Style
 from fencedlock.token import FencingToken
 
-LEAST_VERSION = (3, 37)
+MIN_VERSION = (3, 37)
 """The first version of SQLite that has STRICT tables.
 
 In other tables a token that was bound as text would be greater than every number.
@@ -72,7 +72,7 @@ class SQLiteFence(SQLFence):
 
     def __init__(self, table: str = "fences") -> None:
         super().__init__(table)
-        if sqlite3.sqlite_version_info < LEAST_VERSION:
+        if sqlite3.sqlite_version_info < MIN_VERSION:
             raise ConfigurationError(
                 "SQLiteFence needs SQLite 3.37 or newer, and this Python has "
                 f"{sqlite3.sqlite_version}"

@@ -33,7 +33,7 @@ from fencedlock.errors import (
     WouldDeadlockError,
 )
 from fencedlock.runtime.client_state import (
-    LEAST_REQUEST_SECONDS,
+    MIN_REQUEST_SECONDS,
     ClientState,
     HandleSettings,
     Resource,
@@ -66,7 +66,7 @@ LISTENING_SECONDS = 1.0
 It goes on without the channel then, and asks the server more often.
 """
 
-LONGEST_SLEEP_SECONDS = 5.0
+MAX_SLEEP_SECONDS = 5.0
 """The time after which a waiting thread wakes and looks whether it runs in a copy of its process.
 
 A signal handler may have made the copy, and nobody wakes the copy's thread.
@@ -146,7 +146,7 @@ def ask(
         if join and not state.listening:
             began_at = now_seconds()
             state.listen(min(timeout_seconds, LISTENING_SECONDS))
-            timeout_seconds = max(LEAST_REQUEST_SECONDS, began_at + timeout_seconds - now_seconds())
+            timeout_seconds = max(MIN_REQUEST_SECONDS, began_at + timeout_seconds - now_seconds())
         # Whoever closes the client has set this before, and then looks for claims.
         state.claims[claim.id] = claim
         if state.closed:
@@ -191,7 +191,7 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     if state.closed:
         forget(state, hold)
         return False
-    if claim.bell is not None:  # it has waited, so the heartbeat may know it
+    if claim.wakeup is not None:  # it has waited, so the heartbeat may know it
         state.heartbeat.discard(claim)
     settings.latest = hold
     return True
@@ -215,7 +215,7 @@ def _wait(
 
 
 def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
-    """Go on, as this owner, with the hold that was detached with this secret."""
+    """Take over the detached hold of this secret, for this owner."""
     if not acquire(settings, owner, _NEVER, None, detached_by(secret)):
         raise no_such_hold(settings)
 
@@ -281,8 +281,8 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
 def withdraw_later(state: ClientState, claim: Claim) -> None:
     """Have the background remove the claim from the server."""
     action = partial(claim.bound.withdraw, claim)
-    state.heartbeat.undo(
-        f"the withdrawal of a claim on lock {claim.bound.name!r}", action, state.moot_at(claim)
+    state.heartbeat.clean_up(
+        f"the withdrawal of a claim on lock {claim.bound.name!r}", action, state.expires_at(claim)
     )
 
 
@@ -334,13 +334,13 @@ class ThreadWait:
     ) -> None:
         self._state = state
         self._claim = claim
-        self._bell = claim.bell = Bell()
+        self._wakeup = claim.wakeup = Wakeup()
         state.claims[claim.id] = claim
         self._deadline = deadline
         self._cancel = cancel
         # A wait without a limit is interrupted once, to look whether this thread waits for itself.
         self._longest_sleep_seconds: float = (
-            SUSPICION_SECONDS if deadline == _NEVER else LONGEST_SLEEP_SECONDS
+            SUSPICION_SECONDS if deadline == _NEVER else MAX_SLEEP_SECONDS
         )
 
     def for_grant(self, outcome: Outcome) -> Grant | None:
@@ -356,11 +356,11 @@ class ThreadWait:
                 if grant is not None:
                     return grant
             return self._take_steps(outcome)
-        self._cancel._attach(self._bell)
+        self._cancel._attach(self._wakeup)
         try:
             return self._take_steps(outcome)
         finally:
-            self._cancel._detach(self._bell)
+            self._cancel._detach(self._wakeup)
 
     def _sleep_once(self, answer: Waiting) -> Grant | None:
         """Sleep after the answer "wait", and return the grant if it has come by then.
@@ -411,7 +411,7 @@ class ThreadWait:
         elif isinstance(step, KeepPlace):
             state.heartbeat.add(claim, 0.0)
         elif isinstance(step, Pause):
-            self._bell.wait(step.until - now_seconds())
+            self._wakeup.wait(step.until - now_seconds())
             self._raise_if_ended()
         else:
             tell_who_holds(state, claim, self._deadline)
@@ -422,9 +422,9 @@ class ThreadWait:
         if self._cancel is not None or state.closed or state.at_exit:
             self._raise_if_ended()
         seconds, longest = until - now_seconds(), self._longest_sleep_seconds
-        state.backend.wait(claim, self._bell, seconds if seconds < longest else longest)  # noqa: FURB136
+        state.backend.wait(claim, self._wakeup, seconds if seconds < longest else longest)  # noqa: FURB136
         if longest == SUSPICION_SECONDS and claim.grant is None:
-            self._longest_sleep_seconds = LONGEST_SLEEP_SECONDS
+            self._longest_sleep_seconds = MAX_SLEEP_SECONDS
             raise_if_held_by_another_client(state, claim)
         self._raise_if_copied()
         if self._cancel is not None or state.closed or state.at_exit:
@@ -463,31 +463,32 @@ def tell_who_holds(state: ClientState, claim: Claim, deadline: float) -> None:
     log_long_wait(claim, info)
 
 
-class Bell:
+class Wakeup:
     """Wakes one sleeping thread.
 
-    A ring before the sleep is not lost, and several rings count as one.
+    A wake-up before the sleep is not lost, and several count as one.
 
-    The bell is a bare lock, because that wakes its waiter with less work than ``threading.Event``.
+    The wakeup is a bare lock, because that wakes its waiter with less work than
+    ``threading.Event``.
     """
 
-    __slots__ = ("_lock", "alarm", "rung")
+    __slots__ = ("_lock", "alarm", "woken")
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._lock.acquire()
-        self.rung: bool = False
-        """True from a ring until the sleep that it interrupts has ended."""
+        self.woken: bool = False
+        """True from a wake-up until the sleep that it interrupts has ended."""
         self.alarm: Callable[[], object] | None = None
         """A function that wakes the thread if it sleeps by other means than :meth:`sleep`."""
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wake the thread. If it does not sleep now, its next sleep ends at once."""
-        self.rung = True
+        self.woken = True
         self.nudge()
 
     def nudge(self) -> None:
-        """Wake the thread without a ring, so that it checks the state of its claim."""
+        """Wake the thread without a wake-up, so that it checks the state of its claim."""
         try:
             self._lock.release()
         except RuntimeError:
@@ -497,14 +498,14 @@ class Bell:
             alarm()
 
     def sleep(self, timeout_seconds: float) -> None:
-        """Sleep until a ring or a nudge, or until the timeout."""
+        """Sleep until a wake-up or a nudge, or until the timeout."""
         if timeout_seconds > 0:
             self._lock.acquire(timeout=min(timeout_seconds, threading.TIMEOUT_MAX))
 
     def wait(self, timeout_seconds: float) -> None:
-        """Sleep like :meth:`sleep`, and clear :attr:`rung` afterwards."""
+        """Sleep like :meth:`sleep`, and clear :attr:`woken` afterwards."""
         self.sleep(timeout_seconds)
-        self.rung = False
+        self.woken = False
 
 
 class Cancellation:
@@ -517,7 +518,7 @@ class Cancellation:
 
     def __init__(self) -> None:
         # There is no mutex, because a signal handler may call cancel() at any moment.
-        self._bells: set[Bell] = set()
+        self._wakeups: set[Wakeup] = set()
         self._cancelled = False
 
     @property
@@ -531,19 +532,19 @@ class Cancellation:
         They raise AcquireCancelledError.
         """
         self._cancelled = True
-        for bell in self._bells.copy():
-            bell.ring()
+        for wakeup in self._wakeups.copy():
+            wakeup.wake()
 
     def raise_if_cancelled(self, name: str) -> None:
         """Raise AcquireCancelledError for the lock of this name if :meth:`cancel` was called."""
         if self._cancelled:
             raise AcquireCancelledError(f"the acquisition of {name!r} was cancelled", lock=name)
 
-    def _attach(self, bell: Bell) -> None:
-        self._bells.add(bell)
+    def _attach(self, wakeup: Wakeup) -> None:
+        self._wakeups.add(wakeup)
 
-    def _detach(self, bell: Bell) -> None:
-        self._bells.discard(bell)
+    def _detach(self, wakeup: Wakeup) -> None:
+        self._wakeups.discard(wakeup)
 
 
 SUSPICION_SECONDS = 0.1

@@ -28,7 +28,7 @@ REQUEST_SHARE_OF_LEASE = 0.3
 So a failed request leaves time for another one.
 """
 
-LEAST_REQUEST_SECONDS = 0.1
+MIN_REQUEST_SECONDS = 0.1
 """The shortest time that a request of a waiting caller may take, however short the timeout is.
 
 So ``acquire(timeout=1e-6)`` takes a free lock.
@@ -96,7 +96,7 @@ class ClientState:
 
     def raise_if_forgotten(self, lease_seconds: float) -> None:
         """Raise ConfigurationError if the server would forget a holder before its lease ends."""
-        if lease_seconds > self.backend.most_lease_seconds:
+        if lease_seconds > self.backend.max_lease_seconds:
             raise ConfigurationError(
                 f"the server would forget who holds a lock before its lease of {lease_seconds:g} s "
                 "ends: give all clients a token_memory that is longer than ttl and lock_delay"
@@ -133,10 +133,10 @@ class ClientState:
         """Return how long a request of a claim may wait whose caller gives up at ``deadline``."""
         return min(
             self.request_seconds(claim.lease_seconds),
-            max(LEAST_REQUEST_SECONDS, deadline - now_seconds()),
+            max(MIN_REQUEST_SECONDS, deadline - now_seconds()),
         )
 
-    def moot_at(self, target: Claim | Hold) -> Callable[[], float]:
+    def expires_at(self, target: Claim | Hold) -> Callable[[], float]:
         """Return a function that tells when the server has forgotten the target by itself."""
         return partial(self.backend.forgets_at, target, now_seconds())
 
@@ -150,7 +150,7 @@ class ClientState:
         self.backend.listen(self, timeout_seconds)
         self.listening = True
 
-    def doorbell(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
         """Record that a release has granted the lock to this claim.
 
         If nobody waits for the claim any more, it has been withdrawn, or will be.
@@ -159,8 +159,8 @@ class ClientState:
             claim = self.claims.get(claim_id)
             if claim is None or claim.closed:
                 return
-            claim.rung(token, abandoned, now_seconds())
-        claim.ring()
+            claim.notified(token, abandoned, now_seconds())
+        claim.wake()
 
     def beat_answered(self, claim: Claim, answer: ClaimAnswer | Exception) -> bool:
         """Record the answer to a beat, and wake the waiter if it has to look.
@@ -170,9 +170,9 @@ class ClientState:
         with self.mutex:
             if claim.closed or claim.grant is not None:
                 return False
-            ring = claim.beat_answered(answer)
-        if ring:
-            claim.ring()
+            must_look = claim.beat_answered(answer)
+        if must_look:
+            claim.wake()
         return True
 
     def look_again(self, claim_id: str) -> None:
@@ -191,7 +191,7 @@ class ClientState:
             with self.mutex:
                 claim.must_ask = True
             if not claim.closed:
-                claim.ring()
+                claim.wake()
         if not claims:
             with self.mutex:
                 for hold in self.heartbeat.holds():

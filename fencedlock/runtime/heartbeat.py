@@ -32,32 +32,33 @@ from fencedlock.runtime.threads import Worker, interpreter_ends
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
-LONGEST_RETRY_SECONDS = 1.0
-LEAST_SPARE_SECONDS = 0.02
-LONGEST_SLEEP_SECONDS = 3600.0
+MAX_RETRY_SECONDS = 1.0
+MIN_SPARE_SECONDS = 0.02
+MAX_SLEEP_SECONDS = 3600.0
 
 TELL_SECONDS = 0.03
 """The time after which the server learns of a new depth. A nested call that ends sooner saves that.
 """
 
-UNDO_SLICE_SECONDS = 0.05
-"""The longest time, in seconds, that undos take in one round, so that beats are sent between them.
+CLEANUP_SLICE_SECONDS = 0.05
+"""The longest time, in seconds, that cleanups take in one round, so that beats are sent between
+them.
 """
 
-MOST_UNDOS = 1000
-"""The largest number of undos that are kept. If there are more, the oldest is given up, because its
-lease ends soonest.
+MAX_CLEANUPS = 1000
+"""The largest number of cleanups that are kept. If there are more, the oldest is given up, because
+its lease ends soonest.
 """
 
 RETRY_SECONDS = 0.25
-"""The pause after an undo that failed."""
+"""The pause after a cleanup that failed."""
 
 EARLY_SHARE = 0.1
 """The share of its delay by which a beat may be sent early, together with a beat that is due. One
 exchange for many beats costs less than many exchanges.
 """
 
-MOST_AT_ONCE = 2000
+MAX_AT_ONCE = 2000
 """The largest number of beats of one schedule in a round. After that the others have their turn."""
 
 _Target = TypeVar("_Target", Hold, Claim)
@@ -82,7 +83,7 @@ class Heartbeat:
         self._schedules = Schedules()
         self._untold: dict[Hold, float] = {}
         """The holds whose depth the server may have to learn, with the local time for that."""
-        self._undos = Undos()
+        self._cleanups = Cleanups()
         self._wake_at = float("inf")
         self._mailbox: SimpleQueue[list[Hold] | Deadline | Dropped | None] = SimpleQueue()
         self.dropped: Callable[[Dropped], None] = self._mailbox.put
@@ -153,14 +154,14 @@ class Heartbeat:
             with suppress(RuntimeError):  # no thread can be started any more
                 self.start()
 
-    def undo(
-        self, what: str, action: Callable[[float], object], moot_at: Callable[[], float]
+    def clean_up(
+        self, what: str, action: Callable[[float], object], expires_at: Callable[[], float]
     ) -> None:
         """Repeat an action in the background until it succeeds or the lease has ended by itself.
 
         ``what`` names the action in the log. The action receives the request timeout in seconds.
         """
-        self._undos.add(what, action, moot_at)
+        self._cleanups.add(what, action, expires_at)
         if not self._worker.running:
             self.start()
         self._mailbox.put(None)
@@ -180,7 +181,7 @@ class Heartbeat:
         self._mailbox.put(deadline)
 
     def stop(self, deadline: Deadline) -> None:
-        """End the thread, after one more try of each undo until the deadline.
+        """End the thread, after one more try of each cleanup until the deadline.
 
         The calling thread makes these tries itself if it is that thread, or if that thread was
         never started.
@@ -190,7 +191,7 @@ class Heartbeat:
             self._mailbox.put(None)
             self.wait(deadline)
         else:
-            self._retry_undos(deadline.at)
+            self._retry_cleanups(deadline.at)
 
     def wait(self, deadline: Deadline) -> None:
         """Wait until the thread has ended, if it was started."""
@@ -228,7 +229,7 @@ class Heartbeat:
             try:
                 self._take_mail(self._wake_at - now_seconds())
                 if self._stop_by is not None:
-                    self._retry_undos(self._stop_by.at)
+                    self._retry_cleanups(self._stop_by.at)
                     return
                 now = now_seconds()
                 with self._mutex:
@@ -236,7 +237,7 @@ class Heartbeat:
                 due += [hold for hold in self._take_untold(now) if hold not in due]
                 self._guarded(self._renew, [hold for hold in due if isinstance(hold, Hold)])
                 self._guarded(self._beat, [claim for claim in due if isinstance(claim, Claim)])
-                self._retry_undos(now_seconds() + UNDO_SLICE_SECONDS)
+                self._retry_cleanups(now_seconds() + CLEANUP_SLICE_SECONDS)
                 if not checked:
                     checked = True
                     self._warn_of_settings()
@@ -267,7 +268,7 @@ class Heartbeat:
         """Return how many seconds something other than a beat may take."""
         return min(
             self._state.backend.request_timeout_seconds,
-            max(LEAST_SPARE_SECONDS, (self._next_beat_at() - now_seconds()) / 2),
+            max(MIN_SPARE_SECONDS, (self._next_beat_at() - now_seconds()) / 2),
         )
 
     def _next_beat_at(self) -> float:
@@ -278,7 +279,7 @@ class Heartbeat:
     def _next_due(self, maintain_at: float | None, planned_at: float) -> float:
         """Return the local time at which the thread has to wake."""
         untold_at = min(list(self._untold.values()), default=float("inf"))
-        due = min(self._schedules.next_due(), self._undos.due, untold_at)
+        due = min(self._schedules.next_due(), self._cleanups.due, untold_at)
         if maintain_at is not None:
             due = min(due, maintain_at)
         if planned_at > now_seconds():
@@ -289,7 +290,7 @@ class Heartbeat:
 
     def _take_mail(self, timeout_seconds: float) -> None:
         try:
-            mail = self._mailbox.get(timeout=min(LONGEST_SLEEP_SECONDS, max(0.0, timeout_seconds)))
+            mail = self._mailbox.get(timeout=min(MAX_SLEEP_SECONDS, max(0.0, timeout_seconds)))
             while True:
                 if isinstance(mail, Deadline):
                     self._close_client(mail)
@@ -332,7 +333,7 @@ class Heartbeat:
                     text = "a beat for lock %r failed; trying again until its lease ends: %s"
                     logger.warning(text, hold.bound.name, answer)
                 beat_failed(self._state, hold)
-                retry_seconds = min(LONGEST_RETRY_SECONDS, hold.lease_seconds / 10)
+                retry_seconds = min(MAX_RETRY_SECONDS, hold.lease_seconds / 10)
                 self.add(hold, min(retry_seconds, max(0.0, hold.deadline - now)))
             else:
                 report_lost(self._state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
@@ -389,56 +390,56 @@ class Heartbeat:
         ends = [head.deadline if isinstance(head, Hold) else head.alive_until for head in heads]
         least_left = min((end for end in ends if end > now), default=float("inf")) - now
         return min(
-            self._state.request_seconds(lease_seconds), max(LEAST_SPARE_SECONDS, least_left / 2)
+            self._state.request_seconds(lease_seconds), max(MIN_SPARE_SECONDS, least_left / 2)
         )
 
-    def _retry_undos(self, until: float) -> None:
-        """Try the undos one after another.
+    def _retry_cleanups(self, until: float) -> None:
+        """Try the cleanups one after another.
 
         Stop at the local time ``until``, or when the server does not answer. Unless the thread is
         to end, stop also when a beat is due.
         """
-        if now_seconds() < self._undos.due and self._stop_by is None:
+        if now_seconds() < self._cleanups.due and self._stop_by is None:
             return
-        self._undos.retry(
+        self._cleanups.retry(
             until,
             lambda now: self._stop_by is None and self._next_beat_at() <= now,
             lambda now: min(
                 self._spare_seconds()
                 if self._stop_by is None
-                else max(LEAST_SPARE_SECONDS, until - now),
+                else max(MIN_SPARE_SECONDS, until - now),
                 self._state.backend.request_timeout_seconds,
             ),
         )
 
 
 @dataclass(slots=True)
-class _Undo:
+class _Cleanup:
     what: str
     action: Callable[[float], object]
     """Receives the request timeout in seconds."""
-    moot_at: Callable[[], float]
+    expires_at: Callable[[], float]
     """Returns the local time at which the server has forgotten by itself what is to be undone."""
 
 
-class Undos:
+class Cleanups:
     """The actions that are still to be done, in order. Any thread may add one, without a mutex."""
 
     def __init__(self) -> None:
-        self._undos: deque[_Undo] = deque()
+        self._cleanups: deque[_Cleanup] = deque()
         self._retry_at = 0.0
 
     def __len__(self) -> int:
-        return len(self._undos)
+        return len(self._cleanups)
 
     def add(
-        self, what: str, action: Callable[[float], object], moot_at: Callable[[], float]
+        self, what: str, action: Callable[[float], object], expires_at: Callable[[], float]
     ) -> None:
         """Add an action, which receives the request timeout. ``what`` names it in the log."""
-        self._undos.append(_Undo(what, action, moot_at))
-        while len(self._undos) > MOST_UNDOS:
+        self._cleanups.append(_Cleanup(what, action, expires_at))
+        while len(self._cleanups) > MAX_CLEANUPS:
             try:
-                given_up = self._undos.popleft()
+                given_up = self._cleanups.popleft()
             except IndexError:
                 break
             logger.debug(
@@ -449,7 +450,7 @@ class Undos:
     @property
     def due(self) -> float:
         """The local time at which the next one is to be tried, infinity if there is none."""
-        return self._retry_at if self._undos else float("inf")
+        return self._retry_at if self._cleanups else float("inf")
 
     def retry(
         self,
@@ -462,31 +463,33 @@ class Undos:
         Stop at the local time ``until``, if ``must_stop`` says so at the present time, or when the
         server does not answer. ``timeout_seconds`` returns the request timeout at the present time.
         """
-        kept: list[_Undo] = []
-        while self._undos:
+        kept: list[_Cleanup] = []
+        while self._cleanups:
             try:
-                undo = self._undos.popleft()
+                cleanup = self._cleanups.popleft()
             except IndexError:
                 break
             now = now_seconds()
-            if now >= undo.moot_at():
+            if now >= cleanup.expires_at():
                 continue
             if now >= until or must_stop(now):
-                self._undos.appendleft(undo)
+                self._cleanups.appendleft(cleanup)
                 break
             try:
-                undo.action(timeout_seconds(now))
+                cleanup.action(timeout_seconds(now))
             except FencedLockError as error:
-                logger.debug("%s failed, trying again until its lease ends: %s", undo.what, error)
-                kept.append(undo)
+                logger.debug(
+                    "%s failed, trying again until its lease ends: %s", cleanup.what, error
+                )
+                kept.append(cleanup)
                 if isinstance(error, BackendUnavailableError):
                     self._retry_at = now_seconds() + RETRY_SECONDS
                     break
             except Exception:
-                logger.exception("unexpected error in %s", undo.what)
+                logger.exception("unexpected error in %s", cleanup.what)
         if kept and now_seconds() >= self._retry_at:
             self._retry_at = now_seconds() + RETRY_SECONDS
-        self._undos.extend(kept)
+        self._cleanups.extend(kept)
 
 
 class Schedule(dict[Any, float]):
@@ -573,7 +576,7 @@ class Schedules:
             due: list[Any] = []
             for target, due_at in schedule.items():
                 latest = now + EARLY_SHARE * delay_seconds if due else now
-                if due_at > latest or len(due) == MOST_AT_ONCE:
+                if due_at > latest or len(due) == MAX_AT_ONCE:
                     break
                 due.append(target)
             for target in due:

@@ -124,7 +124,7 @@ def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[
         raise
     except BaseException:
         forget(state, hold)
-        _undo(state, hold, partial(hold.bound.force_release, hold.token))
+        _clean_up(state, hold, partial(hold.bound.force_release, hold.token))
         raise
 
 
@@ -190,22 +190,22 @@ def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
         elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
             # The server may not know how short the lease was, or beats without an answer have
             # renewed it.
-            _undo(state, hold, partial(hold.bound.force_release, hold.token))
+            _clean_up(state, hold, partial(hold.bound.force_release, hold.token))
         return error
     return None
 
 
 def _release_later(state: ClientState, hold: Hold) -> None:
-    _undo(state, hold, partial(hold.bound.release, hold))
+    _clean_up(state, hold, partial(hold.bound.release, hold))
 
 
-def _undo(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
+def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
     """Have the heartbeat release the hold by this action, until its lease has ended."""
-    moot_at = state.moot_at(hold)
-    state.heartbeat.undo(
+    expires_at = state.expires_at(hold)
+    state.heartbeat.clean_up(
         f"the release of lock {hold.bound.name!r}",
         action,
-        lambda: max(moot_at(), hold.lasts_until, hold.closed_until),
+        lambda: max(expires_at(), hold.lasts_until, hold.closed_until),
     )
 
 
@@ -300,10 +300,10 @@ def raise_if_lost(state: ClientState, hold: Hold) -> None:
 
 def lost_error(hold: Hold) -> LockLostError:
     """Return the error for a lost hold."""
+    reason, likely, causes = hold.reason.partition(". Likely causes")
     return LockLostError(
-        f"lock {hold.bound.name!r} was lost while held: {hold.reason}. Somebody else may have held "
-        f"it meanwhile: what was written without a check of token {hold.fencing_token} needs to be "
-        "looked at",
+        f"lock {hold.bound.name!r} was lost while held (token {hold.token}): {reason}. Review "
+        f"writes that did not check the token{likely}{causes}",
         lock=hold.bound.name,
         token=hold.fencing_token,
         owner=hold.claim_id,
@@ -331,7 +331,9 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
         if state.backend.lock_delay_seconds:
             hold.leave_to(LOST, state.backend.lock_delay_seconds, now_seconds())
             end = partial(hold.bound.release, hold)
-        state.heartbeat.undo(f"the end of lost lock {hold.bound.name!r}", end, state.moot_at(hold))
+        state.heartbeat.clean_up(
+            f"the end of lost lock {hold.bound.name!r}", end, state.expires_at(hold)
+        )
 
 
 def beat_failed(state: ClientState, hold: Hold) -> None:
@@ -387,7 +389,7 @@ def report_deadline_passed(state: ClientState, hold: Hold, now: float) -> None:
     report_lost(state, hold, LeaseEvent.DEADLINE_PASSED, reason)
 
 
-def deepen(state: ClientState, hold: Hold) -> None:
+def acquire_nested(state: ClientState, hold: Hold) -> None:
     """Add one level for a nested acquire, without I/O. Raises LockLostError if the lease has ended.
 
     The lease is ours by the local clock, so the server need not be asked. It learns of the depth
@@ -416,7 +418,7 @@ def _prove_life(state: ClientState, hold: Hold) -> None:
         state.heartbeat.add(hold, 0.0)
 
 
-def undeepen(state: ClientState, hold: Hold) -> None:
+def release_nested(state: ClientState, hold: Hold) -> None:
     """Take away one level for a nested release, without I/O.
 
     Raises LockLostError if the lease has ended, so that a loss is reported at once and not only at

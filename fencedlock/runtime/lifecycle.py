@@ -18,7 +18,7 @@ from fencedlock.runtime.interrupts import wait_without_mutexes
 from fencedlock.runtime.owners import Owner, current_owner
 from fencedlock.runtime.process import become_own, in_child
 from fencedlock.runtime.reporting import Calls
-from fencedlock.runtime.threads import finish_births
+from fencedlock.runtime.threads import wait_for_starting_threads
 
 SESSION_SECONDS = 0.5
 """How long closing waits for an event loop to close its connections."""
@@ -68,7 +68,7 @@ class LockTable(ClientState):
         self._begin_again()
         # If a signal handler has forked in the middle of a wait, the child's thread claims anew.
         for claim in waiting:
-            claim.ring()
+            claim.wake()
 
     def _begin_again(self) -> None:
         before = self.backend
@@ -149,7 +149,7 @@ class LockTable(ClientState):
         reachable = True
         for claim in list(self.claims.values()):
             reachable = give_up(self, claim, reachable=reachable and deadline.left() > 0)
-            claim.ring()
+            claim.wake()
         for hold in self.heartbeat.holds():
             reachable = release_quickly(self, hold, deadline, self._closer, reachable=reachable)
         # What is left is being released by its owner just now, who needs a connection.
@@ -196,7 +196,7 @@ A table outlives its client while its threads run.
 
 
 # Exit handlers run in the reverse order, so this one comes after release_all.
-atexit.register(finish_births)
+atexit.register(wait_for_starting_threads)
 
 
 @atexit.register

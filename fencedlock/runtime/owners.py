@@ -21,7 +21,7 @@ from fencedlock.core.claims import Hold
 from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.process import in_child
 
-MOST_TASK_NAME = 40
+MAX_TASK_NAME = 40
 """The number of characters of a task's name that others are told."""
 
 
@@ -115,7 +115,7 @@ class TaskOwner(Owner):
     def __init__(self, task: Any) -> None:
         self._name: str = task.get_name()
         self._task = weakref.ref(task)
-        shown = ascii(self._name)[1:-1].replace(" ", "_")[:MOST_TASK_NAME]
+        shown = ascii(self._name)[1:-1].replace(" ", "_")[:MAX_TASK_NAME]
         thread = this_thread.owner
         super().__init__(f"{thread.holder}/{shown}")
         self.thread: Owner | None = thread

@@ -18,10 +18,10 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 
 _T = TypeVar("_T")
 
-_births: set[threading.Lock] = set()
+_starting: set[threading.Lock] = set()
 """A mutex for each thread that was asked for and does not run yet. The thread releases it."""
 
-BIRTH_SECONDS: float = 5.0
+START_SECONDS: float = 5.0
 """The longest time, in seconds, that the end of the interpreter waits for a thread to begin."""
 
 
@@ -38,7 +38,7 @@ def interpreter_ends() -> bool:
     return _ending
 
 
-def finish_births() -> None:
+def wait_for_starting_threads() -> None:
     """Wait until each worker that was asked for runs, because the interpreter is about to end.
 
     From now on, no worker starts, because the interpreter might end while it begins.
@@ -48,16 +48,16 @@ def finish_births() -> None:
     """
     global _ending
     _ending = True
-    deadline = Deadline(BIRTH_SECONDS)
-    for birth in list(_births):
-        birth.acquire(timeout=deadline.left())
+    deadline = Deadline(START_SECONDS)
+    for started in list(_starting):
+        started.acquire(timeout=deadline.left())
 
 
-def forget_births() -> None:
+def forget_starting_threads() -> None:
     """Forget the threads that the original of this process was about to start, and its end."""
     global _ending
     _ending = False
-    _births.clear()
+    _starting.clear()
 
 
 def _may_write(_record: logging.LogRecord) -> bool:
@@ -100,15 +100,15 @@ class Worker:
         """
         global _ending
         if not self._asked:
-            birth = threading.Lock()
-            birth.acquire()
+            started = threading.Lock()
+            started.acquire()
             try:
-                _births.add(birth)
+                _starting.add(started)
                 if _ending:
                     raise RuntimeError("can't start new thread: the interpreter ends")
-                _thread.start_new_thread(self._begin, (birth,))
+                _thread.start_new_thread(self._begin, (started,))
             except BaseException as error:
-                _births.discard(birth)
+                _starting.discard(started)
                 # Python 3.12 and newer refuse it in all exit handlers, also in those before ours.
                 _ending = _ending or "interpreter shutdown" in str(error)
                 raise
@@ -132,7 +132,7 @@ class Worker:
         """
         return not self.started or self.is_current() or self.ended.wait(timeout_seconds)
 
-    def _begin(self, birth: threading.Lock) -> None:
+    def _begin(self, started: threading.Lock) -> None:
         done = not self._role.acquire(blocking=False)
         try:
             if not done:
@@ -142,8 +142,8 @@ class Worker:
         except RuntimeError:
             pass  # no second thread can be started now, so this one does the work
         finally:
-            _births.discard(birth)
-            birth.release()
+            _starting.discard(started)
+            started.release()
         if not done:
             self._work()
 

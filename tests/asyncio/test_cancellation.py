@@ -60,14 +60,14 @@ async def between_packet_and_answer(scene: Scene) -> None:
     await cancelled(task)
 
 
-async def between_answer_and_doorbell(scene: Scene) -> None:
+async def between_answer_and_notification(scene: Scene) -> None:
     async with scene.other:
         task = scene.start()
         await waiting(scene.other, 1)
         await cancelled(task)
 
 
-async def doorbell_and_then_cancellation(scene: Scene) -> None:
+async def notification_and_then_cancellation(scene: Scene) -> None:
     await scene.other.acquire()
     task = scene.start()
     await waiting(scene.other, 1)
@@ -76,7 +76,7 @@ async def doorbell_and_then_cancellation(scene: Scene) -> None:
     await cancelled(task)
 
 
-async def cancellation_and_then_doorbell(scene: Scene) -> None:
+async def cancellation_and_then_notification(scene: Scene) -> None:
     await scene.other.acquire()
     task = scene.start()
     await waiting(scene.other, 1)
@@ -133,9 +133,9 @@ async def cancelled(task: asyncio.Task[None]) -> None:
 CASES: list[Callable[[Scene], Awaitable[None]]] = [
     before_the_first_packet,
     between_packet_and_answer,
-    between_answer_and_doorbell,
-    doorbell_and_then_cancellation,
-    cancellation_and_then_doorbell,
+    between_answer_and_notification,
+    notification_and_then_cancellation,
+    cancellation_and_then_notification,
     in_a_nested_acquire,
     in_the_release,
     by_a_timeout,

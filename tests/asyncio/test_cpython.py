@@ -62,11 +62,11 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
 
         @property
         def _waiters(self) -> list[Any]:
-            return [claim.bell._sleep for claim in self._claims() if claim.bell._sleep]
+            return [claim.wakeup._sleep for claim in self._claims() if claim.wakeup._sleep]
 
         def _claims(self) -> list[Any]:
             claims: list[Any] = list(client._table.claims.values())
-            return [claim for claim in claims if claim.bound.name == self.name and claim.bell]
+            return [claim for claim in claims if claim.bound.name == self.name and claim.wakeup]
 
         async def is_quiet(self) -> bool:
             """Return True if the server and the tasks agree on who holds and who waits."""

@@ -251,7 +251,7 @@ def test_the_first_tasks_of_a_loop_stand_in_the_order_in_which_they_asked(
     backend: LockServer,
     name: str,
 ) -> None:
-    """Some ask before the channel for doorbells is open, and others after that."""
+    """Some ask before the channel for notifications is open, and others after that."""
     holder, order = connect(backend.url, ttl=10).RLock(name), []
 
     async def visit(number: int) -> None:

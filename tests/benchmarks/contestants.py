@@ -80,7 +80,7 @@ def py_redis_semaphore(port: int, name: str) -> Lock:
 
 
 def fifo_lock(port: int, name: str) -> Lock:
-    """A lock for asyncio with a strict queue, a doorbell for each waiter and a fencing token.
+    """A lock for asyncio with a strict queue, a notification for each waiter and a fencing token.
 
     Each process has one event loop.
     """

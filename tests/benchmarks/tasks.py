@@ -123,7 +123,7 @@ async def redis_asyncio_of_many(path: str) -> Make:
 
 
 async def fifo_lock(path: str) -> Make:
-    """Has a strict queue and a doorbell for each waiter."""
+    """Has a strict queue and a notification for each waiter."""
     import redis.asyncio
     import redis_fifo_lock
 

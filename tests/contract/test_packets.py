@@ -470,13 +470,15 @@ class TestBeatsGoOn:
             self.survives(healthy, 3)
             wire.rule = lambda request: None
 
-    def test_after_an_undo_that_is_refused(self, remote: fencedlock.Client) -> None:
+    def test_after_a_cleanup_that_is_refused(self, remote: fencedlock.Client) -> None:
         def refuse(timeout_seconds: float) -> None:
             raise BackendError("WRONGTYPE")
 
         done = threading.Event()
-        remote._table.heartbeat.undo("one that is refused", refuse, lambda: time.monotonic() + 5)
-        remote._table.heartbeat.undo(
+        remote._table.heartbeat.clean_up(
+            "one that is refused", refuse, lambda: time.monotonic() + 5
+        )
+        remote._table.heartbeat.clean_up(
             "one that works", lambda timeout_seconds: done.set(), lambda: time.monotonic() + 5
         )
         assert done.wait(10)

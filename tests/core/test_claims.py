@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from fencedlock.core.backend import Waiting
-from fencedlock.core.claims import MOST_SPAN_SECONDS, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock.core.claims import MAX_SPAN_SECONDS, Claim, Hold, LeaseEvent, LeaseState
 from tests.core.conftest import LEASE_SECONDS
 
 
@@ -25,7 +25,7 @@ class TestMessagesOfGrants:
         self, claim: Claim
     ) -> None:
         waits(claim, 10.0, issued=5)
-        claim.rung(6, abandoned=True, now=12.0)
+        claim.notified(6, abandoned=True, now=12.0)
         assert claim.grant == (6, 10.0 + LEASE_SECONDS, True, True)
 
     @pytest.mark.parametrize("token", [4, 5])
@@ -33,7 +33,7 @@ class TestMessagesOfGrants:
         self, claim: Claim, token: int
     ) -> None:
         waits(claim, 10.0, issued=5)
-        claim.rung(token, abandoned=False, now=12.0)
+        claim.notified(token, abandoned=False, now=12.0)
         assert claim.grant is None
         assert not claim.must_ask
 
@@ -42,37 +42,37 @@ class TestMessagesOfGrants:
     ) -> None:
         waits(claim, 10.0, issued=5)
         waits(claim, 11.0, issued=3)
-        claim.rung(5, abandoned=False, now=12.0)
+        claim.notified(5, abandoned=False, now=12.0)
         assert claim.grant is None
 
     def test_one_that_comes_when_the_server_may_have_given_the_lock_to_another_is_asked_about(
         self, claim: Claim
     ) -> None:
         waits(claim, 10.0, issued=5)
-        claim.rung(6, abandoned=False, now=10.0 + LEASE_SECONDS)
+        claim.notified(6, abandoned=False, now=10.0 + LEASE_SECONDS)
         assert claim.grant is None
         assert claim.must_ask
 
     def test_one_that_overtakes_the_answer_counts_with_it(self, claim: Claim) -> None:
-        claim.rung(6, abandoned=False, now=9.0)
+        claim.notified(6, abandoned=False, now=9.0)
         assert claim.grant is None
         waits(claim, 10.0, issued=5)
         assert claim.grant == (6, 10.0 + LEASE_SECONDS, False, True)
 
     def test_one_that_overtakes_an_answer_that_knows_of_it_is_old(self, claim: Claim) -> None:
-        claim.rung(6, abandoned=False, now=9.0)
+        claim.notified(6, abandoned=False, now=9.0)
         waits(claim, 10.0, issued=6)
         assert claim.grant is None
 
     def test_none_changes_a_grant_that_is_there(self, claim: Claim) -> None:
         claim.granted((6, 50.0, False, False))
-        claim.rung(9, abandoned=True, now=12.0)
+        claim.notified(9, abandoned=True, now=12.0)
         assert claim.grant == (6, 50.0, False, False)
 
     def test_a_waiter_counts_as_alive_for_its_span_at_most(self, claim: Claim) -> None:
         claim.lease_seconds = 60.0
         waits(claim, 10.0, issued=5)
-        assert claim.alive_until == 10.0 + MOST_SPAN_SECONDS
+        assert claim.alive_until == 10.0 + MAX_SPAN_SECONDS
 
 
 class TestLeases:

@@ -109,7 +109,7 @@ def test_it_asks_again_when_it_is_told_to(kept: Claim) -> None:
 def test_a_message_of_a_grant_ends_the_sleep(kept: Claim) -> None:
     driver = Driver(kept, waiting(0))
     driver.step(0)
-    kept.rung(6, abandoned=True, now=1.0)
+    kept.notified(6, abandoned=True, now=1.0)
     assert driver.end(1) == (6, LEASE_SECONDS, True, True)
 
 

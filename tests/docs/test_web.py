@@ -33,7 +33,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "web.rst"
 REQUESTS = int(os.environ.get("FENCEDLOCK_REQUESTS", "500"))
 ORDERS = 5
 TTL_SECONDS = 2.0
-MOST_SECONDS = 30.0
+MAX_SECONDS = 30.0
 """The limit of a request: 2 s for the lock, as long for the lock server, and a slow machine."""
 
 pytest.importorskip("fastapi", reason="fastapi is not installed")
@@ -115,13 +115,13 @@ def test_statuses(
     assert httpx.post(pay).json() == {"paid": 5}
     assert httpx.post(pay).json() == {"paid": 10}
     with client.RLock("orders/1"):
-        busy = httpx.post(pay, timeout=MOST_SECONDS)
+        busy = httpx.post(pay, timeout=MAX_SECONDS)
         assert (busy.status_code, busy.headers["Retry-After"]) == (423, "1")
     with sqlite3.connect(tmp_path / "shop.db", isolation_level=None) as db:
         db.execute("UPDATE fences SET token = token + 1000000000000")
     assert httpx.post(pay).status_code == 409
     server.kill()
-    away = httpx.post(f"{service.url}/orders/2/pay?amount=5", timeout=MOST_SECONDS)
+    away = httpx.post(f"{service.url}/orders/2/pay?amount=5", timeout=MAX_SECONDS)
     assert (away.status_code, away.headers["Retry-After"]) == (503, "1")
 
 
@@ -218,7 +218,7 @@ def test_no_payment_is_lost_whatever_happens_to_workers_and_lock_server(
 
     async def main() -> None:
         room = asyncio.Semaphore(20)
-        async with httpx.AsyncClient(timeout=MOST_SECONDS, limits=httpx.Limits()) as http:
+        async with httpx.AsyncClient(timeout=MAX_SECONDS, limits=httpx.Limits()) as http:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(disturb())
                 for number in range(REQUESTS):
@@ -227,7 +227,7 @@ def test_no_payment_is_lost_whatever_happens_to_workers_and_lock_server(
     asyncio.run(main())
     print(f"{dict(outcomes)}, the slowest request took {slowest:.1f} s")
     assert sum(outcomes.values()) == REQUESTS
-    assert slowest < MOST_SECONDS
+    assert slowest < MAX_SECONDS
     with sqlite3.connect(tmp_path / "shop.db") as db:
         found = {int(order): amount for order, amount in db.execute("SELECT * FROM orders")}
     for order in range(ORDERS):

@@ -487,7 +487,7 @@ def waiting(url: str, name: str) -> None:
     assert owners[0] == client.id != owners[1], (
         "the copy has a place of its own, behind its original's"
     )
-    with _doorbells(client) as heard:
+    with _notifications(client) as heard:
         blocker.release()
         eventually(lambda: entered)
     assert heard, "the lock came by a message, and not because the waiter looked"
@@ -498,25 +498,25 @@ def waiting(url: str, name: str) -> None:
     assert inbox._stream is stream, "the copy's end has cut the inbox of its original"
 
 
-class _doorbells:  # noqa: N801 - a context manager
-    """Records the doorbells of this client."""
+class _notifications:  # noqa: N801 - a context manager
+    """Records the notifications of this client."""
 
     def __init__(self, client: fencedlock.Client) -> None:
         self._table: Any = client._table
         self.heard: list[str] = []
 
     def __enter__(self) -> list[str]:
-        doorbell = self._table.doorbell
+        notification = self._table.notification
 
         def hear(claim_id: str, token: int, abandoned: bool) -> None:
             self.heard.append(claim_id)
-            doorbell(claim_id, token, abandoned)
+            notification(claim_id, token, abandoned)
 
-        self._table.doorbell = hear
+        self._table.notification = hear
         return self.heard
 
     def __exit__(self, *_: object) -> None:
-        del self._table.doorbell
+        del self._table.notification
 
 
 # --- a copy that is made in a signal handler, in the middle of acquire

@@ -263,26 +263,26 @@ class _Cuts(logging.Handler):
 
 @contextmanager
 def _events_of(client: fencedlock.Client) -> Iterator[list[str]]:
-    """Record the doorbells of this client's waiters, and their questions, in order."""
+    """Record the notifications of this client's waiters, and their questions, in order."""
     table: Any = client._table
     bound_class: Any = type(table.backend.bind_lock("x"))
     events: list[str] = []
-    doorbell, acquire = table.doorbell, bound_class.acquire
+    notification, acquire = table.notification, bound_class.acquire
 
     def hear(*arguments: Any) -> None:
-        events.append("doorbell")
-        doorbell(*arguments)
+        events.append("notification")
+        notification(*arguments)
 
     def ask(bound: Any, claim: Any, *arguments: Any) -> Any:
         if claim.id.startswith(client.id):
             events.append("asked")
         return acquire(bound, claim, *arguments)
 
-    table.doorbell, bound_class.acquire = hear, ask
+    table.notification, bound_class.acquire = hear, ask
     try:
         yield events
     finally:
-        del table.doorbell
+        del table.notification
         bound_class.acquire = acquire
 
 
@@ -306,7 +306,7 @@ def handed_over(url: str, name: str) -> None:
             del events[:]
             holding.release()
             green.join(visitor)
-            assert events == ["doorbell", "got"]
+            assert events == ["notification", "got"]
     assert cuts.messages == []
     first.close()
     second.close()
@@ -330,7 +330,7 @@ def late_and_used(url: str, name: str) -> None:
     with lock:
         pass
     # eventlet disturbs threads that begin right now.
-    while threads._births or vars(threading)["_limbo"]:
+    while threads._starting or vars(threading)["_limbo"]:
         time.sleep(0.001)
     green.patch()
     _expect_refusals(client, lock)

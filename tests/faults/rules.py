@@ -23,7 +23,7 @@ from tests.faults.history import (
     process_of,
 )
 
-MOST_SHOWN = 20
+MAX_SHOWN = 20
 """The most violations of one rule that are listed, because a broken build has thousands."""
 
 
@@ -505,11 +505,11 @@ RULES: dict[str, Rule] = {
 
 
 def violations(history: History, bounds: Bounds) -> list[Violation]:
-    """Return the violations in the history, at most MOST_SHOWN of each rule."""
+    """Return the violations in the history, at most MAX_SHOWN of each rule."""
     return [
         Violation(name, text)
         for name, rule in RULES.items()
-        for text in itertools.islice(rule(history, bounds), MOST_SHOWN)
+        for text in itertools.islice(rule(history, bounds), MAX_SHOWN)
     ]
 
 

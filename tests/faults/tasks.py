@@ -83,12 +83,12 @@ class Task:
 
 
 class _CancelTask:
-    """Rings by cancelling a task, for a Cancellation."""
+    """Wakes by cancelling a task, for a Cancellation."""
 
     def __init__(self, task: asyncio.Task[bool]) -> None:
         self._task = task
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         self._task.get_loop().call_soon_threadsafe(self._task.cancel)
 
 
@@ -118,12 +118,12 @@ class LockOfTask:
                 return await acquiring
             cancel.raise_if_cancelled(self.name)
             inner = asyncio.create_task(acquiring)
-            bell: Any = _CancelTask(inner)
-            cancel._attach(bell)
+            wakeup: Any = _CancelTask(inner)
+            cancel._attach(wakeup)
             try:
                 return await inner
             finally:
-                cancel._detach(bell)
+                cancel._detach(wakeup)
 
         granted: bool = self._task.do(acquire)
         return granted

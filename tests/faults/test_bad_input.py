@@ -21,14 +21,14 @@ import fencedlock
 from fencedlock import BackendError, ConfigurationError, FencedLockError
 from fencedlock.backends.etcd import connections as calls
 from fencedlock.backends.etcd.messages import locks_prefix, messages
-from fencedlock.core.checks import MOST_NAME_BYTES
+from fencedlock.core.checks import MAX_NAME_BYTES
 from tests.conftest import eventually
 from tests.etcd_servers import EtcdServer
 from tests.everyday import examples
 from tests.proxy import hang_up
 from tests.servers import LockServer, RedisServer
 
-MOST_SECONDS = 15.0
+MAX_SECONDS = 15.0
 """The most time that anything here may take. It is generous because the machine is shared."""
 
 _numbers = itertools.count()
@@ -141,7 +141,7 @@ class TestArguments:
     name=st.one_of(
         st.text(max_size=30),
         st.text(alphabet="{}%/:\x00\n\x7f\udc80 *?[]\\é\U0001f512", max_size=12),
-        st.integers(MOST_NAME_BYTES - 2, MOST_NAME_BYTES + 2).map(lambda size: "x" * size),
+        st.integers(MAX_NAME_BYTES - 2, MAX_NAME_BYTES + 2).map(lambda size: "x" * size),
         st.just("🔒" * 2500),
         junk,
     )
@@ -156,7 +156,7 @@ def test_a_name_is_refused_before_any_io_or_works_as_it_is(
         assert (
             not isinstance(name, str)
             or not name
-            or len(name.encode(errors="surrogatepass")) > MOST_NAME_BYTES
+            or len(name.encode(errors="surrogatepass")) > MAX_NAME_BYTES
             or not _encodable(name)
         )
         return
@@ -295,7 +295,7 @@ def test_corrupted_keys_raise_our_errors_and_hang_nobody(
         "locks": lambda: list(client.locks(name)),
         "force": lambda: client.force_release(name),
     }
-    with within(MOST_SECONDS):
+    with within(MAX_SECONDS):
         if rng.random() < 0.5:
             corrupt(backend, name, rng)
         for order in rng.choices([*orders, "corrupt"], k=8):
@@ -429,7 +429,7 @@ def test_garbage_on_the_wire_is_told_in_time(
         lambda: client.force_release("x"),
         lambda: list(client.locks()),
     ]
-    with within(MOST_SECONDS):
+    with within(MAX_SECONDS):
         for order in orders:
             with pytest.raises(BackendError):
                 order()

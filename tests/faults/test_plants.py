@@ -13,7 +13,7 @@ from tests.faults.plants import OF_ONE_SERVER, PLANTS
 from tests.faults.run import Report
 from tests.servers import any_redis_server
 
-MOST_TRIES = 30  # the first ones suffice but on a busy machine
+MAX_TRIES = 30  # the first ones suffice but on a busy machine
 SECONDS = 5.0
 LONGER_SECONDS = 20.0
 """The length of a run on several servers, which need some time until they grant anything."""
@@ -29,9 +29,9 @@ def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
     plant = PLANTS[name]
     seconds = LONGER_SECONDS if plant.kind else SECONDS
     found: set[str] = set()
-    for seed in range(MOST_TRIES):
+    for seed in range(MAX_TRIES):
         report = run(plant.kind or any_redis_server(), plant.nemeses, seed, seconds, plant=name)
         found |= {violation.rule for violation in report.violations}
         if found & set(plant.rules):
             return
-    pytest.fail(f"{MOST_TRIES} runs have not shown it; they found {found or 'nothing'}")
+    pytest.fail(f"{MAX_TRIES} runs have not shown it; they found {found or 'nothing'}")

@@ -43,13 +43,13 @@ from tests.forks import fork_in_c
 
 AnyLock: TypeAlias = fencedlock.RLock | LockOfTask
 
-MOST_DEPTH = 4
+MAX_DEPTH = 4
 DETACH_SHARE = 0.05
 """How often a contender detaches its hold instead of releasing it."""
 USED_SHARE = 0.3
 """How often it tries a secret once more that was used."""
-MOST_CHILD_LEASES = 8
-MOST_END_SECONDS = 5
+MAX_CHILD_LEASES = 8
+MAX_END_SECONDS = 5
 _local = threading.local()
 
 
@@ -174,7 +174,7 @@ class Worker:
 
     def expect(self, otherwise: str, condition: Callable[[], bool]) -> None:
         """Write down that something is wrong unless the condition becomes true soon."""
-        give_up_at = now_seconds() + 3 * self.settings.lease_seconds + MOST_END_SECONDS
+        give_up_at = now_seconds() + 3 * self.settings.lease_seconds + MAX_END_SECONDS
         while not condition():
             if now_seconds() > give_up_at:
                 self.recorder.write(
@@ -285,7 +285,7 @@ class Worker:
             return
         status = 1
         try:
-            signal.setitimer(signal.ITIMER_REAL, MOST_CHILD_LEASES * self.settings.lease_seconds)
+            signal.setitimer(signal.ITIMER_REAL, MAX_CHILD_LEASES * self.settings.lease_seconds)
             self.stopping, self.going = threading.Event(), threading.Event()
             self.going.set()
             self.recorder = Recorder(self.folder, process)
@@ -478,8 +478,8 @@ class Contender:
         """Return a timeout with which the contender does not wait for long after its end."""
         if self._until == float("inf"):
             return timeout
-        most_seconds = max(0.0, self._until - now_seconds()) + self.lease_seconds
-        return most_seconds if timeout is None else min(timeout, most_seconds)
+        max_seconds = max(0.0, self._until - now_seconds()) + self.lease_seconds
+        return max_seconds if timeout is None else min(timeout, max_seconds)
 
     def live(self, lock: AnyLock) -> None:
         """Do something with a held lock. Raises LockLostError as soon as a loss is noticed."""
@@ -522,7 +522,7 @@ class Contender:
 
     def nest(self, lock: AnyLock) -> None:
         depth = lock._recursion_count() + 1
-        if depth > MOST_DEPTH:
+        if depth > MAX_DEPTH:
             return
         inner: AnyLock = lock
         if self.random.random() < 0.5:

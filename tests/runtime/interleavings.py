@@ -16,7 +16,7 @@ import frontrun
 from fencedlock.backends.etcd.leases import EtcdTicket, Places
 from fencedlock.backends.redis.lock import Floors
 from fencedlock.clock import now_seconds
-from fencedlock.runtime.acquiring import Bell, Cancellation
+from fencedlock.runtime.acquiring import Cancellation, Wakeup
 from fencedlock.runtime.heartbeat import Heartbeat
 from fencedlock.runtime.interrupts import make_mutex
 
@@ -68,11 +68,11 @@ class Waiter:
     """A thread that waits with a cancellation."""
 
     def __init__(self) -> None:
-        self.bell, self.cancellation = Bell(), Cancellation()
+        self.wakeup, self.cancellation = Wakeup(), Cancellation()
         self.looked = False
 
     def wait(self) -> None:
-        self.cancellation._attach(self.bell)
+        self.cancellation._attach(self.wakeup)
         self.looked = self.cancellation.cancelled
 
 
@@ -125,7 +125,7 @@ RACES = {
     "a wait begins while it is cancelled": Race(
         Waiter,
         (Waiter.wait, lambda waiter: waiter.cancellation.cancel()),
-        lambda waiter: waiter.looked or waiter.bell.rung,
+        lambda waiter: waiter.looked or waiter.wakeup.woken,
     ),
     "two claims take places": Race(Numbers, (Numbers.take, Numbers.take), Numbers.are_unique),
     "two withdrawals of one claim": Race(

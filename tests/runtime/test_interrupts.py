@@ -28,7 +28,7 @@ from tests.conftest import eventually, is_free, shared_server
 from tests.interrupts import FamiliarError, Interrupt, TimeLimit, TimeLimitError
 from tests.servers import LockServer, RedisServer
 
-MOST_PLACES = 5000
+MAX_PLACES = 5000
 TTL_SECONDS = 20.0
 
 
@@ -177,7 +177,7 @@ def test_at_each_place_of_a_call(
     # A call to etcd or to a quorum has hundreds of places. Each kind of exception is raised at its
     # own part of them.
     first, step = (1, 1) if type(server) is RedisServer else (1 + KINDS.index(kind), 3 * len(KINDS))
-    for number in range(first, MOST_PLACES, step):
+    for number in range(first, MAX_PLACES, step):
         prepare()
         interrupt, caught = Interrupt(number, kind), None
         try:
@@ -211,7 +211,7 @@ class LostByHandlerError(errors.LockLostError):
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 def test_the_error_of_a_handlers_own_call_leaves_nothing_held(stage: _Stage) -> None:
     """The interrupted call may take it for its own error."""
-    for number in range(1, MOST_PLACES):
+    for number in range(1, MAX_PLACES):
         interrupt = Interrupt(number, LostByHandlerError)
         with suppress(LostByHandlerError):
             interrupt.run(stage.with_statement)
@@ -226,7 +226,7 @@ def test_at_each_place_of_close(
     connect: Callable[..., fencedlock.Client], server: LockServer, name: str
 ) -> None:
     other = connect(server.url)
-    for number in range(1, MOST_PLACES):
+    for number in range(1, MAX_PLACES):
         client = connect(server.url, ttl=TTL_SECONDS)
         lock = client.RLock(name)
         lock.acquire()
@@ -248,7 +248,7 @@ def test_at_each_place_of_the_first_call(
     connect: Callable[..., fencedlock.Client], server: LockServer, name: str
 ) -> None:
     other = connect(server.url)
-    for number in range(1, MOST_PLACES, 1 if type(server) is RedisServer else 5):
+    for number in range(1, MAX_PLACES, 1 if type(server) is RedisServer else 5):
         client = connect(server.url, ttl=TTL_SECONDS)
         lock = client.RLock(name)
         interrupt = Interrupt(number, TimeLimit)

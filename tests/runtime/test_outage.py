@@ -296,7 +296,8 @@ class TestRefusals:
             raw.execute_command("ACL", "SETUSER", "default", "resetpass", ">pw")
         with pytest.raises(fencedlock.BackendMisconfiguredError, match="wants a password"):
             connect(server.url).RLock("x").acquire()
-        # Without the right to channels there are no doorbells. Waiters learn of grants by beats.
+        # Without the right to channels there are no notifications. Waiters learn of grants by
+        # beats.
         deaf = connect(f"redis://deaf:pw@127.0.0.1:{server.port}/0", ttl=1)
         first, second = deaf.RLock("y"), deaf.FairLock("y")
         first.acquire()

@@ -101,7 +101,7 @@ def test_the_end_waits_for_threads_that_have_not_begun(monkeypatch: pytest.Monke
     late, worked = Late(monkeypatch), threading.Event()
     worker = Worker(worked.set, "worker")
     worker.start()
-    end = threading.Thread(target=threads.finish_births)
+    end = threading.Thread(target=threads.wait_for_starting_threads)
     end.start()
     eventually(lambda: threads._ending)
     end.join(0.2)
@@ -111,7 +111,7 @@ def test_the_end_waits_for_threads_that_have_not_begun(monkeypatch: pytest.Monke
     end.join(20)
     assert not end.is_alive()
     assert worked.wait(20)
-    assert not threads._births
+    assert not threads._starting
 
 
 def test_at_the_end_no_worker_starts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,7 +120,7 @@ def test_at_the_end_no_worker_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(RuntimeError, match="the interpreter ends"):
         Worker(lambda: None, "worker").start()
     assert late.asked == 0
-    assert not threads._births
+    assert not threads._starting
 
 
 def test_at_the_end_only_threads_that_are_waited_for_write_to_the_log(
@@ -147,15 +147,15 @@ def test_a_copy_does_not_wait_for_threads_that_its_original_was_about_to_start(
 ) -> None:
     late = Late(monkeypatch)
     Worker(lambda: None, "worker").start()
-    assert threads._births
+    assert threads._starting
     threads._ending = True
     pid = os.fork()
     if pid == 0:
-        os._exit(len(threads._births) + threads._ending)
+        os._exit(len(threads._starting) + threads._ending)
     assert os.waitpid(pid, 0)[1] == 0
     late.may_begin.set()
-    threads.finish_births()
-    assert not threads._births
+    threads.wait_for_starting_threads()
+    assert not threads._starting
 
 
 def test_a_pool_makes_each_later_call_wherever_a_call_is_interrupted() -> None:

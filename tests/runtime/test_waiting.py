@@ -12,7 +12,7 @@ from fencedlock.core.backend import Grant, Waiting
 from fencedlock.core.claims import BoundLock, Claim
 from fencedlock.core.waiting import Sleep, Step, wait_for_grant
 from fencedlock.runtime import acquiring
-from fencedlock.runtime.acquiring import LONGEST_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
+from fencedlock.runtime.acquiring import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
 from fencedlock.runtime.client_state import ClientState
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.owners import Owner
@@ -20,15 +20,15 @@ from fencedlock.runtime.owners import Owner
 NOW = 100.0
 ASKED_AT = NOW - 0.01
 LEASE_SECONDS = 0.15  # a beat every 0.05 s: sooner than a suspicion
-DOORBELLS = (None, (5, False), (9, True))
+NOTIFICATIONS = (None, (5, False), (9, True))
 """None has come, an old one, and one that grants."""
 
 
-def a_claim(doorbell: tuple[int, bool] | None, must_ask: bool) -> Claim:
+def a_claim(notification: tuple[int, bool] | None, must_ask: bool) -> Claim:
     bound = SimpleNamespace(name="x", begin=lambda: SimpleNamespace(unanswered=False))
     owner = cast("Owner", SimpleNamespace(id=1, thread=None))
     claim = Claim("c/1/1", cast("BoundLock", bound), owner, LEASE_SECONDS, fair=True, patient=True)
-    claim.doorbell, claim.must_ask = doorbell, must_ask
+    claim.notification, claim.must_ask = notification, must_ask
     return claim
 
 
@@ -40,7 +40,7 @@ class Backend:
         self._claim = claim
         self._grant = grant
 
-    def wait(self, _claim: object, _bell: object, seconds: float) -> None:
+    def wait(self, _claim: object, _wakeup: object, seconds: float) -> None:
         self.slept.append(seconds)
         self._claim.grant = self._grant
 
@@ -55,15 +55,19 @@ def first_step(claim: Claim, answer: Waiting, deadline: float) -> Step | Grant |
 
 
 @pytest.mark.parametrize(
-    ("doorbell", "must_ask", "recheck_after", "deadline_after", "granted"),
+    ("notification", "must_ask", "recheck_after", "deadline_after", "granted"),
     list(
         itertools.product(
-            DOORBELLS, (False, True), (0.01, 0.045, 60.0), (0.02, 0.6, float("inf")), (False, True)
+            NOTIFICATIONS,
+            (False, True),
+            (0.01, 0.045, 60.0),
+            (0.02, 0.6, float("inf")),
+            (False, True),
         )
     ),
 )
 def test_the_first_sleep_is_as_long_as_its_step_says(
-    doorbell: tuple[int, bool] | None,
+    notification: tuple[int, bool] | None,
     must_ask: bool,
     recheck_after: float,
     deadline_after: float,
@@ -72,9 +76,9 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
 ) -> None:
     monkeypatch.setattr(acquiring, "now_seconds", lambda: NOW)
     answer, deadline = Waiting(ASKED_AT, 7, NOW + recheck_after), NOW + deadline_after
-    step = first_step(a_claim(doorbell, must_ask), answer, deadline)
+    step = first_step(a_claim(notification, must_ask), answer, deadline)
 
-    claim = a_claim(doorbell, must_ask)
+    claim = a_claim(notification, must_ask)
     backend = Backend(claim, (8, NOW + 1, False, True) if granted else None)
     state: Any = SimpleNamespace(
         mutex=make_mutex(),
@@ -88,7 +92,7 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
     grant = wait._sleep_once(answer)
 
     if isinstance(step, Sleep):
-        longest = SUSPICION_SECONDS if deadline == float("inf") else LONGEST_SLEEP_SECONDS
+        longest = SUSPICION_SECONDS if deadline == float("inf") else MAX_SLEEP_SECONDS
         assert backend.slept == [pytest.approx(min(step.until - NOW, longest))]
         assert grant is backend._grant
     else:
@@ -103,7 +107,7 @@ def test_a_sleep_without_a_grant_goes_on_by_the_steps(monkeypatch: pytest.Monkey
     claim = a_claim(None, must_ask=False)
     deadline = NOW + 0.02
 
-    def wait(_claim: object, _bell: object, seconds: float) -> None:
+    def wait(_claim: object, _wakeup: object, seconds: float) -> None:
         clock[0] += seconds
 
     state: Any = SimpleNamespace(

@@ -26,8 +26,8 @@ from tests.simulation.systems import SYSTEMS, System
 LEASES = 12.5
 """The length of a run, in leases."""
 
-MOST_SHRINKING_RUNS = 60
-MOST_SHOWN = 3
+MAX_SHRINKING_RUNS = 60
+MAX_SHOWN = 3
 
 
 def main() -> int:
@@ -85,7 +85,7 @@ def _seeds(first: int, runs: int | None, until: float) -> Iterator[int]:
 def _show(system: System, report: Report, seconds: float, options: argparse.Namespace) -> None:
     print(report.line())
     for _, found in itertools.groupby(report.violations, lambda violation: violation.rule):
-        for violation in itertools.islice(found, MOST_SHOWN):
+        for violation in itertools.islice(found, MAX_SHOWN):
             print(f"  {violation.rule}: {violation.text}")
     nemeses, seconds = smallest(system, report, seconds)
     command = [
@@ -113,7 +113,7 @@ def smallest(system: System, report: Report, seconds: float) -> tuple[tuple[str,
     def still(nemeses: tuple[str, ...], seconds: float) -> bool:
         nonlocal runs
         runs += 1
-        if runs > MOST_SHRINKING_RUNS:
+        if runs > MAX_SHRINKING_RUNS:
             return False
         again = simulate(system, report.seed, nemeses, seconds)
         return any(violation.rule == rule for violation in again.violations)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-MOST_IMPOSSIBLE = 20
+MAX_IMPOSSIBLE = 20
 
 
 class Comparison:
@@ -19,5 +19,5 @@ class Comparison:
     def note(self, step: str, impossible: str) -> None:
         """Record a step. The text is empty if the model can make it."""
         self.steps[step] += 1
-        if impossible and len(self.impossible) < MOST_IMPOSSIBLE:
+        if impossible and len(self.impossible) < MAX_IMPOSSIBLE:
             self.impossible.append(impossible)

@@ -69,14 +69,14 @@ def lock_of(store: EtcdStore, keys: LockKeys) -> Lock:
         Place(read_place(kv.value)[0], kv.create_revision, kv.lease)
         for kv in store._between(keys.queue, keys.queue_end)
     ]
-    buried = [key for key in store.kvs if key.startswith(keys.withdrawn)]
+    tombstones = [key for key in store.kvs if key.startswith(keys.withdrawn)]
     return Lock(
         owner,
         revision,
         lease,
         0 if mark is None else min(2, mark.version),
         tuple(sorted(places, key=lambda place: place.revision)),
-        frozenset(key[len(keys.withdrawn) :].decode() for key in buried),
+        frozenset(key[len(keys.withdrawn) :].decode() for key in tombstones),
     )
 
 

@@ -23,7 +23,7 @@ from fencedlock.backends.etcd.messages import (
     messages,
 )
 
-LEAST_LEASE_SECONDS = 2
+MIN_LEASE_SECONDS = 2
 """The length of the shortest lease that members grant whose elections take 1 s."""
 
 _COMPARED = {
@@ -188,7 +188,7 @@ class EtcdStore:
             lease_id, self._next_id = self._next_id, self._next_id + 1
         if lease_id in self.leases:
             raise RefusedError("etcdserver: lease already exists")
-        seconds = max(request.TTL, LEAST_LEASE_SECONDS)
+        seconds = max(request.TTL, MIN_LEASE_SECONDS)
         self.leases[lease_id] = StoredLease(seconds, self._now() + seconds)
         answer = messages().LeaseGrantResponse(ID=lease_id, TTL=seconds)
         answer.header.revision = self.revision

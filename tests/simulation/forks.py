@@ -28,7 +28,7 @@ def client_of_child(parent: Client, make_backend: BackendFactory) -> tuple[Clien
     table.backend = _memory_of(table.backend)
     table.claims = {id_: copy.copy(claim) for id_, claim in table.claims.items()}
     for claim in table.claims.values():
-        claim.bell = None  # the thread that slept is not in the child
+        claim.wakeup = None  # the thread that slept is not in the child
     resources = [copy.copy(resource) for resource in table.resources.values()]
     table.resources = weakref.WeakValueDictionary({each.name: each for each in resources})
     for resource in resources:

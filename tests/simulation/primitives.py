@@ -103,17 +103,17 @@ class Mutex:
         self.release()
 
 
-class Bell:
-    """The same as :class:`fencedlock.runtime.acquiring.Bell`."""
+class Wakeup:
+    """The same as :class:`fencedlock.runtime.acquiring.Wakeup`."""
 
     def __init__(self) -> None:
-        self.rung = False
+        self.woken = False
         self.alarm: Callable[[], object] | None = None
         self._nudged = False
         self._waiters = Waiters()
 
-    def ring(self) -> None:
-        self.rung = True
+    def wake(self) -> None:
+        self.woken = True
         self.nudge()
 
     def nudge(self) -> None:
@@ -129,7 +129,7 @@ class Bell:
 
     def wait(self, timeout_seconds: float) -> None:
         self.sleep(timeout_seconds)
-        self.rung = False
+        self.woken = False
 
 
 class Queue:
@@ -341,7 +341,7 @@ def system_of(*modules: Any) -> Iterator[Patches]:
         from fencedlock.locks import RLock
 
         patches.set(RLock, "_owner", staticmethod(current_owner))
-        patches.set(acquiring, "Bell", Bell)
+        patches.set(acquiring, "Wakeup", Wakeup)
         for module in library:
             if getattr(module, "Worker", None) is threads.Worker and module is not threads:
                 patches.set(module, "Worker", Worker)

@@ -64,7 +64,7 @@ def equal(before: Lock, expected: Lock, after: Lock) -> bool:
         and abs(expected.left - after.left) <= TOLERANCE_MS
         and expected.abandoned == after.abandoned
         and [claim for claim, _ in expected.queue] == [claim for claim, _ in after.queue]
-        and {claim for claim, _ in expected.buried} == {claim for claim, _ in after.buried}
+        and {claim for claim, _ in expected.tombstones} == {claim for claim, _ in after.tombstones}
     )
 
 
@@ -84,14 +84,16 @@ def lock_of(store: RedisStore, keys: list[str], now_us: int) -> Lock:
         claim, span, _ = ticket.split(" ", 2)
         since_us = min(now_us, int(waiters[claim].split()[0]) if claim in waiters else int(place))
         queue.append((claim, math.ceil((since_us - now_us) / 1000 + int(span))))
-    buried = [(claim, math.ceil((until - now_us) / 1000)) for until, claim in store._line(keys[3])]
+    tombstones = [
+        (claim, math.ceil((until - now_us) / 1000)) for until, claim in store._line(keys[3])
+    ]
     return Lock(
         found.get("owner", ""),
         token,
         left,
         found.get("abandoned") == "1",
         tuple(queue),
-        tuple(buried),
+        tuple(tombstones),
     )
 
 
@@ -126,10 +128,10 @@ def _release(
     lock: Lock, arguments: list[str], now_us: int, listens: Callable[[str], bool]
 ) -> tuple[Lock, Answer]:
     claim, token, until_us, _, *succession = arguments
-    bury_for = None if until_us == "0" else _left_ms(until_us, now_us)
+    tombstone_for = None if until_us == "0" else _left_ms(until_us, now_us)
     successor, lease = succession or ("", 0)
     return model.release(
-        lock, claim, int(token), bury_for, listens, successor=successor, lease=int(lease)
+        lock, claim, int(token), tombstone_for, listens, successor=successor, lease=int(lease)
     )[:2]
 
 

@@ -10,7 +10,7 @@ from tests.simulation.nemeses import EVERYBODY, OF_CLIENTS, Damage, SimulatedNem
 if TYPE_CHECKING:
     from tests.simulation.run import Run
 
-MOST_STEP_LEASES = 2.0
+MAX_STEP_LEASES = 2.0
 """The greatest step of the server's clock, in leases."""
 
 
@@ -47,7 +47,7 @@ def kill_inboxes(run: Run, _rng: random.Random) -> Damage:
 
 
 def step_server_clock(run: Run, rng: random.Random) -> Damage:
-    seconds = rng.uniform(-MOST_STEP_LEASES, MOST_STEP_LEASES) * run.lease_seconds
+    seconds = rng.uniform(-MAX_STEP_LEASES, MAX_STEP_LEASES) * run.lease_seconds
     run.server.ahead_seconds += seconds
 
     def step_back() -> None:

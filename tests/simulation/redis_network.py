@@ -19,9 +19,9 @@ from tests.simulation.primitives import Waiters, here, now_seconds
 from tests.simulation.redis_comparison import RedisComparison
 from tests.simulation.redis_scripts import lua_scripts
 from tests.simulation.redis_store import RedisStore
-from tests.simulation.world import MOST_DRIFT, Process, World
+from tests.simulation.world import MAX_DRIFT, Process, World
 
-MOST_DOUBT_SECONDS = 0.5
+MAX_DOUBT_SECONDS = 0.5
 """How long it takes at most until an inbox knows that it is connected to another server."""
 
 LEFT_SHARE = 0.5
@@ -37,7 +37,7 @@ class Server:
         self.world = world
         self.ahead_seconds: float = 1_700_000_000 + world.rng.uniform(0, 1e6)
         """What the server's clock shows in addition to the time of the world."""
-        self.clock_rate: float = 1 + world.rng.uniform(-MOST_DRIFT, MOST_DRIFT)
+        self.clock_rate: float = 1 + world.rng.uniform(-MAX_DRIFT, MAX_DRIFT)
         """How fast the server's clock runs."""
         self.store = self._empty_store()
         self.is_down: bool = False
@@ -387,8 +387,8 @@ class Inbox:
     def _deliver(self, message: bytes) -> None:
         _Stream._deliver(self, message)  # type: ignore[arg-type]
 
-    def wait(self, bell: Any, timeout_seconds: float) -> None:
-        bell.wait(timeout_seconds)
+    def wait(self, wakeup: Any, timeout_seconds: float) -> None:
+        wakeup.wait(timeout_seconds)
 
     @property
     def is_left_behind(self) -> bool:
@@ -397,7 +397,7 @@ class Inbox:
     def doubt(self) -> None:
         """Leave soon a server to which calls do not go any more."""
         if self.is_left_behind:
-            here().after(here().rng.uniform(0, MOST_DOUBT_SECONDS), self._leave)
+            here().after(here().rng.uniform(0, MAX_DOUBT_SECONDS), self._leave)
 
     def _leave(self) -> None:
         if self.is_left_behind:

@@ -59,7 +59,7 @@ class RedisSystem:
         self.bounds = Bounds(
             self.lease_seconds,
             slack_seconds=1.0,
-            clock_step_seconds=redis_nemeses.MOST_STEP_LEASES * self.lease_seconds,
+            clock_step_seconds=redis_nemeses.MAX_STEP_LEASES * self.lease_seconds,
         )
 
     def server(self, world: World) -> Any:

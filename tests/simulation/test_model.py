@@ -18,7 +18,7 @@ from docs.model.search import Model, model_of, search
 from tests.simulation.test_simulation import simulation
 
 STORIES = Path(__file__).parents[2] / "docs" / "model" / "stories"
-MOST_STATES = int(os.environ.get("FENCEDLOCK_MODEL_STATES", "30000"))
+MAX_STATES = int(os.environ.get("FENCEDLOCK_MODEL_STATES", "30000"))
 MODELS: dict[str, Any] = {"redis": redis_lock, "etcd": etcd_lock, "quorum": quorum_lock}
 BACKENDS = pytest.mark.parametrize("backend", MODELS)
 
@@ -34,12 +34,12 @@ def asked_for(backend: str, arguments: list[str]) -> Model:
 @pytest.mark.parametrize(
     "arguments", ["", "--faults {all}", "--contenders 3", "--faults= --contenders 3"]
 )
-@pytest.mark.timeout(300 + MOST_STATES / 1000)
+@pytest.mark.timeout(300 + MAX_STATES / 1000)
 def test_no_promise_is_broken(backend: str, arguments: str) -> None:
     arguments = arguments.format(all=",".join(MODELS[backend].FAULTS))
-    found = search(asked_for(backend, arguments.split()), MOST_STATES)
+    found = search(asked_for(backend, arguments.split()), MAX_STATES)
     assert not found.damage, found
-    assert found.is_complete or found.states > MOST_STATES
+    assert found.is_complete or found.states > MAX_STATES
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ pytest.importorskip("lupa", reason="lupa is not installed")
 from tests.simulation.redis_scripts import lua_scripts
 from tests.simulation.redis_store import RedisStore
 
-MOST_TTL_ERROR_MS = 60_000
+MAX_TTL_ERROR_MS = 60_000
 _prefixes = itertools.count()
 
 keys = st.sampled_from(["a", "b"])
@@ -97,7 +97,7 @@ def test_the_same_calls_have_the_same_replies(server: RedisServer, calls: Any) -
     for call, one, other in itertools.zip_longest(range(len(ours)), ours, theirs):
         if one != other:  # a time to live may be a little shorter by now
             assert (one[:7], other[:7]) == (b"number ", b"number "), (call, one, other)
-            assert 0 <= int(one[7:]) - int(other[7:]) < MOST_TTL_ERROR_MS, (call, one, other)
+            assert 0 <= int(one[7:]) - int(other[7:]) < MAX_TTL_ERROR_MS, (call, one, other)
 
 
 def test_time_and_messages() -> None:

@@ -23,7 +23,7 @@ from tests.simulation import etcd_plants
 
 SYSTEMS = pytest.mark.parametrize("system", ["redis", "etcd"])
 MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.1"))
-MOST_PLANT_MINUTES = 2
+MAX_PLANT_MINUTES = 2
 OF_STORES = {"check after the read"}
 """The planted bugs that are in stores, which are not simulated."""
 
@@ -75,7 +75,7 @@ def test_the_same_seed_gives_the_same_history(system: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(60 * (MOST_PLANT_MINUTES + 2))
+@pytest.mark.timeout(60 * (MAX_PLANT_MINUTES + 2))
 @pytest.mark.parametrize(
     ("system", "name"),
     [
@@ -88,7 +88,7 @@ def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> Non
     nemeses = ",".join(name for name in plant.nemeses if name != "step-client-clock")
     done = simulation(
         *(system, "--seed", "1", "--nemeses", nemeses, "--plant", name, "--first"),
-        *("--minutes", f"{MOST_PLANT_MINUTES}"),
+        *("--minutes", f"{MAX_PLANT_MINUTES}"),
     )
     assert done.returncode == 1, done.stdout + done.stderr
     rules = {line.strip().partition(":")[0] for line in done.stdout.splitlines()}

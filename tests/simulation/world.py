@@ -13,12 +13,12 @@ from typing import Any
 
 from greenlet import greenlet
 
-MOST_DRIFT = 0.0005
+MAX_DRIFT = 0.0005
 """How much faster or slower than the time of the world a clock runs at most. NTP corrects clocks by
 up to that.
 """
 
-MOST_LATE_SECONDS = 0.0002
+MAX_LATE_SECONDS = 0.0002
 """How late a thread that may go on gets the processor at most."""
 
 
@@ -103,7 +103,7 @@ class World:
 
     def wake(self, thread: Thread, turn: int) -> None:
         """Let a thread go on that waits, unless its wait of this number has ended."""
-        self.after(self.rng.uniform(0, MOST_LATE_SECONDS), self._resume, thread, turn, True)
+        self.after(self.rng.uniform(0, MAX_LATE_SECONDS), self._resume, thread, turn, True)
 
     def _resume(self, thread: Thread, turn: int, woken: bool) -> None:
         process = thread.process
@@ -124,7 +124,7 @@ class Process:
         self.name = name
         self.ahead_seconds: float = world.rng.uniform(0, 1e6)
         """What its clock shows in addition to the time of the world."""
-        self.clock_rate: float = 1 + world.rng.uniform(-MOST_DRIFT, MOST_DRIFT)
+        self.clock_rate: float = 1 + world.rng.uniform(-MAX_DRIFT, MAX_DRIFT)
         """How fast its clock runs."""
         self.is_dead: bool = False
         self.is_frozen: bool = False
@@ -173,7 +173,7 @@ class Process:
         self.is_frozen = False
         postponed, self.postponed = self.postponed, []
         for action, arguments in postponed:
-            late = 0.0 if action == self.call else self.world.rng.uniform(0, MOST_LATE_SECONDS)
+            late = 0.0 if action == self.call else self.world.rng.uniform(0, MAX_LATE_SECONDS)
             self.world.after(late, action, *arguments)
 
     def kill(self) -> None:

@@ -42,7 +42,7 @@ class EtcdBackend(Backend):
     def __init__(self, connections: Connections, settings: BackendSettings) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = settings.lock_delay_seconds
-        self.most_lease_seconds: float = float("inf")
+        self.max_lease_seconds: float = float("inf")
         self._namespace = checked_namespace(settings.namespace)
         self.connections: Connections = connections
         self.leases: Leases = Leases(connections, self._namespace, self.lock_delay_seconds)

@@ -54,13 +54,13 @@ _BUSY: Final = re.compile(
     "too many requests|context (deadline exceeded|canceled)|request timed out|leader changed"
 )
 
-LEAST_TRY_SECONDS = 0.1
+MIN_TRY_SECONDS = 0.1
 """The shortest timeout of one try. With less time left, a failed call is not tried again."""
 
-RESTED_SECONDS = 1.0
+STALE_SECONDS = 1.0
 """The idle time after which a NAT or a load balancer may have silently dropped a connection."""
 
-LEASH_SECONDS = 0.5
+PROBE_SECONDS = 0.5
 """The longest time that the first call on such an idle connection waits for its answer. After that,
 the call is made again through a new connection.
 """
@@ -71,7 +71,7 @@ RENEWAL_SECONDS = 0.5
 RETIREMENT_SECONDS = 10.0
 """How long a replaced channel stays open, because calls of other threads may be under way on it."""
 
-MOST_RETIRED = 8
+MAX_RETIRED = 8
 
 STREAM_OPENING_SECONDS = 5.0
 FORK_SECONDS = 5.0
@@ -116,7 +116,7 @@ STATUS = Method("Maintenance", "Status")
 
 def _rest(give_up_at: float) -> float:
     """Return the timeout in seconds of the next one of several calls that make up one try."""
-    return max(LEAST_TRY_SECONDS, give_up_at - now_seconds())
+    return max(MIN_TRY_SECONDS, give_up_at - now_seconds())
 
 
 class Renewal(NamedTuple):
@@ -356,22 +356,22 @@ class Connections:
         while True:
             index, auth_token, forks = self._index, self._auth_token, self._forks
             visit = object()
-            leashed = False
+            is_probe = False
             try:
                 if not own[0]:
                     raise CopiedProcessError  # the channels belong to the original process
                 self._gate.admit(visit)
                 now = now_seconds()
-                seconds = max(LEAST_TRY_SECONDS, (give_up_at - now) / tries)
-                if seconds > LEASH_SECONDS and now - self._used_at.get(index, now) > RESTED_SECONDS:
-                    seconds, leashed = LEASH_SECONDS, True
+                seconds = max(MIN_TRY_SECONDS, (give_up_at - now) / tries)
+                if seconds > PROBE_SECONDS and now - self._used_at.get(index, now) > STALE_SECONDS:
+                    seconds, is_probe = PROBE_SECONDS, True
                 auth_token = self._authenticated(index, seconds)
                 sent += 1
                 answer = attempt(index, seconds)
                 self._used_at[index] = now
                 return answer, sent
             except self._grpc.RpcError as error:
-                if leashed and error.code() is self._grpc.StatusCode.DEADLINE_EXCEEDED:
+                if is_probe and error.code() is self._grpc.StatusCode.DEADLINE_EXCEEDED:
                     self._renew_channel(index)
                     self._used_at.pop(index, None)
                 elif not self._has_changed(error, auth_token, forks) or now_seconds() >= give_up_at:
@@ -407,7 +407,7 @@ class Connections:
         try:
             if isinstance(ours, BackendUnavailableError):
                 self._next_endpoint(index)
-                if give_up_at - now_seconds() >= LEAST_TRY_SECONDS:
+                if give_up_at - now_seconds() >= MIN_TRY_SECONDS:
                     return
                 ours.sent, ours.asked_at = sent > 0, began_at
             raise ours from error
@@ -549,8 +549,8 @@ class Connections:
             streams = [
                 stream for stream, of_index in list(self._streams.items()) if of_index == index
             ]
-            too_many = [channel for _, channel in self._retired[:-MOST_RETIRED]]
-            del self._retired[:-MOST_RETIRED]
+            too_many = [channel for _, channel in self._retired[:-MAX_RETIRED]]
+            del self._retired[:-MAX_RETIRED]
         for stream in streams:
             stream.cancel()
         for channel in too_many:

@@ -29,7 +29,7 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 LINGER_SECONDS = 5.0
 """How long a queue is still watched after the last waiter has left, because another often comes."""
 
-LONGEST_PAUSE_SECONDS = 1.0
+MAX_PAUSE_SECONDS = 1.0
 """The longest pause between two attempts to open the stream again."""
 
 
@@ -230,8 +230,8 @@ class Inbox:
                 logger.exception("unexpected error in the inbox, which goes on")
             pause = (
                 0.01
-                if now_seconds() - began_at > LONGEST_PAUSE_SECONDS
-                else min(LONGEST_PAUSE_SECONDS, 2 * pause + 0.01)
+                if now_seconds() - began_at > MAX_PAUSE_SECONDS
+                else min(MAX_PAUSE_SECONDS, 2 * pause + 0.01)
             )
 
     def _read_until_cut(self) -> None:
@@ -321,7 +321,7 @@ SUSPICION_SECONDS = 10.0
 slow.
 """
 
-_MOST_LOGGED = 64
+_MAX_LOGGED = 64
 """The number of events that are remembered, because answers may be older than the last events."""
 
 
@@ -349,7 +349,7 @@ class LockQueue:
         """False if more claims than the known ones are before our claims."""
         self._early: tuple[str, int, Iterable[str], bool] | None = None
         """The arguments of the latest call of :meth:`placed` while nothing was known."""
-        self._log: deque[tuple[int, str]] = deque(maxlen=_MOST_LOGGED)
+        self._log: deque[tuple[int, str]] = deque(maxlen=_MAX_LOGGED)
         """The claims that have left the queue, each after the revision at which it left."""
         self._suspects: dict[str, float] = {}
         """The claims that have let a turn pass, each with the local time until which nobody waits
@@ -393,7 +393,7 @@ class LockQueue:
             if self._early is None or revision > self._early[1]:
                 self._early = claim_id, revision, ahead, are_all
         elif revision > self._places_at:
-            if len(self._log) == _MOST_LOGGED and self._log[0][0] > revision:
+            if len(self._log) == _MAX_LOGGED and self._log[0][0] > revision:
                 return False
             places = dict.fromkeys(ahead)
             if not are_all:

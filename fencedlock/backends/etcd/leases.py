@@ -30,7 +30,7 @@ from fencedlock.runtime.interrupts import make_mutex
 
 _Result = TypeVar("_Result")
 
-LEAST_SHARE = 2 / 3
+MIN_SHARE = 2 / 3
 """The least share of its lease that a grant has before it."""
 
 END_SECONDS = 0.25
@@ -72,7 +72,7 @@ class Lease:
 
     def is_good(self, now: float) -> bool:
         """Return True if enough of the lease is left for a grant."""
-        return not self.gone and now < self.deadline - self.seconds * LEAST_SHARE
+        return not self.gone and now < self.deadline - self.seconds * MIN_SHARE
 
 
 class Leases:

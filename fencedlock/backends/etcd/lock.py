@@ -79,7 +79,7 @@ TOMBSTONE_SECONDS = 24 * 3600
 It is remembered if one of its packets may still be under way.
 """
 
-_MOST_LEASES = 3
+_MAX_LEASES = 3
 """The number of leases in a row that one question may find gone."""
 
 
@@ -112,7 +112,7 @@ class EtcdLock:
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
         give_up_at = now_seconds() + timeout_seconds
-        for _ in range(_MOST_LEASES):
+        for _ in range(_MAX_LEASES):
             try:
                 if claim.detached:
                     return self._attach(claim, give_up_at)
@@ -376,9 +376,9 @@ class EtcdLock:
             request = messages().TxnRequest.FromString(self._transactions.release)
             request.compare[0].create_revision = ticket.revision
             if marks:
-                bury = [*self._leave(hold.claim, ticket.number), *marks]
-                request.success.extend(bury)
-                request.failure.extend(bury)
+                tombstone = [*self._leave(hold.claim, ticket.number), *marks]
+                request.success.extend(tombstone)
+                request.failure.extend(tombstone)
             return request
 
         answer, sent = self._end_claim(hold.claim, make, timeout_seconds, attempts=attempts)
@@ -410,11 +410,11 @@ class EtcdLock:
         clean = [delete(keys.grant)] if hold.successor == KEPT else []
 
         def make(marks: list[Any]) -> Any:
-            bury = [*self._leave(hold.claim, ticket.number), *marks] if marks else []
+            tombstone = [*self._leave(hold.claim, ticket.number), *marks] if marks else []
             return known.TxnRequest(
                 compare=self._may_write(ticket, value),
-                success=[put(keys.holder, value, lease_id), *clean, *bury],
-                failure=[get(keys.grant, keys.holder_end), *bury],
+                success=[put(keys.holder, value, lease_id), *clean, *tombstone],
+                failure=[get(keys.grant, keys.holder_end), *tombstone],
             )
 
         answer, sent = self._end_claim(

@@ -365,7 +365,7 @@ def _file(descriptor_pb2: Any) -> Any:
     return file
 
 
-MOST_IN_LINE = 1000
+MAX_IN_LINE = 1000
 """The most claims before it that a claim is told of when it takes a place.
 
 It is told of further ones when these have left.
@@ -411,7 +411,7 @@ class LockTransactions(NamedTuple):
         # Of each pair, the first one is for the place, and the second one for the tombstone.
         join = known.TxnRequest(compare=[missing] * 2, success=[put(b"")], failure=[get(b"")] * 2)
         line = known.RangeRequest(
-            key=keys.queue, range_end=keys.queue_end, limit=MOST_IN_LINE, **OLDEST_FIRST
+            key=keys.queue, range_end=keys.queue_end, limit=MAX_IN_LINE, **OLDEST_FIRST
         )
         queue = known.TxnRequest(
             failure=[known.RequestOp(request_range=line), known.RequestOp(request_txn=join)]

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from fencedlock.backends.redis.connections import left_of
-from fencedlock.backends.redis.lock import MOST_LATE, Floors, RedisLock, RedisServer, clock_jumps
+from fencedlock.backends.redis.lock import MAX_LATE, Floors, RedisLock, RedisServer, clock_jumps
 from fencedlock.backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
 from fencedlock.backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock.backends.redis.wire import Wire
@@ -20,7 +20,7 @@ from fencedlock.errors import BackendError, FencedLockError
 
 _SCAN_COUNT = "1000"
 
-MOST_CLOCK_DIFFERENCE_SECONDS = 1.0
+MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
 """The greatest harmless difference between the clocks of the server and of this host.
 
 If the clock is further off, a failover endangers fencing tokens.
@@ -134,7 +134,7 @@ class RedisBackend(RedisServer, Backend):
             ahead = int(seconds) + int(micros) / 1e6 - (before + time.time()) / 2
         except (BackendError, TypeError, ValueError):
             return []
-        if abs(ahead) <= MOST_CLOCK_DIFFERENCE_SECONDS:
+        if abs(ahead) <= MAX_CLOCK_DIFFERENCE_SECONDS:
             return []
         direction = "ahead of" if ahead > 0 else "behind"
         warning = (
@@ -172,8 +172,8 @@ class RedisBackend(RedisServer, Backend):
     ) -> None:
         self._tell_switch = on_switch
 
-    def wait(self, claim: Claim, bell: ThreadWaker, timeout_seconds: float) -> None:  # noqa: ARG002
-        self._inbox.wait(bell, timeout_seconds)
+    def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:  # noqa: ARG002
+        self._inbox.wait(wakeup, timeout_seconds)
 
     def maintain(self, now: float) -> float | None:
         return self.connections.trim(now)
@@ -207,7 +207,7 @@ class RedisBackend(RedisServer, Backend):
         answers: dict[_Target, _Answer | Exception] = {}
         for first in range(0, len(targets), _CHUNK):
             unanswered = targets[first : first + _CHUNK]
-            for _ in range(MOST_LATE):
+            for _ in range(MAX_LATE):
                 asked_at = now_seconds()
                 not_after_us = self.server_us(asked_at + timeout_seconds)
                 pack = partial(_pack_all, make, unanswered, not_after_us)

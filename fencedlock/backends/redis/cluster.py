@@ -37,10 +37,10 @@ REFRESH_SECONDS = 0.1
 MAP_SECONDS = 0.5
 """The longest time to wait for one node's answer to that question."""
 
-MOST_MOVES = 5
+MAX_MOVES = 5
 """The number of nodes that one question may be led to, one after another."""
 
-MOST_THREADS = 16
+MAX_THREADS = 16
 """The number of nodes that get beats at the same time."""
 
 _Target = TypeVar("_Target", Claim, Hold)
@@ -208,7 +208,7 @@ class ClusterLock:
         A claim that takes a place in the queue listens there first.
         """
         give_up_at = now_seconds() + timeout_seconds
-        for _ in range(MOST_MOVES):
+        for _ in range(MAX_MOVES):
             node = self._cluster.master_of(self.slot)
             if waiting is not None:
                 self._cluster.listen_at(node, waiting, (give_up_at - now_seconds()) / 2)
@@ -258,7 +258,7 @@ class ClusterBackend(Backend):
         self.floors: Floors = Floors()
         self.lock_delay_seconds: float = settings.lock_delay_seconds
         memory_seconds = scripts_of(settings.token_memory_seconds).memory_seconds
-        self.most_lease_seconds: float = memory_seconds - self.lock_delay_seconds
+        self.max_lease_seconds: float = memory_seconds - self.lock_delay_seconds
         self._masters: dict[Place, RedisBackend] = {}
         self._map: list[_Slots] = []
         self._refresh_from = 0.0
@@ -270,7 +270,7 @@ class ClusterBackend(Backend):
         self._wake_by: Callable[[float], object] = lambda _at: None
         self._inboxes: dict[str, _Inboxes] = {client_id: _Inboxes(client_id)}
         """The inboxes by the client ids that claims begin with: the client's, and its loops'."""
-        self._threads = ThreadPool(MOST_THREADS, "fencedlock-cluster")
+        self._threads = ThreadPool(MAX_THREADS, "fencedlock-cluster")
 
     # --- which node has which slots
 
@@ -343,23 +343,23 @@ class ClusterBackend(Backend):
             if self._map:
                 self._ask_for_slots(asked, MAP_SECONDS, MAP_SECONDS)
                 return
-            most_seconds = max(MAP_SECONDS, self.request_timeout_seconds)
-            error = self._ask_for_slots(asked, MAP_SECONDS, most_seconds)
+            max_seconds = max(MAP_SECONDS, self.request_timeout_seconds)
+            error = self._ask_for_slots(asked, MAP_SECONDS, max_seconds)
             if error is not None:  # perhaps the cluster is slow
-                error = self._ask_for_slots(asked, most_seconds, most_seconds)
+                error = self._ask_for_slots(asked, max_seconds, max_seconds)
             if error is not None:
                 raise error
         finally:
             self._refresh_from = now_seconds() + REFRESH_SECONDS
 
     def _ask_for_slots(
-        self, asked: list[tuple[Place, RedisBackend]], each_seconds: float, most_seconds: float
+        self, asked: list[tuple[Place, RedisBackend]], each_seconds: float, max_seconds: float
     ) -> BackendError | None:
         """Use what the first node says that answers. Return the last error if none does.
 
-        After ``most_seconds``, no further node is asked. It is asked next time.
+        After ``max_seconds``, no further node is asked. It is asked next time.
         """
-        give_up_at, last = now_seconds() + most_seconds, None
+        give_up_at, last = now_seconds() + max_seconds, None
         for place, node in asked:
             try:
                 found = self._ask_slots(place, node, each_seconds)
@@ -520,12 +520,12 @@ class ClusterBackend(Backend):
     ) -> None:
         self._on_switch, self._wake_by = on_switch, wake_by
 
-    def wait(self, claim: Claim, bell: ThreadWaker, timeout_seconds: float) -> None:
+    def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:
         node: RedisBackend | None = claim.ticket.node
         if node is None:
-            bell.wait(timeout_seconds)
+            wakeup.wait(timeout_seconds)
         else:
-            node.wait(claim, bell, timeout_seconds)
+            node.wait(claim, wakeup, timeout_seconds)
 
     def maintain(self, now: float) -> float | None:
         due = [node.maintain(now) for node in list(self._masters.values())]

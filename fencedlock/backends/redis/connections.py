@@ -14,11 +14,11 @@ from fencedlock.backends.redis.scripts import Scripts, lacks_script, pack, with_
 from fencedlock.backends.redis.wire import SIGNS, Connector, Wire, is_plain
 from fencedlock.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError, FencedLockError
-from fencedlock.runtime.acquiring import Bell
+from fencedlock.runtime.acquiring import Wakeup
 from fencedlock.runtime.interrupts import raise_if_handlers, raised_by_handler
 from fencedlock.runtime.process import CopiedProcessError, own
 
-MOST_CONNECTIONS = 32
+MAX_CONNECTIONS = 32
 """The number of calls that may be in flight at once. If there are more threads, they take turns,
 because one server answers one call at a time anyway. Threads that look at the same moment may open
 a few connections more.
@@ -27,18 +27,18 @@ a few connections more.
 IDLE_SECONDS = 1.0
 """The time after which a connection that no call has needed is closed, unless it is the last."""
 
-RESTED_SECONDS = 1.0
+STALE_SECONDS = 1.0
 """The time after which a NAT or a load balancer on the way may have silently forgotten an idle
 connection.
 """
 
-LEASH_SECONDS = 0.25
+PROBE_SECONDS = 0.25
 """The time to wait for the answer to the first question on a connection that was idle for that
 long, or twice the time that opening it took, if this is longer. Then the question is asked again
 through a new connection.
 """
 
-LEAST_WAIT_SECONDS = 0.01
+MIN_WAIT_SECONDS = 0.01
 
 LOOK_SECONDS = 0.05
 """The interval at which a thread that waits for a connection checks whether there is one. Usually
@@ -53,7 +53,7 @@ buffer faster than a large one.
 
 def left_of(timeout_seconds: float, asked_at: float) -> float:
     """Return what is left of a time limit that began at ``asked_at``, for one more question."""
-    return max(LEAST_WAIT_SECONDS, asked_at + timeout_seconds - now_seconds())
+    return max(MIN_WAIT_SECONDS, asked_at + timeout_seconds - now_seconds())
 
 
 class Connections:
@@ -76,8 +76,8 @@ class Connections:
         """Every connection that may be open, idle or not."""
         self._kept: set[weakref.ref[Wire]] = set()
         """The connections of inboxes and event loops, of which there may be any number."""
-        self._waiting: dict[Bell, None] = {}
-        """The bells of the threads that wait for a connection, in order of arrival."""
+        self._waiting: dict[Wakeup, None] = {}
+        """The wakeups of the threads that wait for a connection, in order of arrival."""
         self._closed = False
         self._generation = 0
         """The number of changes of the master that were noticed."""
@@ -106,7 +106,7 @@ class Connections:
             wire = self._idle.pop()
         except IndexError:
             return None
-        if now - wire.used_at > RESTED_SECONDS or not is_plain(wire.sock):
+        if now - wire.used_at > STALE_SECONDS or not is_plain(wire.sock):
             self._idle.append(wire)
             return None
         return wire
@@ -187,8 +187,8 @@ class Connections:
                 except IndexError:
                     wire, waited = self._take(until - now_seconds()), True
                 seconds = timeout_seconds
-                if now - wire.used_at > RESTED_SECONDS or waited:
-                    seconds = self._leash(wire, now, until)
+                if now - wire.used_at > STALE_SECONDS or waited:
+                    seconds = self._answer_seconds(wire, now, until)
                     if waited and repack is not None:
                         packed = repack(*arguments)
                         if by_text:
@@ -232,12 +232,12 @@ class Connections:
         """Return True if the connection was opened before the master changed."""
         return wire.generation != self._generation
 
-    def _leash(self, wire: Wire, now: float, until: float) -> float:
+    def _answer_seconds(self, wire: Wire, now: float, until: float) -> float:
         """Return how long this question may wait for its answer."""
-        left = max(until - now_seconds(), LEAST_WAIT_SECONDS)
-        if now - wire.used_at <= RESTED_SECONDS:
+        left = max(until - now_seconds(), MIN_WAIT_SECONDS)
+        if now - wire.used_at <= STALE_SECONDS:
             return left
-        return min(left, max(LEASH_SECONDS, 2 * wire.connect_seconds))
+        return min(left, max(PROBE_SECONDS, 2 * wire.connect_seconds))
 
     def _after_failure(
         self,
@@ -303,21 +303,21 @@ class Connections:
         Raises BackendError if none can be opened, or if time runs out.
         """
         until = now_seconds() + timeout_seconds
-        bell = Bell()
+        wakeup = Wakeup()
         try:
-            self._waiting[bell] = None
-            while len(self._known) >= MOST_CONNECTIONS:
+            self._waiting[wakeup] = None
+            while len(self._known) >= MAX_CONNECTIONS:
                 with suppress(IndexError):
                     return self._idle.pop()
                 left = until - now_seconds()
                 if left <= 0:
                     raise BackendUnavailableError(
-                        f"all {MOST_CONNECTIONS} connections to the lock server at "
+                        f"all {MAX_CONNECTIONS} connections to the lock server at "
                         f"{self._connector.where} wait for answers"
                     )
-                bell.wait(min(left, LOOK_SECONDS))
+                wakeup.wait(min(left, LOOK_SECONDS))
         finally:
-            self._waiting.pop(bell, None)
+            self._waiting.pop(wakeup, None)
         return self._open(self._known, until)
 
     def take_new(self, timeout_seconds: float) -> Wire:
@@ -341,7 +341,7 @@ class Connections:
         wire = Wire(self._connector(), self._generation)
         known.add(weakref.ref(wire, known.discard))
         try:
-            wire.open(max(LEAST_WAIT_SECONDS, until - now_seconds()))
+            wire.open(max(MIN_WAIT_SECONDS, until - now_seconds()))
         except BaseException as error:
             self.drop(wire)
             raise_if_handlers(error)
@@ -375,8 +375,8 @@ class Connections:
         if self._closed:
             self.close_idle()
             return
-        for bell in list(self._waiting):
-            bell.ring()
+        for wakeup in list(self._waiting):
+            wakeup.wake()
             return
 
     def trim(self, now: float) -> float | None:

@@ -1,4 +1,4 @@
-"""The inbox: a client's pub/sub channel, which receives a doorbell when a lock is handed over."""
+"""The inbox: a client's pub/sub channel, which is notified when a lock is handed over."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Listener
 from fencedlock.core.claims import ThreadWaker
 from fencedlock.errors import BackendError, BackendUnavailableError
-from fencedlock.runtime.acquiring import Bell
+from fencedlock.runtime.acquiring import Wakeup
 from fencedlock.runtime.interrupts import Event, make_mutex, raise_if_handlers, raised_by_handler
 from fencedlock.runtime.threads import Worker
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 _CHUNK_BYTES = 4096
-_MOST_UNREAD_BYTES = 65536
+_MAX_UNREAD_BYTES = 65536
 _MESSAGE = re.compile(rb"\*3\r\n\$7\r\nmessage\r\n\$\d+\r\n[^\r]*\r\n\$\d+\r\n([^\r]*)\r\n")
 """Matches a whole message, and captures its content. redis-py's reader costs more than the rest of
 a hand-off.
@@ -36,7 +36,7 @@ SILENCE_SECONDS = 5.0
 without an answer, the connection is opened anew.
 """
 
-LONGEST_PAUSE_SECONDS = 1.0
+MAX_PAUSE_SECONDS = 1.0
 """The longest pause between two attempts to open the connection anew."""
 
 STEADY_SECONDS = 1.0
@@ -44,7 +44,7 @@ STEADY_SECONDS = 1.0
 when the next pause is chosen.
 """
 
-_MOST_TOKEN_DIGITS = 16
+_MAX_TOKEN_DIGITS = 16
 
 REFUSED_PAUSE_SECONDS = 30.0
 """The pause between two attempts if the server refuses, because a permission is missing."""
@@ -53,14 +53,14 @@ REFUSED_PAUSE_SECONDS = 30.0
 class Inbox:
     """One pub/sub connection. One of the threads that sleep for a grant reads it, for all of them.
 
-    So a doorbell wakes the thread that it is for without another thread in between, which would
+    So a notification wakes the thread that it is for without another thread in between, which would
     take as long as the way from the server. When the reader leaves, another sleeping thread becomes
     the reader. A thread of the inbox's own opens the connection, keeps it open, and reads it while
     no thread sleeps.
 
-    Every doorbell is ``claim token abandoned``. The message ``client/owner look`` asks a waiter to
-    ask the server again. Messages between a cut and the reconnection are lost, so the listener is
-    told of the reconnection, and its waiters send a beat at once.
+    Every notification is ``claim token abandoned``. The message ``client/owner look`` asks a waiter
+    to ask the server again. Messages between a cut and the reconnection are lost, so the listener
+    is told of the reconnection, and its waiters send a beat at once.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class Inbox:
         self._worker = Worker(self._keep, "fencedlock-inbox")
         self._tried = Event()
         """Set once the connection was opened, or could not be opened."""
-        self._keeper = Bell()
+        self._keeper = Wakeup()
         self._closed = False
         self._warned = False
         self._wire: Wire | None = None
@@ -95,11 +95,11 @@ class Inbox:
         self._loop: Any = None
         """The event loop that reads, None if threads do."""
         self._sleepers: dict[ThreadWaker, None] = {}
-        """The bells of the threads that sleep, including the reader."""
+        """The wakeups of the threads that sleep, including the reader."""
 
     @property
     def is_open(self) -> bool:
-        """True while doorbells can come in."""
+        """True while notifications can come in."""
         return self._stream is not None
 
     def open(self, listener: Listener, timeout_seconds: float) -> None:
@@ -114,7 +114,7 @@ class Inbox:
         self._listener = listener
         try:
             self._worker.start()
-        except RuntimeError as error:  # the interpreter ends, so there will be no doorbells
+        except RuntimeError as error:  # the interpreter ends, so there will be no notifications
             raise_if_handlers(error)
             self._tried.set()
         self._tried.wait(timeout_seconds)
@@ -148,7 +148,7 @@ class Inbox:
     def close(self, timeout_seconds: float) -> None:
         """Close the connection, and wait for the end of the inbox's thread until the timeout."""
         self._closed = True
-        self._keeper.ring()
+        self._keeper.wake()
         stream = self._stream
         if stream is not None:
             stream.wake()
@@ -162,10 +162,10 @@ class Inbox:
             stream.hang_up()
 
     def doubt(self) -> None:
-        """Check that doorbells come from the server of the calls, which may be another one now."""
+        """Check that notifications come from the server of the calls, which may have changed."""
         if self._stream is not None:
             self._doubted = True
-            self._keeper.ring()
+            self._keeper.wake()
 
     def forget(self) -> None:
         """In a forked child, close the sockets that wake the reader.
@@ -176,35 +176,35 @@ class Inbox:
         if self._stream is not None:
             self._stream.close()
 
-    def wait(self, bell: ThreadWaker, timeout_seconds: float) -> None:
-        """Sleep until the bell rings or until the timeout.
+    def wait(self, wakeup: ThreadWaker, timeout_seconds: float) -> None:
+        """Sleep until the wakeup is set or until the timeout.
 
         Meanwhile, read for all sleeping threads if no other thread does.
         """
         until = now_seconds() + timeout_seconds
         inside = self._turn._is_owned()
         try:
-            self._sleepers[bell] = None
-            while not bell.rung and (left := until - now_seconds()) > 0:
+            self._sleepers[wakeup] = None
+            while not wakeup.woken and (left := until - now_seconds()) > 0:
                 stream = self._stream
                 if stream is None or not self._turn.acquire(False):
-                    bell.sleep(left)
+                    wakeup.sleep(left)
                     continue
                 try:
-                    self._reader = bell
-                    stream.read_until(bell, until)
+                    self._reader = wakeup
+                    stream.read_until(wakeup, until)
                 finally:
                     self._reader = None
                     self._turn.release()
                 if stream.cut:
                     self._let_go(stream)
         finally:
-            self._sleepers.pop(bell, None)  # first, so that no Ctrl-C can come before it
+            self._sleepers.pop(wakeup, None)  # first, so that no Ctrl-C can come before it
             while not inside and self._turn._is_owned():
                 self._turn.release()  # Ctrl-C came between the acquisition and its try
-            bell.rung = False
+            wakeup.woken = False
             if inside and self._stream is not None:
-                self._stream.wake()  # this interrupted a reader whose bell may have rung meanwhile
+                self._stream.wake()  # the reader that this has interrupted may have been woken
             if self._sleepers:
                 self._pass_turn()
 
@@ -214,8 +214,8 @@ class Inbox:
         Every thread that may leave others without a reader calls this.
         """
         if self._reader is None and self._stream is not None:
-            for bell in self._sleepers.copy():
-                bell.nudge()
+            for wakeup in self._sleepers.copy():
+                wakeup.nudge()
                 return
 
     def _let_go(self, stream: _Stream) -> None:
@@ -223,7 +223,7 @@ class Inbox:
         stream.close()
         if self._stream is stream:
             self._stream = None
-            self._keeper.ring()
+            self._keeper.wake()
 
     # --- the inbox's own thread
 
@@ -258,7 +258,7 @@ class Inbox:
             except RuntimeError:
                 pass  # the loop was closed
             if stream.cut:
-                self._keeper.wait(LONGEST_PAUSE_SECONDS)  # until the loop has let go
+                self._keeper.wait(MAX_PAUSE_SECONDS)  # until the loop has let go
         elif self._turn.acquire(blocking=False):
             try:
                 stream.read_until(self._keeper, now_seconds(), to_the_end=True)
@@ -288,7 +288,7 @@ class Inbox:
             logger.exception("unexpected error in the inbox, which goes on")
         finally:
             self._tried.set()
-        return min(LONGEST_PAUSE_SECONDS, 2 * pause + 0.01)
+        return min(MAX_PAUSE_SECONDS, 2 * pause + 0.01)
 
     def _subscribe(self, listener: Listener) -> None:
         wire = self._wire = self._connections.take_new(self._timeout_seconds)
@@ -307,7 +307,7 @@ class Inbox:
     def _leave_if_elsewhere(self, stream: _Stream) -> None:
         """Drop the connection if the server to which calls go does not know of it.
 
-        Doorbells from another server tell of grants that this one has not made.
+        Notifications from another server tell of grants that this one has not made.
         """
         try:
             _, listeners = self._connections.ask(
@@ -315,10 +315,10 @@ class Inbox:
             )
         except BackendUnavailableError:
             self._doubted = True
-            self._keeper.wait(LONGEST_PAUSE_SECONDS)
+            self._keeper.wait(MAX_PAUSE_SECONDS)
             return
         except (BackendError, TypeError, ValueError):
-            return  # without this permission, the scripts can't look either, and always ring
+            return  # without this permission, the scripts can't look either, and always notify
         if listeners == 0 and self._stream is stream:
             logger.debug("the inbox was at another server than the calls, and is opened anew")
             stream.hang_up()
@@ -337,7 +337,7 @@ class Inbox:
         if not self._warned:
             self._warned = True
             logger.warning(
-                "doorbells can't be heard, so a hand-off takes up to half a second "
+                "notifications can't be heard, so a hand-off takes up to half a second "
                 "instead of milliseconds. The user needs the permissions +subscribe and &%s*: %s",
                 self._channel.rpartition(":")[0] + ":",
                 error,
@@ -368,8 +368,8 @@ class _Stream:
         self._poll: Any = None
         limit_waiting(sock, SILENCE_SECONDS)
 
-    def read_until(self, bell: ThreadWaker, until: float, *, to_the_end: bool = False) -> None:
-        """Read until the bell rings or until this local time. Look at least once.
+    def read_until(self, wakeup: ThreadWaker, until: float, *, to_the_end: bool = False) -> None:
+        """Read until the wakeup is set or until this local time. Look at least once.
 
         With ``to_the_end``, go on while there is more. What nobody reads stays in the memory of the
         server, and a node of a cluster also sends the messages of other nodes.
@@ -378,18 +378,18 @@ class _Stream:
         """
         try:
             while not self.cut:
-                bell.alarm = self.wake
-                seconds = 0.0 if bell.rung else min(until, self._silent_at) - now_seconds()
+                wakeup.alarm = self.wake
+                seconds = 0.0 if wakeup.woken else min(until, self._silent_at) - now_seconds()
                 # A poll object that is in use can't be used by a nested call.
                 poll, self._poll = self._poll or self._make_poll(), None
                 ready = poll.poll(1000 * max(0.0, seconds))
-                bell.alarm, self._poll = None, poll
+                wakeup.alarm, self._poll = None, poll
                 for descriptor, _ in ready:
                     if descriptor == self.descriptor:
                         self._take_in()
                     else:
                         self._kicked.recv(_CHUNK_BYTES)
-                if bell.rung:
+                if wakeup.woken:
                     return
                 now = now_seconds()
                 if now >= self._silent_at:
@@ -402,7 +402,7 @@ class _Stream:
             logger.debug("the inbox was cut: %s", error)
             self.cut = True
         finally:
-            bell.alarm = None
+            wakeup.alarm = None
 
     def wait_for_nothing(self) -> None:
         """Let no read or write on the connection wait, because an event loop reads it."""
@@ -454,7 +454,7 @@ class _Stream:
         self.wake()
 
     def wake(self) -> None:
-        """End the poll of the reader, because its bell has rung."""
+        """End the poll of the reader, because its wakeup has been set."""
         try:
             self._kick.send(b".")
         except OSError:
@@ -493,21 +493,23 @@ class _Stream:
         for message in _MESSAGE.finditer(unread):
             self._deliver(message[1])
             end = message.end()
-        self._unread = unread[max(end, len(unread) - _MOST_UNREAD_BYTES) :]
+        self._unread = unread[max(end, len(unread) - _MAX_UNREAD_BYTES) :]
 
     def _deliver(self, message: bytes) -> None:
         words = message.split(b" ")
-        if len(words) == 3 and words[1].isdigit() and len(words[1]) <= _MOST_TOKEN_DIGITS:
+        if len(words) == 3 and words[1].isdigit() and len(words[1]) <= _MAX_TOKEN_DIGITS:
             claim_id, token = words[0].decode(errors="replace"), int(words[1])
             if self._may_be_issued(token):
-                self._listener.doorbell(claim_id, token, words[2] == b"1")
+                self._listener.notify(claim_id, token, words[2] == b"1")
             else:
                 # The floor may have been raised, so the waiter asks the server.
                 self._listener.look_again(claim_id)
         elif len(words) == 2 and words[1] == b"look":
             self._listener.look_again(words[0].decode(errors="replace"))
         else:
-            logger.warning("ignored a message on the inbox that is no doorbell: %r", message[:100])
+            logger.warning(
+                "ignored a message on the inbox that is no notification: %r", message[:100]
+            )
 
 
 class _Select:

@@ -29,7 +29,7 @@ from fencedlock.core.backend import (
     Waiter,
     Waiting,
 )
-from fencedlock.core.checks import MOST_TTL_SECONDS
+from fencedlock.core.checks import MAX_TTL_SECONDS
 from fencedlock.core.claims import COUNTED_SHARE, Claim, Hold
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import make_mutex
@@ -76,7 +76,7 @@ class RedisLock:
         server, late = self._server, 0
         ticket: RedisTicket = claim.ticket
         before_us, mode = ticket.not_after_us, mode_of(claim, join)
-        while late < MOST_LATE:
+        while late < MAX_LATE:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
             pack, arguments = self.pack_acquire, (claim, not_after_us, mode)
@@ -287,7 +287,7 @@ def _number(reply: bytes, word: bytes) -> int:
     raise BackendError(f"the lock server's reply makes no sense: {reply!r:.200}")
 
 
-MOST_LATE = 3
+MAX_LATE = 3
 """The number of times that a question is sent if the server calls each packet late."""
 
 
@@ -299,7 +299,7 @@ class ServerTime:
         """The server's time minus that of this process, in µs, at most. It is 0 before the first
         answer that told the time.
         """
-        self.least_ahead_us: float = 0.0
+        self.min_ahead_us: float = 0.0
         """The same, at least."""
 
     def server_us(self, at: float) -> int:
@@ -315,31 +315,31 @@ class ServerTime:
         clock was set.
         """
         most, least = server_us - asked_at * 1e6, server_us - now_seconds() * 1e6
-        if not self.ahead_us or least > self.ahead_us or most < self.least_ahead_us:
-            self.ahead_us, self.least_ahead_us = most, least
+        if not self.ahead_us or least > self.ahead_us or most < self.min_ahead_us:
+            self.ahead_us, self.min_ahead_us = most, least
             return
         self.ahead_us = min(self.ahead_us, most)
-        self.least_ahead_us = max(self.least_ahead_us, least)
+        self.min_ahead_us = max(self.min_ahead_us, least)
 
 
 def clock_jumps() -> BackendUnavailableError:
     """Return the error for a server that calls each packet late."""
     return BackendUnavailableError(
-        f"the lock server's clock jumps: it called {MOST_LATE} packets in a row late"
+        f"the lock server's clock jumps: it called {MAX_LATE} packets in a row late"
     )
 
 
-_LEAST_RECHECK_MS = 10
+_MIN_RECHECK_MS = 10
 """The least time after which a waiter asks again about a lease that has just run out."""
 _DEAF_RECHECK_MS = 500
-"""The interval at which a waiter that hears no doorbell asks whether the lock is free."""
+"""The interval at which a waiter that hears no notification asks whether the lock is free."""
 
 _TOKEN_BYTES = len(b":1000000000\r\n")
 """The least length of the answer of an ordinary grant, which is a time in µs. A smaller number is
 the answer to something else.
 """
-_MOST_TTL_MS = 1000 * MOST_TTL_SECONDS
-_MOST_ARGUMENTS = 1000
+_MAX_TTL_MS = 1000 * MAX_TTL_SECONDS
+_MAX_ARGUMENTS = 1000
 """The number of entries that are remembered. If there are more threads and leases than that, all
 entries are forgotten now and then.
 """
@@ -364,7 +364,7 @@ class _AcquireArguments(dict[tuple[str, float, str, bool], str]):
 
     def __missing__(self, kind: tuple[str, float, str, bool]) -> str:
         holder, lease_seconds, mode, fair = kind
-        if len(self) >= _MOST_ARGUMENTS:
+        if len(self) >= _MAX_ARGUMENTS:
             self.clear()
         arguments = bulks(
             self._holder_text(holder, lease_seconds), f"{mode[0]}{fair:d} {self._channels}"
@@ -394,7 +394,7 @@ class RedisServer(ServerTime):
         """How much longer a lease is on the server than its client counts on it."""
         self._min_replicas = settings.min_replicas
         self.scripts: Scripts = scripts_of(settings.token_memory_seconds)
-        self.most_lease_seconds: float = self.scripts.memory_seconds - self.lock_delay_seconds
+        self.max_lease_seconds: float = self.scripts.memory_seconds - self.lock_delay_seconds
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.connector: Connector = connector
         self._on_close = on_close
@@ -460,8 +460,8 @@ class RedisServer(ServerTime):
         """
         if self.ahead_us:
             # After the clock was set back, a fast answer has lowered only one of the bounds.
-            least_us = int(now_seconds() * 1e6 + min(self.ahead_us, self.least_ahead_us))
-            self.floors.lift_all(least_us)
+            min_us = int(now_seconds() * 1e6 + min(self.ahead_us, self.min_ahead_us))
+            self.floors.lift_all(min_us)
         for inbox in list(self._inboxes.values()):
             inbox.doubt()
 
@@ -537,14 +537,14 @@ class RedisServer(ServerTime):
             kind = words[0]
             if kind == b"+granted":
                 now_us, token, lease_ms = int(words[1]), int(words[2]), int(words[3])
-                if lease_ms <= _MOST_TTL_MS and token <= MOST_TOKEN:
+                if lease_ms <= _MAX_TTL_MS and token <= MAX_TOKEN:
                     self.learn_time(now_us, asked_at)
                     self.floors.saw(claim.bound.name, token, now_us, int(now_us - self.ahead_us))
                     return token, self._ends_at(asked_at, lease_ms), words[4] == b"1", False
             if kind == b"+waiting":
-                recheck_ms = max(int(words[2]), _LEAST_RECHECK_MS)
+                recheck_ms = max(int(words[2]), _MIN_RECHECK_MS)
                 inbox = self._inbox if len(self._inboxes) == 1 else self._inbox_of(claim)
-                if not inbox.is_open:  # no doorbell will come
+                if not inbox.is_open:  # no notification will come
                     recheck_ms = min(recheck_ms, _DEAF_RECHECK_MS)
                 recheck_at = now_seconds() + recheck_ms / 1000
                 return Waiting(asked_at, int(words[1]), recheck_at, _last(words, 4))
@@ -567,7 +567,7 @@ class RedisServer(ServerTime):
         try:
             words = reply.split()
             self.learn_time(int(words[1]), asked_at)
-            if words[0] == b"+renewed" and int(words[2]) <= _MOST_TTL_MS:
+            if words[0] == b"+renewed" and int(words[2]) <= _MAX_TTL_MS:
                 return Renewed(self._ends_at(asked_at, int(words[2])))
             if words[0] == b"+lost":
                 return NotOurs()
@@ -589,7 +589,7 @@ class RedisServer(ServerTime):
 SLACK_US = 1_000_000
 """The tolerance for the estimate of the server's time, which is off by at most a request's time."""
 
-MOST_TOKEN = 2**53
+MAX_TOKEN = 2**53
 """The bound of all tokens. Lua counts exactly up to here, and the scripts refuse more."""
 
 

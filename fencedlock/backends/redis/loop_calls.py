@@ -11,14 +11,14 @@ from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 from fencedlock.backends.redis.connections import (
-    LEASH_SECONDS,
-    RESTED_SECONDS,
+    PROBE_SECONDS,
+    STALE_SECONDS,
     Connections,
     left_of,
 )
 from fencedlock.backends.redis.inbox import Inbox
 from fencedlock.backends.redis.lock import (
-    MOST_LATE,
+    MAX_LATE,
     RedisLock,
     RedisServer,
     answer_to_release,
@@ -68,7 +68,7 @@ class RedisLoopCalls:
         try:
             await asyncio.wrap_future(self._threads.submit(self._open, listener, timeout_seconds))
         except RuntimeError:
-            pass  # the interpreter ends, so there will be no doorbells
+            pass  # the interpreter ends, so there will be no notifications
 
     def _open(self, listener: Listener, timeout_seconds: float) -> None:
         began_at = now_seconds()
@@ -100,7 +100,7 @@ class RedisLoopCalls:
                 ticket.not_after_us = before_us
             return isinstance(waiting, Waiting) and sleep(waiting, question.future)
 
-        while late < MOST_LATE:
+        while late < MAX_LATE:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
             make = partial(bound.pack_acquire, claim, not_after_us, mode)
@@ -136,7 +136,7 @@ class RedisLoopCalls:
 
     async def _beat(self, claim: Claim, timeout_seconds: float) -> ClaimAnswer:
         server, bound = self._server, _lock_of(claim)
-        for _ in range(MOST_LATE):
+        for _ in range(MAX_LATE):
             asked_at = now_seconds()
             not_after_us = server.server_us(asked_at + timeout_seconds)
             make = partial(bound.pack_acquire, claim, not_after_us, "beat")
@@ -259,7 +259,7 @@ server has answered, or one of ours if there was no answer.
 
 _NEVER = float("inf")
 _CHUNK_BYTES = 1 << 16
-_MOST_UNREAD_BYTES = 1 << 17
+_MAX_UNREAD_BYTES = 1 << 17
 
 
 class GarbledError(ValueError):
@@ -373,7 +373,7 @@ class Pipe:
         self._timer_at = _NEVER
         self._heard_at = 0.0
         """When the connection was opened, or its last answered question asked, in local time."""
-        self._leash_at = _NEVER
+        self._probe_until = _NEVER
         """The local time by which a question on a connection that was idle has to be answered."""
         self._closed = False
 
@@ -388,11 +388,11 @@ class Pipe:
             self._backlog.append(question)
             self._open()
             return
-        if not self._asked and question.asked_at - self._heard_at > RESTED_SECONDS:
+        if not self._asked and question.asked_at - self._heard_at > STALE_SECONDS:
             # Something on the way may have forgotten the connection.
-            self._leash_at = question.asked_at + LEASH_SECONDS
-            if self._leash_at < self._timer_at:
-                self._wake_by(self._leash_at, question.asked_at)
+            self._probe_until = question.asked_at + PROBE_SECONDS
+            if self._probe_until < self._timer_at:
+                self._wake_by(self._probe_until, question.asked_at)
         self._send(question)
 
     @property
@@ -456,7 +456,7 @@ class Pipe:
                 data += self._sock.recv(_CHUNK_BYTES)  # TLS has read more than the selector sees
             if not data:
                 raise ConnectionResetError("Connection closed by server.")
-            self._leash_at = _NEVER
+            self._probe_until = _NEVER
             asked = self._asked
             # This is one answer, as in most reads.
             if (
@@ -483,7 +483,7 @@ class Pipe:
     def _take_in(self, wire: Wire | None, data: bytes) -> None:
         assert wire is not None
         *lines, self._unread = (self._unread + data).split(b"\r\n")
-        if len(self._unread) > _MOST_UNREAD_BYTES:
+        if len(self._unread) > _MAX_UNREAD_BYTES:
             raise GarbledError("a line without an end")
         for line in lines:
             if not self._asked:
@@ -583,7 +583,7 @@ class Pipe:
             self._loop.remove_reader(self._descriptor)
             self._loop.remove_writer(self._descriptor)
         self._wire = self._sock = None
-        self._unread, self._unsent, self._leash_at = b"", bytearray(), _NEVER
+        self._unread, self._unsent, self._probe_until = b"", bytearray(), _NEVER
         if wire is not None:
             self._connections.drop(wire)
 
@@ -618,7 +618,7 @@ class Pipe:
         self._timer, self._timer_at = None, _NEVER
         if self._wire is not None:
             self._read()  # the loop may have been busy while the answers came
-        now, next_at = now_seconds(), self._leash_at
+        now, next_at = now_seconds(), self._probe_until
         late: deque[Question] = deque()
         for question in (*self._asked, *self._backlog):
             if not question.is_open:
@@ -632,7 +632,7 @@ class Pipe:
             self._backlog = deque(each for each in self._backlog if each.give_up_at > now)
             self._fail(late, self._connections.refusal(silent))
         oldest = self._asked[0].asked_at if self._asked else _NEVER
-        if now >= self._leash_at or now - oldest >= self._silence_seconds:
+        if now >= self._probe_until or now - oldest >= self._silence_seconds:
             next_at = now
             self._cut(self._wire, silent)
         if next_at < self._timer_at and self.busy:

@@ -38,12 +38,12 @@ SIGNS = frozenset((b"+", b":"))
 NOT_NOW = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 """What a call raises on a socket that does not wait, if it would have to."""
 
-_MOST_LINE_BYTES = 1 << 16
+_MAX_LINE_BYTES = 1 << 16
 """The size of the longest line that is accepted. It is far more than any script answers, and than
 any error message of Redis.
 """
 
-_MOST_BYTES = 1 << 26
+_MAX_BYTES = 1 << 26
 """The size of the largest answer that is accepted. The longest answer that the library asks for is
 shorter: it describes a lock with some hundred thousand waiters.
 """
@@ -87,12 +87,12 @@ class BoundedSocket:
     def __init__(self, sock: Any, give_up_at: float) -> None:
         self.sock: Any = sock
         self._give_up_at = give_up_at
-        self._bytes_left = _MOST_BYTES
+        self._bytes_left = _MAX_BYTES
 
-    def allow(self, seconds: float, most_bytes: int = _MOST_BYTES) -> None:
+    def allow(self, seconds: float, max_bytes: int = _MAX_BYTES) -> None:
         """Expect an answer of up to this size. It has to be complete within this time from now."""
         self._give_up_at = now_seconds() + seconds
-        self._bytes_left = most_bytes
+        self._bytes_left = max_bytes
 
     def recv(self, size: int) -> bytes:
         received: bytes = self.sock.recv(size)
@@ -195,7 +195,7 @@ class Wire:
 
     def _rest_of_lines(self, received: bytes, count: int) -> bytes:
         sock = self._connection._sock
-        sock.allow(self.timeout_seconds, _MOST_LINE_BYTES * count)
+        sock.allow(self.timeout_seconds, _MAX_LINE_BYTES * count)
         while not received.endswith(b"\r\n") or received.count(b"\r\n") < count:
             more = sock.recv(_CHUNK_BYTES)
             if not more:

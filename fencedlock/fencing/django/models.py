@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from fencedlock.fencing import MOST_RESOURCE_BYTES
-from fencedlock.fencing.sql import MOST_PORTABLE_CHARACTERS
+from fencedlock.fencing import MAX_RESOURCE_BYTES
+from fencedlock.fencing.sql import MAX_PORTABLE_CHARACTERS
 
 if TYPE_CHECKING:
     _CharField = models.CharField[str, str]
@@ -33,7 +33,7 @@ class ExactTextField(_CharField):
         # then. This collation does not need it.
         if connection.vendor in known:
             return known[connection.vendor]
-        return models.CharField(max_length=MOST_PORTABLE_CHARACTERS).db_type(connection)
+        return models.CharField(max_length=MAX_PORTABLE_CHARACTERS).db_type(connection)
 
     def get_db_prep_value(
         self, value: Any, connection: BaseDatabaseWrapper, prepared: bool = False
@@ -50,9 +50,9 @@ class ExactTextField(_CharField):
 class FenceRow(models.Model):
     """The columns that every table of fences has."""
 
-    resource: ExactTextField = ExactTextField(max_length=MOST_RESOURCE_BYTES, primary_key=True)
+    resource: ExactTextField = ExactTextField(max_length=MAX_RESOURCE_BYTES, primary_key=True)
     token: models.BigIntegerField[int, int] = models.BigIntegerField()
-    lock_name: ExactTextField = ExactTextField(max_length=MOST_RESOURCE_BYTES, null=True)
+    lock_name: ExactTextField = ExactTextField(max_length=MAX_RESOURCE_BYTES, null=True)
 
     class Meta:
         """The model has no table of its own."""

@@ -200,7 +200,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
         begun = time.monotonic()
         wanted_again.release()
         assert waiter.answer() is True
-        assert time.monotonic() - begun < 1, "doorbells do not ring again"
+        assert time.monotonic() - begun < 1, "notifications do not come again"
         waiter.ask("release", "wanted")
         eventually(lambda: held.remaining() > 5)  # a beat has reached the new master
         assert new.exists("fencedlock:{held}")

@@ -133,14 +133,14 @@ def test_whoever_guesses_lets_nobody_in_and_raises_no_token(
         "x" * 10**6,
     )
     for _ in range(20):
-        assert not waiter.answered(0.02), "a forged doorbell let somebody in"
+        assert not waiter.answered(0.02), "a forged notification let somebody in"
         lock.ensure_held()
     assert lock.info().token == int(lock.token)
     before = lock.token
     begun = time.monotonic()
     lock.release()
     assert waiter.answer() is True
-    assert time.monotonic() - begun < 2, "true doorbells are not heard any more"
+    assert time.monotonic() - begun < 2, "true notifications are not heard any more"
     token = waiter.ask("token", "job")
     assert before < token < FencingToken("job", int(before) + 60 * 10**6)
     waiter.ask("release", "job")
@@ -179,13 +179,13 @@ def test_who_hears_what_is_published_learns_no_claim_that_waits(
     patient.ask("release", "job")
 
 
-def test_a_claim_that_was_named_by_a_doorbell_is_not_used_to_wait_again(
+def test_a_claim_that_was_named_by_a_notification_is_not_used_to_wait_again(
     forger: tuple[RedisServer, _Forger],
     connect: Callable[..., fencedlock.Client],
     proxy: Callable[[RedisServer], Proxy],
     contender: Callable[..., Contender],
 ) -> None:
-    """The doorbell of a waiter comes too late, so the waiter asks again.
+    """The notification of a waiter comes too late, so the waiter asks again.
 
     Somebody who has read that message must not be able to let it in by another message.
     """
@@ -210,7 +210,7 @@ def test_a_claim_that_was_named_by_a_doorbell_is_not_used_to_wait_again(
         for _ in range(20):
             evil.say(waiting, f"{message.split()[0]} {int(token) + 1} 0")
             assert not waiter.answered(0.02), (
-                "a doorbell that was forged after a true one let a second holder in"
+                "a notification that was forged after a true one let a second holder in"
             )
             lock.ensure_held()
     assert waiter.answer() is True

@@ -17,7 +17,7 @@ import pytest
 import fencedlock
 from fencedlock.backends.redis.inbox import _Stream
 from fencedlock.clock import now_seconds
-from fencedlock.runtime.acquiring import Bell
+from fencedlock.runtime.acquiring import Wakeup
 from tests.conftest import eventually, queue_up
 from tests.contenders import Contender, visit
 from tests.proxy import HOLD, HOLD_AND_CUT, Proxy
@@ -131,7 +131,7 @@ def test_a_grant_at_the_moment_of_the_timeout_is_handed_on(
     late, next_one = contender("thread", connect(wire.url, ttl=10)), contender("thread", client)
     late.ask("make", name, "FairLock")
     next_one.ask("make", name, "FairLock")
-    # The doorbell is held back, so it comes too late.
+    # The notification is held back, so it comes too late.
     wire.reply_rule = lambda reply: HOLD if b"message" in reply else None
     with client.FairLock(name):
         late.tell("acquire", name, timeout=1)
@@ -286,7 +286,7 @@ def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnect
     name: str,
 ) -> None:
     # The waiter's own beats are 20 s apart.
-    monkeypatch.setattr("fencedlock.core.claims.MOST_SPAN_SECONDS", 60.0)
+    monkeypatch.setattr("fencedlock.core.claims.MAX_SPAN_SECONDS", 60.0)
     wire = proxy(server)
     far = connect(wire.url, ttl=60)
     lock = client.FairLock(name)
@@ -315,7 +315,7 @@ class _Ears:
     def __init__(self) -> None:
         self.heard: list[tuple[object, ...]] = []
 
-    def doorbell(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
         self.heard.append((claim_id, token, abandoned))
 
     def look_again(self, claim_id: str) -> None:
@@ -359,7 +359,7 @@ def test_every_message_is_read_wherever_the_stream_is_cut_into_pieces(seed: int)
             )
             theirs.sendall(stream[:size])
             stream = stream[size:]
-            reader.read_until(Bell(), now_seconds())
+            reader.read_until(Wakeup(), now_seconds())
         reader.close()
     assert not reader.cut
     assert ears.heard == said
@@ -376,6 +376,6 @@ def test_a_message_whose_end_comes_with_the_next_one_is_read_before_it() -> None
         # The second piece alone has as many lines as one whole message.
         for piece in (first[:-1], first[-1:] + second):
             theirs.sendall(piece)
-            reader.read_until(Bell(), now_seconds())
+            reader.read_until(Wakeup(), now_seconds())
         reader.close()
     assert ears.heard == [("c/1/1", 7, False), ("c/1/2", 7, False)]

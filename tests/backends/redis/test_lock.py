@@ -95,7 +95,7 @@ def test_tokens_rise_above_what_this_client_has_seen_when_the_servers_clock_goes
     seen = int(lock._settings.latest.token) + 10**12  # type: ignore[union-attr]
     client._table.backend.saw(name, seen, now_seconds())
     with lock as token:
-        assert seen < int(token) < seen + MOST_TEST_US
+        assert seen < int(token) < seen + MAX_TEST_US
 
 
 def test_the_lease_of_the_ordinary_grant_ends_here_before_it_ends_there(
@@ -122,7 +122,7 @@ def test_a_release_compares_the_token_too(
 
 
 DAY_US = 86_400 * 1_000_000
-MOST_TEST_US = 60 * 1_000_000
+MAX_TEST_US = 60 * 1_000_000
 """How far the floor of a lock may rise with the clock while a test runs."""
 
 
@@ -175,7 +175,7 @@ def test_tokens_rise_by_a_hand_over_above_what_the_next_one_has_seen(
     with heir.RLock(f"{name}/other"):
         pass  # the client learns the server's time
     heir._table.backend.saw(name, seen, now_seconds())
-    assert seen < hand_over(lock, heir) < seen + MOST_TEST_US
+    assert seen < hand_over(lock, heir) < seen + MAX_TEST_US
 
 
 def test_a_name_is_remembered_for_the_clients_own_time(

@@ -1,4 +1,4 @@
-"""Late beats, late doorbells and late answers on Redis. Only this backend has such packets."""
+"""Late beats, late notifications and late answers on Redis. Only this backend has such packets."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_late_beat_of_a_claim_that_was_served_does_nothing(
     assert not client.inspect(name).waiters
 
 
-def test_a_stale_doorbell_lets_nobody_in(
+def test_a_stale_notification_lets_nobody_in(
     client: fencedlock.Client,
     remote: fencedlock.Client,
     wire: Proxy,
@@ -83,7 +83,7 @@ def test_a_stale_doorbell_lets_nobody_in(
         lock = client.FairLock(name)
         for _ in range(20):
             assert lock.info().token == int(token)
-            assert not waiter.answered(0.02), "a stale doorbell let a second holder in"
+            assert not waiter.answered(0.02), "a stale notification let a second holder in"
     assert waiter.answer() is True
     assert waiter.ask("token", name) > token
 

@@ -139,14 +139,14 @@ def test_a_try_that_is_cut_is_sent_again_and_its_first_copy_comes_too_late(
     run(main)
 
 
-def test_a_doorbell_that_was_lost_is_made_up_for_after_the_reconnection(
+def test_a_notification_that_was_lost_is_made_up_for_after_the_reconnection(
     wire: Proxy,
     connect: Callable[..., fencedlock.Client],
     monkeypatch: pytest.MonkeyPatch,
     name: str,
 ) -> None:
     """The next beat that is due anyway would come minutes later."""
-    monkeypatch.setattr("fencedlock.core.claims.MOST_SPAN_SECONDS", 600)
+    monkeypatch.setattr("fencedlock.core.claims.MAX_SPAN_SECONDS", 600)
     remote, other = connect(wire.url, ttl=600), connect(wire.url, ttl=600)
 
     async def main() -> None:
@@ -156,13 +156,13 @@ def test_a_doorbell_that_was_lost_is_made_up_for_after_the_reconnection(
         await waiting(holder, 1)
         lost: list[bytes] = []
 
-        def lose_doorbells(reply: bytes) -> str | None:
+        def lose_notifications(reply: bytes) -> str | None:
             if b"message" not in reply:
                 return None
             lost.append(reply)
             return LOSE
 
-        wire.reply_rule = lose_doorbells
+        wire.reply_rule = lose_notifications
         await holder.release()
         await eventually(lambda: asyncio.sleep(0, lost))
         wire.reply_rule = lambda reply: None

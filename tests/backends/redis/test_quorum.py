@@ -356,7 +356,7 @@ def test_a_try_looks_again_when_others_have_single_servers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Some servers hear of a release, or of the end of a try, later than the others."""
-    monkeypatch.setattr(quorum_lock, "MOST_SPLITS", 100_000)
+    monkeypatch.setattr(quorum_lock, "MAX_SPLITS", 100_000)
     ending = [connect(node.url, ttl=TTL_SECONDS).RLock("x") for node in nodes[1:]]
     for lock in ending:
         lock.acquire()
@@ -846,11 +846,11 @@ def test_a_message_of_a_server_that_may_have_forgotten_holds_makes_the_claim_ask
 ) -> None:
     told: list[str] = []
     listener: Any = SimpleNamespace(
-        doorbell=lambda *_: told.append("granted"),
+        notification=lambda *_: told.append("granted"),
         look_again=lambda _: told.append("ask"),
         maintain_by=None,
         reconnected=lambda: None,
     )
     node: Any = SimpleNamespace(counts=lambda: counts)
-    Messages(node, listener).doorbell("c-1/2/3", 1, False)
+    Messages(node, listener).notify("c-1/2/3", 1, False)
     assert told == ["granted" if counts else "ask"]

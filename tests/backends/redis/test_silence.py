@@ -35,7 +35,7 @@ def wire(server: RedisServer, proxy: Callable[[RedisServer], Proxy]) -> Proxy:
 @pytest.fixture
 def rested(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes connections count as idle for a long time at once."""
-    monkeypatch.setattr("fencedlock.backends.redis.connections.RESTED_SECONDS", 0.0, raising=False)
+    monkeypatch.setattr("fencedlock.backends.redis.connections.STALE_SECONDS", 0.0, raising=False)
 
 
 CALLS_OF_A_FREE_LOCK: dict[str, Callable[[fencedlock.Client, fencedlock.RLock], object]] = {

@@ -14,7 +14,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock.backends.redis.connections import MOST_CONNECTIONS
+from fencedlock.backends.redis.connections import MAX_CONNECTIONS
 from tests.conftest import eventually
 from tests.contenders import visit
 from tests.servers import RedisServer
@@ -75,7 +75,7 @@ def test_a_connection_class_that_raises_costs_no_connection(
     monkeypatch.setattr(_Failing, "failure", staticmethod(FAILURES[failure]))
     monkeypatch.setattr(_Failing, "place", place)
     lock = client.RLock(name)
-    for _ in range(MOST_CONNECTIONS + 3):
+    for _ in range(MAX_CONNECTIONS + 3):
         begun = time.monotonic()
         try:
             lock.acquire(False)

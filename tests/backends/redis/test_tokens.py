@@ -57,7 +57,7 @@ def test_tokens_do_not_fall_below_what_the_client_has_seen(
         assert after > before
 
 
-@pytest.mark.parametrize("bound", ["ahead_us", "least_ahead_us"])
+@pytest.mark.parametrize("bound", ["ahead_us", "min_ahead_us"])
 def test_a_new_connection_raises_the_floor_to_no_more_than_the_server_s_clock(
     bound: str, server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:

@@ -320,10 +320,10 @@ def check_acquire(twins: Twins, scripts: tuple[str, str], how_many: settings = m
 def check_release(twins: Twins, scripts: tuple[str, str], how_many: settings = many) -> None:
     @how_many
     @given(states(held=True), whose_hold, st.sampled_from([0, 0, 0, NOW_US + 2000]))
-    def check(state: dict[str, Any], whose: str, bury_until_us: int) -> None:
+    def check(state: dict[str, Any], whose: str, tombstone_until_us: int) -> None:
         claim = "nobody/1/1" if whose == "another's" else state["lock"]["owner"]
         token = state["lock"]["token"] - (1 if whose == "of before" else 0)
-        arguments = [claim, token, bury_until_us, CHANNELS]
+        arguments = [claim, token, tombstone_until_us, CHANNELS]
         assert_equal(twins.outcomes(scripts, state, arguments), arguments, 30_000)
 
     check()
@@ -380,9 +380,9 @@ def test_a_mutant_of_the_fast_acquire_is_caught(old: str, new: str, twins: Twins
         ("call('HDEL', lock, 'owner', 'more')", "call('HDEL', lock, 'more')"),
         ("(not counts or counts[2] ~= 0) and", ""),
         ("and tonumber(floor) < now_us", ""),
-        ("and tonumber(span_ms) == MOST_SPAN_MS", ""),
+        ("and tonumber(span_ms) == MAX_SPAN_MS", ""),
         ("left_us > 0 and", ""),
-        ("and left_us <= MOST_SPAN_MS * 1000", ""),
+        ("and left_us <= MAX_SPAN_MS * 1000", ""),
         ("and issued < now_us and now_us <", "and now_us <"),
         (", 'beat', now .. ' ' .. ticket .. ' ' .. span_ms)", ")"),
     ],

@@ -19,7 +19,7 @@ from tests.servers import RedisServer, find_redis_server
 if TYPE_CHECKING:
     from tests.faults.run import Run
 
-MOST_STEP_LEASES = 2.0
+MAX_STEP_LEASES = 2.0
 
 
 def wipe_server(run: Run, rng: random.Random) -> Deed:
@@ -37,7 +37,7 @@ def step_server_clock(run: Run, rng: random.Random) -> Deed:
     with run.server_mutex:
         yield EVERYBODY
         assert target.clock is not None
-        target.clock.step(rng.uniform(-MOST_STEP_LEASES, MOST_STEP_LEASES) * target.lease_seconds)
+        target.clock.step(rng.uniform(-MAX_STEP_LEASES, MAX_STEP_LEASES) * target.lease_seconds)
         try:
             yield ()
         finally:
@@ -167,7 +167,7 @@ class RedisTarget(Target):
         )
         self.server = Server(own, binary, {} if self.clock is None else self.clock.environment)
         self.members = [self.server]
-        step_seconds = MOST_STEP_LEASES * self.lease_seconds if self.clock else 0.0
+        step_seconds = MAX_STEP_LEASES * self.lease_seconds if self.clock else 0.0
         self.bounds = Bounds(self.lease_seconds, clock_step_seconds=step_seconds)
 
     def why_not(self, nemesis: str) -> str | None:

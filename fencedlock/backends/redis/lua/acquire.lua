@@ -106,7 +106,7 @@ if is_held then
   return answer('waiting', token, was.left_ms, was.owner)
 end
 
-if math.max(was.issued, tonumber(floor)) >= MOST_TOKEN then
+if math.max(was.issued, tonumber(floor)) >= MAX_TOKEN then
   return redis.error_reply('ERR fencedlock: a token of this lock, or the floor ' .. floor .. ', is too great to be counted exactly')
 end
 

@@ -5,8 +5,8 @@
 -- <inbox prefix><client id>.
 -- channels: 'alone inbox_prefix' in one string. alone is 0 if other servers pass messages on to those
 -- who listen there (in a cluster), else 1.
-local MOST_PLACES = 10000 -- one hand-off looks at no more places, so that loops are bounded
-local MOST_LOOKED_AT = 100 -- places, where one waiter is looked for that can be reached
+local MAX_PLACES = 10000 -- one hand-off looks at no more places, so that loops are bounded
+local MAX_LOOKED_AT = 100 -- places, where one waiter is looked for that can be reached
 
 -- Returns what an entry of the queue and the last beat of its waiter tell: the claim, for how many
 -- µs more it counts as alive (at most its span, even if the clock was set back), since when it does,
@@ -24,15 +24,15 @@ local function waiter(place, ticket)
 end
 
 -- Sends a message to a client's inbox. A missing permission costs only latency.
-local function ring(channels, client, message)
+local function publish(channels, client, message)
   redis.pcall('PUBLISH', string.sub(channels, 3) .. client, message)
 end
 
 -- Has a waiter ask the server again.
 -- The message does not contain the whole claim, because its readers could forge a grant.
-local function ring_to_look(channels, claim)
+local function ask_to_look(channels, claim)
   local owner, client = string.match(claim, '^(([^/]*)/[^/]*)')
-  ring(channels, client, owner .. ' look')
+  publish(channels, client, owner .. ' look')
 end
 
 -- Returns false if nobody listens to this waiter's inbox here. Then it may not be told of a grant,
@@ -42,19 +42,19 @@ end
 local function listens(channels, claim)
   local counts = redis.pcall('PUBSUB', 'NUMSUB', string.sub(channels, 3) .. string.match(claim, '^[^/]*'))
   if counts[2] == 0 and string.sub(channels, 1, 1) == '0' then
-    ring_to_look(channels, claim)
+    ask_to_look(channels, claim)
   end
   return counts[2] ~= 0
 end
 
 -- Has the first waiter that can be reached ask the server again, because the lock opens sooner than
 -- it knows. Others learn that by their beats.
-local function ring_first_to_look(channels)
-  local line = call('ZRANGE', queue, 0, MOST_LOOKED_AT - 1, 'WITHSCORES')
+local function ask_first_to_look(channels)
+  local line = call('ZRANGE', queue, 0, MAX_LOOKED_AT - 1, 'WITHSCORES')
   for at = 1, #line, 2 do
     local claim, left_us = waiter(line[at], line[at + 1])
     if claim and left_us > 0 and listens(channels, claim) then
-      ring_to_look(channels, claim)
+      ask_to_look(channels, claim)
       break
     end
   end
@@ -65,14 +65,14 @@ end
 -- Places of waiters that are not alive any more are dropped. A grant lasts for as long as the
 -- waiter still counts as alive, and its heartbeat extends it.
 -- If nobody listens to a waiter's inbox, its process is gone or cut off. This waiter keeps its
--- ticket until its deadline, and the next waiter is served at once. The caller needs no doorbell,
+-- ticket until its deadline, and the next waiter is served at once. The caller needs no notification,
 -- because it reads the answer.
 -- was: see read_lock.
 -- first: the result of ZPOPMIN, if the script has called it already.
 -- caller, caller_lease_ms: the claim that asks for the lock by this script, and its lease, or nil.
 local function hand_off(was, channels, first, caller, caller_lease_ms)
   local winner, winner_span_ms, token, silent, passed_over
-  for _ = 1, MOST_PLACES do
+  for _ = 1, MAX_PLACES do
     local place, ticket = unpack(first or call('ZPOPMIN', queue))
     first = nil
     if not place then
@@ -86,11 +86,11 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
       break
     elseif claim and left_us > 0 and not (silent and silent[client]) then
       if listens(channels, claim) then
-        -- The grant comes before the message, because a doorbell must never tell of a grant that a
+        -- The grant comes before the message, because a notification must never tell of a grant that a
         -- missing permission prevented.
         winner, winner_span_ms = claim, span_ms
         token = grant(was, claim, holder, since_us, span_ms, floor)
-        ring(channels, client, claim .. ' ' .. token .. ' ' .. was.abandoned)
+        publish(channels, client, claim .. ' ' .. token .. ' ' .. was.abandoned)
         break
       end
       silent = silent or {}
@@ -116,7 +116,7 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
     return nil
   end
   call('HDEL', waiters, winner)
-  if winner_span_ms < MOST_SPAN_MS then
+  if winner_span_ms < MAX_SPAN_MS then
     -- The next waiter only knows when the lease of the holder before would have ended. If the new
     -- holder's lease is shorter than that waiter's time between beats, the waiter must look again.
     -- Otherwise it would learn too late that the new holder has died.
@@ -124,7 +124,7 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
     if next_place[1] then
       local claim, _, _, span_ms = waiter(next_place[1], next_place[2])
       if claim and span_ms > winner_span_ms then
-        ring_to_look(channels, claim)
+        ask_to_look(channels, claim)
       end
     end
   end

@@ -12,7 +12,7 @@
 --@include hand_off
 local was = read_lock()
 local holder, count = unpack(call('HMGET', lock, 'holder', 'count'))
-local line, found = {}, call('ZRANGE', queue, 0, MOST_PLACES, 'WITHSCORES')
+local line, found = {}, call('ZRANGE', queue, 0, MAX_PLACES, 'WITHSCORES')
 for at = 1, #found, 2 do
   local claim, left_us, _, _, _, of_waiter = waiter(found[at], found[at + 1])
   if claim and left_us > 0 then

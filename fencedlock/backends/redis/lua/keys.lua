@@ -22,7 +22,7 @@
 -- 4 withdrawn  sorted set: claims that were given up, by the server's time until which their
 --              packets may still arrive
 local lock, queue, waiters, withdrawn = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local MOST_TOKEN = 9007199254740991 -- Lua counts exactly up to here
+local MAX_TOKEN = 9007199254740991 -- Lua counts exactly up to here
 -- scripts.py fills in both values. The TTL is set on the first grant of each period, which is an
 -- eighth of the TTL. So at least seven eighths are left after the last use.
 local MEMORY_MS = '@memory_ms@'
@@ -31,6 +31,6 @@ local PERIOD_US = @period_us@
 -- The queue lives for the longest possible span of a waiter, counted from the last write. If its
 -- TTL were the span of the last writer, a short lease would delete the place of a longer one.
 local QUEUE_TTL_MS = '10000'
-local MOST_SPAN_MS = 10000
+local MAX_SPAN_MS = 10000
 
 local call = redis.call

@@ -4,7 +4,7 @@
 -- digest (see acquire.lua).
 --
 -- KEYS: see keys.lua
--- ARGV: 1 claim, 2 token, 3 bury_until_us (0: no packet of this claim is unanswered),
+-- ARGV: 1 claim, 2 token, 3 tombstone_until_us (0: no packet of this claim is unanswered),
 --       4 channels (see hand_off.lua); and with a successor, for which 3 is not 0:
 --       5 successor, 6 lease_ms
 -- Answers: released | lost ended
@@ -35,7 +35,7 @@ if ours and more == 'q' and ARGV[3] == '0' then
   local left_us = successor and ticket - now_us + span_ms * 1000 or 0
   local inbox = successor and string.sub(channels, 3) .. string.match(successor, '^[^/]*')
   local counts = inbox and redis.pcall('PUBSUB', 'NUMSUB', inbox)
-  if (not counts or counts[2] ~= 0) and left_us > 0 and left_us <= MOST_SPAN_MS * 1000 and tonumber(span_ms) == MOST_SPAN_MS and tonumber(floor) < now_us
+  if (not counts or counts[2] ~= 0) and left_us > 0 and left_us <= MAX_SPAN_MS * 1000 and tonumber(span_ms) == MAX_SPAN_MS and tonumber(floor) < now_us
     and issued < now_us and now_us < issued - issued % PERIOD_US + PERIOD_US then
     call('HSET', lock, 'owner', successor, 'token', now, 'holder', holder, 'beat', now .. ' ' .. ticket .. ' ' .. span_ms)
     redis.pcall('PUBLISH', inbox, successor .. ' ' .. now .. ' 0')
@@ -51,8 +51,8 @@ if successor and was.owner == successor and was.token == token then
   return answer('released') -- by an earlier copy of this packet
 end
 if ARGV[3] ~= '0' then
---@include bury
-  bury(claim, tonumber(ARGV[3]))
+--@include tombstone
+  add_tombstone(claim, tonumber(ARGV[3]))
   -- This may be the release of a hold that was lost. If its lease has ended, the next holder has to
   -- learn that it was abandoned.
   ours = ours and was.left_ms > 0
@@ -65,7 +65,7 @@ if successor then
   call('HSET', lock, 'owner', successor)
   set_lease(token, now, ARGV[6])
   if tonumber(ARGV[6]) < was.left_ms then
-    ring_first_to_look(channels)
+    ask_first_to_look(channels)
   end
 else
   was.abandoned = '0'

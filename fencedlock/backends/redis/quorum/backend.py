@@ -52,7 +52,7 @@ class QuorumBackend(Backend):
         nodes = [Node(Connector(client), settings, client_id) for client in clients]
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = 0.0
-        self.most_lease_seconds: float = nodes[0].most_lease_seconds
+        self.max_lease_seconds: float = nodes[0].max_lease_seconds
         self.quarantine_seconds: float | None = nodes[0].quarantine_seconds
         self.floors: Floors = Floors()
         self._nodes = nodes
@@ -73,14 +73,14 @@ class QuorumBackend(Backend):
 
     # --- messages: this is the Listener of the servers
 
-    def doorbell(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
         """Record that one server has granted the lock to a waiting claim."""
         with self._mutex:
             vote = self._votes.get(claim_id)
             if vote is None or vote.claim.id != claim_id or vote.ended:
                 return
             now, ballot = now_seconds(), vote.ballot()
-            vote.claim.rung(token, abandoned, now)
+            vote.claim.notified(token, abandoned, now)
             decides = vote.claim.must_ask or ballot is None or ballot.standing(now) is Standing.WON
             vote.claim.must_ask = False
             if not decides:  # the other servers are about to say the same

@@ -13,7 +13,7 @@ from typing import Any
 
 from fencedlock.backends.redis.lock import RedisLock
 from fencedlock.backends.redis.quorum.nodes import (
-    LEAST_GRACE_SECONDS,
+    MIN_GRACE_SECONDS,
     UNDECIDED,
     LockAtServer,
     Node,
@@ -53,7 +53,7 @@ FIRST_SECONDS = 0.5
 SPLIT_SECONDS = 0.004
 """The longest pause before a claim looks again, when several claims have some of the servers."""
 
-MOST_SPLITS = 10
+MAX_SPLITS = 10
 """How often a single try looks again for that reason."""
 
 LAST_SECONDS = 0.1
@@ -188,7 +188,7 @@ class QuorumLock:
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
         ballot, asked_at = self.ballot_of(claim), now_seconds()
         give_up_at = asked_at + timeout_seconds
-        for _ in range(MOST_SPLITS):
+        for _ in range(MAX_SPLITS):
             results = self._ask(ballot, join, give_up_at)
             grant = self.grant_of(ballot, give_up_at)
             if grant is not None:
@@ -234,7 +234,7 @@ class QuorumLock:
             )
 
         def grace_seconds() -> float:
-            return LAST_SECONDS if ballot.after_leases(now_seconds()) else LEAST_GRACE_SECONDS
+            return LAST_SECONDS if ballot.after_leases(now_seconds()) else MIN_GRACE_SECONDS
 
         return ask_all(self._nodes, calls, left, is_enough, grace_seconds=grace_seconds)
 
@@ -379,7 +379,7 @@ class QuorumLock:
             end(place) if vote.may_exist() else None for place, vote in enumerate(ballot.votes)
         ]
         # Where nothing is to be ended, nothing is freed. So the others have some time.
-        grace_seconds = LAST_SECONDS if None in calls else LEAST_GRACE_SECONDS
+        grace_seconds = LAST_SECONDS if None in calls else MIN_GRACE_SECONDS
         return ask_all(self._nodes, calls, timeout_seconds, is_enough, grace_seconds=grace_seconds)
 
     def _end_at(
@@ -433,7 +433,7 @@ class QuorumLock:
         ask: Callable[[LockAtServer], Any],
         timeout_seconds: float,
         is_enough: Callable[[Sequence[Any]], bool] = have_most_answered,
-        grace_seconds: float = LEAST_GRACE_SECONDS,
+        grace_seconds: float = MIN_GRACE_SECONDS,
     ) -> list[Any]:
         """Ask all servers. Raises BackendUnavailableError if most of them do not answer."""
         results = ask_all(

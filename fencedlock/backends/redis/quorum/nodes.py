@@ -23,7 +23,7 @@ from fencedlock.clock import now_seconds
 from fencedlock.core.backend import BackendSettings, ClaimAnswer, Listener, NotOurs, ReleaseAnswer
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
-from fencedlock.runtime.acquiring import Bell
+from fencedlock.runtime.acquiring import Wakeup
 from fencedlock.runtime.interrupts import make_mutex, raise_if_handlers
 from fencedlock.runtime.threads import ThreadPool, Worker
 
@@ -127,7 +127,7 @@ class Node(RedisBackend):
         """Claims that ended while the server was away, with the times until which it knows them."""
         self._threads = ThreadPool(THREADS, "fencedlock-quorum")
         self._mutex = make_mutex()
-        self._bell = Bell()
+        self._wakeup = Wakeup()
         self._reader = Worker(self._read, "fencedlock-inbox")
         self._closed = False
         self._away_since: float | None = None
@@ -179,8 +179,8 @@ class Node(RedisBackend):
                 f"the lock server at {self.connector.where} does not say since when it runs (INFO)"
             )
         # It is the difference of two times in whole seconds, so it may be almost one too many.
-        least_seconds = max(0, int(told["uptime_in_seconds"]) - 1)
-        return told.get("run_id", ""), now_seconds() - least_seconds
+        min_seconds = max(0, int(told["uptime_in_seconds"]) - 1)
+        return told.get("run_id", ""), now_seconds() - min_seconds
 
     def failed(self, error: Exception) -> None:
         """Tell the log once that this server does not serve. The others may, so no call fails."""
@@ -253,11 +253,11 @@ class Node(RedisBackend):
     def _read(self) -> None:
         """Read the messages of this server. A waiting thread can't read those of several."""
         while not self._closed:
-            self._inbox.wait(self._bell, READ_SECONDS)
+            self._inbox.wait(self._wakeup, READ_SECONDS)
 
     def close(self, timeout_seconds: float) -> None:
         self._closed = True
-        self._bell.ring()
+        self._wakeup.wake()
         super().close(timeout_seconds)
         self._threads.close()
         self._reader.wait(timeout_seconds)
@@ -276,10 +276,10 @@ class Messages:
         self.look_again: Callable[[str], None] = listener.look_again
         self.maintain_by: Callable[[float], None] = listener.maintain_by
 
-    def doorbell(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
         """See :class:`fencedlock.core.backend.Listener`."""
         if self._node.counts():
-            self._listener.doorbell(claim_id, token, abandoned)
+            self._listener.notify(claim_id, token, abandoned)
         else:
             self._listener.look_again(claim_id)
 
@@ -289,7 +289,7 @@ class Messages:
         self._listener.reconnected()
 
 
-LEAST_GRACE_SECONDS = 0.001
+MIN_GRACE_SECONDS = 0.001
 """How long the other servers have at least to answer when most of them have."""
 
 UNDECIDED = object()
@@ -310,7 +310,7 @@ class _Calls:
         """
         self._for_threads: list[tuple[int, Callable[[], Any]]] = []
         """What is left of calls that need a thread, with the places of their servers."""
-        self._bell = Bell()
+        self._wakeup = Wakeup()
 
     def go_on(self, place: int, steps: Steps[Any], reply: bytes | None = None) -> None:
         """Begin or continue a call, until it has asked, has a result or needs a thread."""
@@ -338,7 +338,7 @@ class _Calls:
         if self._for_threads:
             self.use_threads()  # for all calls, because nobody can wait for both
         if not self._sent:
-            self._bell.wait(timeout_seconds)
+            self._wakeup.wait(timeout_seconds)
             return
         # It is made while the questions are under way, when that takes nobody's time.
         poll = select.poll()
@@ -375,7 +375,7 @@ class _Calls:
         except Exception as error:
             self._failed(place, error)
         finally:
-            self._bell.ring()
+            self._wakeup.wake()
 
     def _make_in_time(self, steps: Steps[Any], reply: bytes) -> Any:
         """Make a call, unless the threads of its server were busy until the timeout."""
@@ -414,7 +414,7 @@ def ask_all(
     calls: Sequence[Callable[[], Any] | Steps[Any] | None],
     timeout_seconds: float,
     is_enough: Callable[[Sequence[Any]], bool],
-    grace_seconds: float | Callable[[], float] = LEAST_GRACE_SECONDS,
+    grace_seconds: float | Callable[[], float] = MIN_GRACE_SECONDS,
 ) -> list[Any]:
     """Make a call for each server, all at the same time. Return the results, in the same order.
 

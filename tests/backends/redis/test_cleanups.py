@@ -1,4 +1,4 @@
-"""Undos that an outage leaves: their number is bounded, moot ones are dropped, beats come first."""
+"""Cleanups that an outage leaves: expired ones are dropped, beats come first."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 import fencedlock
 from fencedlock.errors import BackendUnavailableError
-from fencedlock.runtime.heartbeat import MOST_UNDOS
+from fencedlock.runtime.heartbeat import MAX_CLEANUPS
 from tests.conftest import eventually
 from tests.proxy import LOSE, Proxy
 from tests.servers import RedisServer
@@ -26,22 +26,22 @@ def _fail(_timeout_seconds: float) -> None:
 
 def test_so_many_are_kept_and_no_more(client: fencedlock.Client) -> None:
     heartbeat = client._table.heartbeat
-    for _ in range(MOST_UNDOS + 200):
-        heartbeat.undo("a test", _fail, _never)
-        assert len(heartbeat._undos) <= MOST_UNDOS
+    for _ in range(MAX_CLEANUPS + 200):
+        heartbeat.clean_up("a test", _fail, _never)
+        assert len(heartbeat._cleanups) <= MAX_CLEANUPS
     done = threading.Event()
-    heartbeat._undos._undos.clear()
-    heartbeat.undo("a test", lambda _: done.set(), _never)
+    heartbeat._cleanups._cleanups.clear()
+    heartbeat.clean_up("a test", lambda _: done.set(), _never)
     assert done.wait(20)
 
 
-def test_what_is_moot_is_not_sent(client: fencedlock.Client) -> None:
+def test_what_has_expired_is_not_sent(client: fencedlock.Client) -> None:
     sent: list[float] = []
     done = threading.Event()
     heartbeat = client._table.heartbeat
     for _ in range(100):
-        heartbeat.undo("a test", sent.append, lambda: 0.0)
-    heartbeat.undo("a test", lambda _: done.set(), _never)
+        heartbeat.clean_up("a test", sent.append, lambda: 0.0)
+    heartbeat.clean_up("a test", lambda _: done.set(), _never)
     assert done.wait(20)
     assert not sent
 
@@ -49,13 +49,13 @@ def test_what_is_moot_is_not_sent(client: fencedlock.Client) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("server_is", ["slow", "away"])
 def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) -> None:
-    """Beats are sent in time while undos that take many seconds in total are waiting.
+    """Beats are sent in time while cleanups that take many seconds in total are waiting.
 
-    Each undo takes as long as a slow answer, or as long as it may wait for an answer.
+    Each cleanup takes as long as a slow answer, or as long as it may wait for an answer.
     """
     undone = 0
 
-    def undo(timeout_seconds: float) -> None:
+    def cleanup(timeout_seconds: float) -> None:
         nonlocal undone
         undone += 1
         if server_is == "away":
@@ -65,16 +65,16 @@ def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) 
 
     lock = client.RLock(name, ttl=0.6)
     lock.acquire()
-    for _ in range(MOST_UNDOS):
-        client._table.heartbeat.undo("a test", undo, _never)
+    for _ in range(MAX_CLEANUPS):
+        client._table.heartbeat.clean_up("a test", cleanup, _never)
     until = time.monotonic() + 2.5
     while time.monotonic() < until:
         lock.ensure_held()
         time.sleep(0.005)
-    assert undone >= (5 if server_is == "away" else 30), "undos starve"
-    assert client._table.heartbeat._undos
+    assert undone >= (5 if server_is == "away" else 30), "cleanups starve"
+    assert client._table.heartbeat._cleanups
     lock.release()
-    client._table.heartbeat._undos._undos.clear()
+    client._table.heartbeat._cleanups._cleanups.clear()
 
 
 def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
@@ -96,8 +96,8 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
         thread.start()
     for thread in threads:
         thread.join()
-    undos = len(client._table.heartbeat._undos)
-    assert undos >= 8
+    cleanups = len(client._table.heartbeat._cleanups)
+    assert cleanups >= 8
     wire.rule = lambda request: None
     with client.RLock(name) as token:
         lock = client.RLock(name)
@@ -105,7 +105,7 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
         while time.monotonic() < until:
             lock.ensure_held()
             time.sleep(0.01)
-        eventually(lambda: not client._table.heartbeat._undos)
+        eventually(lambda: not client._table.heartbeat._cleanups)
         assert lock.token == token
     for each in names:
         assert server.leftovers(each) <= {":withdrawn"}
@@ -119,7 +119,7 @@ def _try_often(lock: fencedlock.RLock) -> None:
             lock.acquire(False)
 
 
-def test_an_undo_frees_no_newer_hold(
+def test_a_cleanup_frees_no_newer_hold(
     server: RedisServer,
     client: fencedlock.Client,
     connect: Callable[..., fencedlock.Client],
@@ -138,5 +138,5 @@ def test_an_undo_frees_no_newer_hold(
         wire.wait_for(
             lambda: any(wire.is_call(request, "release") for request in wire.requests[before:])
         )
-        eventually(lambda: not lock._client._table.heartbeat._undos)
+        eventually(lambda: not lock._client._table.heartbeat._cleanups)
         assert client.inspect(name).token == int(token)

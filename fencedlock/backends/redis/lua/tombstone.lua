@@ -1,8 +1,8 @@
--- A function for the scripts that include this file: bury(claim, until_us).
+-- A function for the scripts that include this file: add_tombstone(claim, until_us).
 -- KEYS: see keys.lua. It needs now.lua, and returns nothing.
 --
 -- Refuses packets of a claim that may still arrive, until the time after which none can arrive.
-local function bury(claim, until_us)
+local function add_tombstone(claim, until_us)
   if until_us > now_us then
     call('ZREMRANGEBYSCORE', withdrawn, '-inf', now)
     call('ZADD', withdrawn, string.format('%.0f', until_us), claim)
