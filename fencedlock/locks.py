@@ -177,7 +177,7 @@ class NamedLock(WithStatement, Handle):
         entering, owner.entering = owner.entering, None
         if entering is not None and entering() is not None:  # otherwise it is of a past statement
             entering.hold = hold
-        return hold.fencing_token
+        return FencingToken(self._settings.resource.name, hold.token)
 
     def _leave(
         self,
@@ -190,10 +190,11 @@ class NamedLock(WithStatement, Handle):
 
         ``exit_`` contains the reference that goes to the heartbeat if ``__exit__`` never runs.
         """
-        hold, depth = None, -1
+        hold, depth, owner = None, -1, None
         try:
             entered = exit_[0].hold if exit_ else None
-            hold = self._settings.resource.holds.get(self._owner().id)
+            owner = self._owner()
+            hold = self._settings.resource.holds.get(owner.id)
             depth = 0 if hold is None else hold.depth
             if hold is None and self._was_detached(entered):
                 return
@@ -212,15 +213,11 @@ class NamedLock(WithStatement, Handle):
             error.add_note(f"besides: {ours}")
         finally:
             if exit_:
-                self._end_statement(exit_.pop())
-
-    def _end_statement(self, dropped: Dropped) -> None:
-        """Note that the end of a statement has run, unless it could not release its hold."""
-        if dropped.hold is not None and dropped.hold.owner is not self._owner():
-            # A generator was collected in another thread.
-            self._settings.state.heartbeat.dropped(dropped)
-        else:
-            dropped.hold = None
+                dropped = exit_.pop()
+                if dropped.hold is None or dropped.hold.claim.owner is (owner or self._owner()):
+                    dropped.hold = None
+                else:  # a generator was collected in another thread
+                    self._settings.state.heartbeat.dropped(dropped)
 
     def _was_detached(self, entered: Hold | None) -> bool:
         """Return True if the body of a ``with`` statement that has entered this hold detached it.

@@ -114,7 +114,8 @@ class Heartbeat:
     def begin(self, hold: Hold, delay_seconds: float, due: float) -> None:
         """Send beats for a new hold, which is among :meth:`holds` from then on."""
         self._schedules.newcomers[hold] = delay_seconds, due
-        self._expect(due)
+        if due < self._wake_at or not self._worker.running:
+            self._expect(due)
 
     def tell_soon(self, hold: Hold) -> None:
         """Send a beat for the hold soon, unless the server need not learn anything by then."""
