@@ -19,6 +19,7 @@ import fencedlock
 from tests.contenders import Contender
 from tests.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
 from tests.etcd_servers import EtcdServer, any_etcd, find_etcd
+from tests.proxy import Proxy
 from tests.servers import (
     SYSTEM_FOLDERS,
     TOPOLOGIES,
@@ -31,6 +32,14 @@ from tests.servers import (
 pytest_plugins = ["tests.everyday"]
 
 os.environ["PATH"] = os.pathsep.join((os.environ.get("PATH", os.defpath), *SYSTEM_FOLDERS))
+
+# The types of the fixtures that make something.
+Connect = Callable[..., fencedlock.Client]
+NewContender = Callable[..., Contender]
+NewProxy = Callable[[RedisServer], Proxy]
+NewRedis = Callable[..., RedisServer]
+NewEtcd = Callable[..., EtcdServer]
+NewServer = Callable[[], LockServer]
 
 _numbers = itertools.count(1)
 
@@ -145,7 +154,7 @@ def family(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def new_server(family: str, own_server: Callable[..., LockServer]) -> Callable[[], LockServer]:
+def new_server(family: str, own_server: Callable[..., LockServer]) -> NewServer:
     """Makes servers for this test alone. The test runs once with each family of servers."""
     return lambda: own_server(any_etcd() if family == "etcd" else None)
 
@@ -195,7 +204,7 @@ def backend(server_kind: str, _servers: dict[str, LockServer], short_folder: Pat
 
 
 @pytest.fixture
-def connect() -> Iterator[Callable[..., fencedlock.Client]]:
+def connect() -> Iterator[Connect]:
     """Makes clients as fencedlock.connect does, and closes them after the test."""
     clients: list[fencedlock.Client] = []
 
@@ -209,7 +218,7 @@ def connect() -> Iterator[Callable[..., fencedlock.Client]]:
 
 
 @pytest.fixture
-def client(server: RedisServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(server: RedisServer, connect: Connect) -> fencedlock.Client:
     return connect(server.url, ttl=10)
 
 
@@ -234,7 +243,7 @@ def proxy() -> Iterator[Callable[[LockServer], Any]]:
 
 
 @pytest.fixture
-def contender() -> Iterator[Callable[..., Contender]]:
+def contender() -> Iterator[NewContender]:
     """Makes contenders, and ends them after the test."""
     contenders: list[Contender] = []
 

@@ -55,7 +55,7 @@ class PostgreSQLServer(DatabaseServer):
             self._user = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": ()}
             self.folder = Path(tempfile.mkdtemp(prefix="flpg"))  # the one given is root's alone
             os.chown(self.folder, nobody.pw_uid, nobody.pw_gid)
-        self._run("initdb", "--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C")
+        self._run("initdb", "--no-sync", "-Upostgres", "--auth=trust", "-EUTF8", "--locale=C")
         LOGS.add(self.folder / "log")
         options = f"-F -k {self.folder} -c listen_addresses="
         self._run("pg_ctl", "start", "--wait", f"--log={self.folder}/log", f"--options={options}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -12,6 +12,7 @@ import redis
 
 import fencedlock
 from fencedlock import connecting
+from tests.conftest import Connect
 from tests.servers import RedisServer
 
 
@@ -65,9 +66,7 @@ def test_wrong_urls(url: str) -> None:
 
 
 @pytest.mark.parametrize("ttl", [0, -1, 0.09, math.inf, math.nan, "3", True, 1e9])
-def test_wrong_ttls(
-    ttl: object, server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
-) -> None:
+def test_wrong_ttls(ttl: object, server: RedisServer, connect: Connect, name: str) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="ttl"):
         fencedlock.connect("redis://localhost", ttl=ttl)  # type: ignore[arg-type]
     client = connect(server.url)

@@ -18,7 +18,7 @@ import redis
 
 import fencedlock
 from fencedlock import connecting
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender
 from tests.servers import RedisServer
 
 
@@ -57,7 +57,7 @@ class OrderLock(fencedlock.RLock):
 
 
 def test_a_pickled_lock_of_a_user_s_class_locks_nothing_else(
-    server: RedisServer, connect: Callable[..., fencedlock.Client]
+    server: RedisServer, connect: Connect
 ) -> None:
     pickled = pickle.dumps(OrderLock(42, client=connect(server.url)))
     with pytest.raises(fencedlock.ConfigurationError, match="give the class a __reduce__"):
@@ -74,12 +74,7 @@ def test_a_pickled_lock_of_a_user_s_class_locks_nothing_else(
 )
 @pytest.mark.parametrize("kind", ["RLock", "FairLock"])
 def test_a_copy_is_the_same_lock(
-    way: str,
-    maker: str,
-    kind: str,
-    server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    way: str, maker: str, kind: str, server: RedisServer, connect: Connect, name: str
 ) -> None:
     first, second, third = (connect(**MAKERS[maker](server)) for _ in range(3))
     for client in (first, second, third):
@@ -107,9 +102,7 @@ def test_a_copy_of_a_closed_client_s_lock_is_closed_too(server: RedisServer, nam
         copy.deepcopy(lock).acquire()
 
 
-def test_a_closed_client_is_not_found(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
-) -> None:
+def test_a_closed_client_is_not_found(server: RedisServer, connect: Connect, name: str) -> None:
     first, second = connect(server.url), connect(server.url)
     packed = pickle.dumps(second.RLock(name))
     second.close()
@@ -124,7 +117,7 @@ def test_a_closed_client_is_not_found(
 
 
 def test_a_forked_child_finds_what_it_inherited(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
+    server: RedisServer, connect: Connect, name: str
 ) -> None:
     clients = [connect(server.url) for _ in range(2)]
     packed = [pickle.dumps(client.RLock(name)) for client in clients]
@@ -158,7 +151,7 @@ for lock in (first, second):
 
 
 def test_another_process_has_a_client_for_each(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
+    server: RedisServer, connect: Connect, name: str
 ) -> None:
     clients = [connect(server.url) for _ in range(2)]
     packed = [pickle.dumps(client.RLock(name)).hex() for client in clients]
@@ -175,10 +168,7 @@ def test_another_process_has_a_client_for_each(
 
 
 def test_the_settings_travel(
-    server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
-    name: str,
+    server: RedisServer, connect: Connect, contender: NewContender, name: str
 ) -> None:
     client = connect(f"{server.url}?ttl=9&namespace=travels", outage_timeout=3)
     packed = pickle.dumps(client)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,7 +12,7 @@ import pytest
 import fencedlock
 from fencedlock.core import waiting
 from fencedlock.runtime import acquiring
-from tests.conftest import eventually
+from tests.conftest import Connect, NewServer, eventually
 from tests.servers import LockServer
 
 
@@ -50,7 +49,7 @@ def test_a_release_by_another_thread_names_the_thread_that_holds(
 
 def test_a_long_wait_names_the_holder(
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     server: LockServer,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -79,7 +78,7 @@ def test_a_long_wait_names_the_holder(
 
 def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     server: LockServer,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -114,9 +113,7 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
 
 
 def test_an_outage_has_one_line_at_its_beginning_and_one_at_its_end(
-    new_server: Callable[[], LockServer],
-    connect: Callable[..., fencedlock.Client],
-    caplog: pytest.LogCaptureFixture,
+    new_server: NewServer, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = new_server()
     client = connect(server.url, ttl=30)
@@ -137,7 +134,7 @@ def test_an_outage_has_one_line_at_its_beginning_and_one_at_its_end(
 
 def test_a_forced_release_is_logged_on_both_sides(
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     server: LockServer,
     name: str,
     caplog: pytest.LogCaptureFixture,

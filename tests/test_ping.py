@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 import pytest
 
 import fencedlock
+from tests.conftest import Connect
 from tests.servers import LockServer
 
 
-def test_it_tells_the_round_trip(
-    backend: LockServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_it_tells_the_round_trip(backend: LockServer, connect: Connect) -> None:
     client = connect(backend.url)
     began = time.monotonic()
     first, second = client.ping(), client.ping()
@@ -23,7 +21,7 @@ def test_it_tells_the_round_trip(
 
 
 def test_a_silent_server_is_unavailable_within_the_socket_timeout(
-    backend: LockServer, connect: Callable[..., fencedlock.Client]
+    backend: LockServer, connect: Connect
 ) -> None:
     client = connect(backend.url, socket_timeout=0.3)
     client.ping()
@@ -38,9 +36,7 @@ def test_a_silent_server_is_unavailable_within_the_socket_timeout(
     assert client.ping() > 0
 
 
-def test_a_closed_client_does_not_ask(
-    backend: LockServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_a_closed_client_does_not_ask(backend: LockServer, connect: Connect) -> None:
     client = connect(backend.url)
     client.close()
     with pytest.raises(fencedlock.ConfigurationError, match="closed"):

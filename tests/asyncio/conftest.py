@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 import fencedlock
+from tests.conftest import Connect
 from tests.servers import LockServer
 
 
 @pytest.fixture
-def client(backend: LockServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=10)
 
 

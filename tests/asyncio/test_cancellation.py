@@ -18,6 +18,7 @@ import pytest
 import fencedlock
 from fencedlock.asyncio import FairLock, Lock, RLock
 from tests.asyncio.conftest import eventually, waiting
+from tests.conftest import Connect
 from tests.servers import LockServer
 
 TIMES = int(os.environ.get("FENCEDLOCK_EXAMPLES", "200"))
@@ -149,7 +150,7 @@ def test_nothing_is_left(
     cls: type,
     case: Callable[[Scene], Awaitable[None]],
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     backend: LockServer,
     server_kind: str,
     name: str,

@@ -12,7 +12,6 @@ import asyncio
 import itertools
 import sys
 import unittest
-from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,6 +19,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from tests.conftest import Connect
 from tests.servers import LockServer
 
 try:
@@ -94,11 +94,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
     return SimpleNamespace(**names | {"Lock": Lock, "sleep": sleep})
 
 
-def test_suite(
-    backend: LockServer,
-    connect: Callable[..., fencedlock.Client],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_suite(backend: LockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(test_locks, "asyncio", adapter(connect(backend.url, ttl=10)))
     loader = unittest.defaultTestLoader
     names = loader.getTestCaseNames(test_locks.LockTests)

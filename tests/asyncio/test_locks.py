@@ -8,7 +8,6 @@ import copy
 import pickle
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -16,6 +15,7 @@ import pytest
 import fencedlock
 from fencedlock.asyncio import FairLock, Lock, RLock
 from tests.asyncio.conftest import eventually, waiting
+from tests.conftest import Connect
 from tests.servers import LockServer
 
 CLASSES = [Lock, RLock, FairLock]
@@ -246,10 +246,7 @@ def test_waiters_of_a_fair_lock_are_served_in_the_order_in_which_they_asked(
 
 
 def test_the_first_tasks_of_a_loop_stand_in_the_order_in_which_they_asked(
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    backend: LockServer,
-    name: str,
+    client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
 ) -> None:
     """Some ask before the channel for notifications is open, and others after that."""
     holder, order = connect(backend.url, ttl=10).RLock(name), []
@@ -324,11 +321,7 @@ def test_a_timeout_and_a_try_leave_nothing(
 
 @pytest.mark.parametrize("cls", [Lock, RLock, FairLock])
 def test_a_wait_in_the_queue_ends_with_its_timeout(
-    cls: type[Any],
-    client: fencedlock.Client,
-    backend: LockServer,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    cls: type[Any], client: fencedlock.Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
     """Whatever else the waiter has to do comes later: its first beat is due after 3.3 s."""
 

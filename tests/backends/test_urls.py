@@ -9,7 +9,7 @@ import json
 import logging
 import pickle
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -25,7 +25,8 @@ from hypothesis import strategies as st
 import fencedlock
 from fencedlock.backends.redis.scripts import scripts_of
 from fencedlock.backends.urls import Host, client_of, parsed, settings_of, without_password
-from tests.servers import RedisServer, free_port
+from tests.conftest import Connect, NewRedis
+from tests.servers import free_port
 
 SECRET = "S3cret"
 
@@ -97,7 +98,7 @@ def everything_told(error: BaseException) -> str:
 
 
 @pytest.mark.parametrize("url", SHOWN)
-def test_a_client_shows_no_password(url: str, connect: Callable[..., fencedlock.Client]) -> None:
+def test_a_client_shows_no_password(url: str, connect: Connect) -> None:
     client = connect(url)
     assert repr(client).startswith(f"<fencedlock.Client of {SHOWN[url]!r}, id ")
     assert without_password(url) == SHOWN[url]
@@ -145,10 +146,7 @@ def test_the_parts_of_a_url_show_no_login() -> None:
 
 @pytest.mark.parametrize("scheme", ["redis", "unix", "rediss"])
 def test_a_server_that_is_not_there_is_named_without_the_password(
-    scheme: str,
-    connect: Callable[..., fencedlock.Client],
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
+    scheme: str, connect: Connect, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
     place = f"/{tmp_path}/s" if scheme == "unix" else f"127.0.0.1:{free_port()}/0"
@@ -158,9 +156,7 @@ def test_a_server_that_is_not_there_is_named_without_the_password(
     assert SECRET not in everything_told(caught.value) + caplog.text
 
 
-def test_a_refused_password_is_not_shown(
-    own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_a_refused_password_is_not_shown(own_server: NewRedis, connect: Connect) -> None:
     server = own_server()
     with server.client() as raw:
         raw.config_set("requirepass", "another")
@@ -169,9 +165,7 @@ def test_a_refused_password_is_not_shown(
     assert SECRET not in everything_told(caught.value)
 
 
-def test_a_password_may_hold_anything(
-    own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_a_password_may_hold_anything(own_server: NewRedis, connect: Connect) -> None:
     server, password = own_server(), "a:b/c@d#e?f%g h+i&j=[k]"
     with server.client() as raw:
         raw.config_set("requirepass", password)
@@ -245,16 +239,14 @@ QUERY = "ttl=12.5&namespace=shop%2Fa&outage_timeout=7&socket_timeout=2"
 
 @pytest.mark.parametrize("url", SCHEMES.values(), ids=SCHEMES)
 class TestSettings:
-    def test_they_stand_in_the_query(
-        self, url: str, connect: Callable[..., fencedlock.Client]
-    ) -> None:
+    def test_they_stand_in_the_query(self, url: str, connect: Connect) -> None:
         client = connect(f"{url}?{QUERY}")
         table = client._table
         assert (table.ttl, table.outage_timeout) == (12.5, 7)
         assert table.backend.request_timeout_seconds == 2
         assert client._namespace == "shop/a"
 
-    def test_an_argument_wins(self, url: str, connect: Callable[..., fencedlock.Client]) -> None:
+    def test_an_argument_wins(self, url: str, connect: Connect) -> None:
         client = connect(
             f"{url}?{QUERY}", ttl=30, namespace="fencedlock", outage_timeout=30, socket_timeout=5
         )
@@ -286,9 +278,7 @@ def test_wrong_namespaces(text: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["redis", "embedded"])
-def test_token_memory_stands_in_the_query(
-    scheme: str, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_token_memory_stands_in_the_query(scheme: str, connect: Connect) -> None:
     backend = connect(f"{SCHEMES[scheme]}?token_memory=3600")._table.backend
     assert backend.scripts is scripts_of(3600.0)  # type: ignore[attr-defined]
     again = pickle.loads(pickle.dumps(connect(SCHEMES[scheme], token_memory=90).RLock("x")))
@@ -352,7 +342,7 @@ class TestEnvironment:
             fencedlock.RLock("x")
 
     def test_other_clients_do_not_read_it(
-        self, monkeypatch: pytest.MonkeyPatch, connect: Callable[..., fencedlock.Client]
+        self, monkeypatch: pytest.MonkeyPatch, connect: Connect
     ) -> None:
         monkeypatch.setenv("FENCEDLOCK_TTL", "12")
         assert connect("redis://localhost:1/0")._table.ttl == 30
@@ -362,7 +352,7 @@ class TestEnvironment:
 
 
 @pytest.fixture
-def tls(own_server: Callable[..., RedisServer], tmp_path: Path) -> tuple[int, Path]:
+def tls(own_server: NewRedis, tmp_path: Path) -> tuple[int, Path]:
     """The port of a server with another host's certificate, and the signing authority's file."""
     authority = trustme.CA()
     certificate = authority.issue_cert("elsewhere.example")
@@ -378,9 +368,7 @@ def tls(own_server: Callable[..., RedisServer], tmp_path: Path) -> tuple[int, Pa
 
 
 class TestCertificates:
-    def test_another_host_s_is_refused(
-        self, tls: tuple[int, Path], connect: Callable[..., fencedlock.Client]
-    ) -> None:
+    def test_another_host_s_is_refused(self, tls: tuple[int, Path], connect: Connect) -> None:
         port, trusted = tls
         with pytest.raises(fencedlock.BackendError, match="certificate"):
             connect(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={trusted}").RLock("x").acquire(False)
@@ -427,7 +415,7 @@ def test_what_is_no_url_and_no_client_is_told_what_to_pass(target: Any) -> None:
     assert SECRET not in everything_told(caught.value)
 
 
-def test_text_of_another_class_is_a_url(connect: Callable[..., fencedlock.Client]) -> None:
+def test_text_of_another_class_is_a_url(connect: Connect) -> None:
     class Hidden(str):
         __slots__ = ()
 

@@ -6,7 +6,6 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
 from contextlib import closing
 from multiprocessing.context import SpawnProcess
 from typing import Any
@@ -17,7 +16,7 @@ import pytest
 import fencedlock
 from fencedlock.cli import main
 from fencedlock.cli.demo import UPDATES, Account
-from tests.conftest import eventually
+from tests.conftest import Connect, NewRedis, eventually
 from tests.servers import LockServer, RedisServer, free_port
 
 
@@ -112,7 +111,7 @@ def test_however_it_ends_no_process_is_left(server: RedisServer, number: int) ->
 
 
 @pytest.mark.slow
-def test_a_server_that_dies_is_one_line(own_server: Callable[..., RedisServer]) -> None:
+def test_a_server_that_dies_is_one_line(own_server: NewRedis) -> None:
     server = own_server()
     command = [sys.executable, "-m", "fencedlock", "demo", "--url", server.url]
     with subprocess.Popen(
@@ -127,7 +126,7 @@ def test_a_server_that_dies_is_one_line(own_server: Callable[..., RedisServer]) 
     assert "gave no answer" in errors
 
 
-def test_a_password_is_not_shown(connect: Callable[..., fencedlock.Client]) -> None:
+def test_a_password_is_not_shown(connect: Connect) -> None:
     client = connect("redis://joe:sesame@127.0.0.1:1/0")
     assert "sesame" not in repr(client)
     assert "'redis://127.0.0.1:1/0'" in repr(client)

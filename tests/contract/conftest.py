@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
 import fencedlock
+from tests.conftest import Connect, NewContender
 from tests.contenders import Contender
 from tests.servers import LockServer
 
@@ -17,11 +16,11 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def client(backend: LockServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=10)
 
 
 @pytest.fixture
-def other(kind: str, client: fencedlock.Client, contender: Callable[..., Contender]) -> Contender:
+def other(kind: str, client: fencedlock.Client, contender: NewContender) -> Contender:
     """A contender other than this thread."""
     return contender(kind, client)

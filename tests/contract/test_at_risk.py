@@ -13,7 +13,7 @@ import pytest
 
 import fencedlock
 from fencedlock.runtime.holding import beat_failed
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.interrupts import Interrupt, TimeLimit
 from tests.servers import LockServer, RedisServer
 
@@ -52,11 +52,7 @@ class Watch:
 @pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
 @pytest.mark.parametrize("whose", ["handle", "client"])
 def test_a_holder_hears_that_beats_fail_and_that_they_are_answered_again(
-    cls: str,
-    whose: str,
-    new_server: Callable[[], Any],
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    cls: str, whose: str, new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
     of_client, of_handle = (watch.callbacks, {}) if whose == "client" else ({}, watch.callbacks)
@@ -81,7 +77,7 @@ def test_a_holder_hears_that_beats_fail_and_that_they_are_answered_again(
 
 @pytest.mark.slow
 def test_a_holder_whose_lease_ends_hears_of_the_risk_first_and_of_no_safety(
-    new_server: Callable[[], Any], connect: Callable[..., fencedlock.Client], name: str
+    new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
     lock = connect(server.url, ttl=TTL_SECONDS, **watch.callbacks).RLock(name)
@@ -98,7 +94,7 @@ def test_a_holder_whose_lease_ends_hears_of_the_risk_first_and_of_no_safety(
 @pytest.mark.slow
 @pytest.mark.parametrize("ends", ["release", "close", "collect"])
 def test_a_lock_that_is_released_at_risk_is_safe(
-    ends: str, new_server: Callable[[], Any], connect: Callable[..., fencedlock.Client], name: str
+    ends: str, new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
     client = connect(server.url, ttl=TTL_SECONDS, socket_timeout=0.2, **watch.callbacks)
@@ -120,7 +116,7 @@ def test_a_lock_that_is_released_at_risk_is_safe(
 
 @pytest.mark.slow
 def test_no_interrupt_of_a_renewal_leaves_its_holder_without_word(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
+    server: RedisServer, connect: Connect, name: str
 ) -> None:
     """A signal handler raises at each place at which Python may run it."""
     watch = Watch()
@@ -142,7 +138,7 @@ def test_no_interrupt_of_a_renewal_leaves_its_holder_without_word(
 
 
 def test_a_nested_acquire_that_is_not_answered_tells_of_the_risk(
-    new_server: Callable[[], Any], connect: Callable[..., fencedlock.Client], name: str
+    new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
     # The first beat is due in 20 s.
@@ -157,7 +153,7 @@ def test_a_nested_acquire_that_is_not_answered_tells_of_the_risk(
 
 
 def test_a_lock_that_another_one_takes_by_force_is_lost_and_was_not_at_risk(
-    backend: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    backend: LockServer, connect: Connect, name: str
 ) -> None:
     watch = Watch()
     lock = connect(backend.url, ttl=1, **watch.callbacks).RLock(name)
@@ -170,10 +166,7 @@ def test_a_lock_that_another_one_takes_by_force_is_lost_and_was_not_at_risk(
 
 @pytest.mark.slow
 def test_a_failing_callback_does_not_keep_the_next_ones_from_being_called(
-    new_server: Callable[[], Any],
-    connect: Callable[..., fencedlock.Client],
-    caplog: pytest.LogCaptureFixture,
-    name: str,
+    new_server: Callable[[], Any], connect: Connect, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     server, watch = new_server(), Watch()
 
@@ -192,7 +185,7 @@ def test_a_failing_callback_does_not_keep_the_next_ones_from_being_called(
 
 @pytest.mark.parametrize("kind", ["on_lost", "on_at_risk", "on_safe"])
 def test_what_can_t_be_called_is_refused(
-    kind: str, backend: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    kind: str, backend: LockServer, connect: Connect, name: str
 ) -> None:
     client, wrong = connect(backend.url), {kind: "print"}
     for cls in ("RLock", "FairLock", "Lock"):
@@ -203,7 +196,7 @@ def test_what_can_t_be_called_is_refused(
 
 
 def test_callbacks_travel_with_a_pickled_lock(
-    backend: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    backend: LockServer, connect: Connect, name: str
 ) -> None:
     client = connect(backend.url, on_safe=repr)
     lock = client.RLock(name, on_at_risk=max)

@@ -7,11 +7,11 @@ import sys
 import threading
 import unittest
 import warnings
-from collections.abc import Callable
 
 import pytest
 
 import fencedlock
+from tests.conftest import Connect
 from tests.servers import LockServer
 
 try:
@@ -37,9 +37,7 @@ _numbers = itertools.count(1)
         ),
     ],
 )
-def test_suite(
-    suite: str, cls: str, backend: LockServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> None:
     client = connect(backend.url)
     _start_threads(client)
     make = lambda: getattr(client, cls)(f"cpython/{next(_numbers)}")  # noqa: E731

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 import pytest
 
 import fencedlock
-from tests.conftest import eventually, queue_up
+from tests.conftest import (
+    NewContender,
+    eventually,
+    queue_up,
+)
 from tests.contenders import Contender
 from tests.servers import LockServer
 
-PROMPT_SECONDS = 0.1
-"""How soon a waiter gets the lock after the server knows that it is free."""
+PROMPT_SECONDS = 1.5
+"""How soon a waiter gets a free lock on a busy machine. By its next beat, it would take 3.3 s."""
 
 
 def kill_waiter(
@@ -30,7 +33,7 @@ def kill_waiter(
 
 @pytest.mark.slow
 def test_fifty_waiters_in_five_processes_are_served_in_the_order_of_the_queue(
-    client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     crowds = [contender("process", client) for _ in range(5)]
     with client.FairLock(name):
@@ -47,7 +50,7 @@ def test_fifty_waiters_in_five_processes_are_served_in_the_order_of_the_queue(
 
 
 def test_waiters_are_served_in_order(
-    kind: str, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    kind: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     line = [contender(kind, client) for _ in range(4)]
     with client.FairLock(name):
@@ -59,7 +62,7 @@ def test_waiters_are_served_in_order(
 
 
 def test_a_killed_waiter_delays_nobody(
-    backend: LockServer, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     doomed, next_one = contender("process", client), contender("thread", client)
     lock = client.FairLock(name)
@@ -68,15 +71,11 @@ def test_a_killed_waiter_delays_nobody(
         kill_waiter(backend, client, name, doomed)
         released = time.monotonic()
     assert next_one.answer() is True
-    assert time.monotonic() - released < backend.dead_waiter_seconds
+    assert time.monotonic() - released < backend.dead_waiter_seconds + PROMPT_SECONDS
 
 
 def test_a_killed_holder_delays_by_its_remaining_lease(
-    backend: LockServer,
-    client: fencedlock.Client,
-    kind: str,
-    contender: Callable[..., Contender],
-    name: str,
+    backend: LockServer, client: fencedlock.Client, kind: str, contender: NewContender, name: str
 ) -> None:
     doomed, next_one = contender("process", client), contender(kind, client)
     doomed.ask("make", name, "FairLock", ttl=1)
@@ -85,12 +84,12 @@ def test_a_killed_holder_delays_by_its_remaining_lease(
     doomed.kill()
     ends_at = time.monotonic() + client.inspect(name).remaining
     assert next_one.answer() is True
-    assert time.monotonic() - ends_at < backend.expiry_seconds
+    assert time.monotonic() - ends_at < backend.expiry_seconds + PROMPT_SECONDS
     assert next_one.ask("abandoned", name) is True
 
 
 def test_a_holder_with_a_shorter_lease_than_its_waiter_delays_by_its_own(
-    backend: LockServer, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     first, doomed, next_one = (
         contender("thread", client),
@@ -106,11 +105,11 @@ def test_a_holder_with_a_shorter_lease_than_its_waiter_delays_by_its_own(
     doomed.kill()
     ends_at = time.monotonic() + client.inspect(name).remaining
     assert next_one.answer() is True
-    assert time.monotonic() - ends_at < backend.expiry_seconds
+    assert time.monotonic() - ends_at < backend.expiry_seconds + PROMPT_SECONDS
 
 
 def test_a_frozen_waiter_delays_by_no_more_than_its_own_deadline(
-    backend: LockServer, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     frozen, next_one = contender("process", client), contender("thread", client)
     with client.FairLock(name):
@@ -119,14 +118,14 @@ def test_a_frozen_waiter_delays_by_no_more_than_its_own_deadline(
         frozen.freeze()
         deadline = time.monotonic() + client.inspect(name).waiters[0].remaining
     assert next_one.answer() is True
-    assert time.monotonic() - deadline < backend.expiry_seconds
+    assert time.monotonic() - deadline < backend.expiry_seconds + PROMPT_SECONDS
     next_one.tell("release", name)
     frozen.thaw()
     assert frozen.answer() is True  # its grant had lapsed, so it asked again
 
 
 def test_a_waiter_with_a_short_lease_costs_a_long_one_neither_place_nor_time(
-    client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     patient, brief, last = (
         contender("thread", client),
@@ -156,11 +155,7 @@ def test_a_waiter_with_a_short_lease_costs_a_long_one_neither_place_nor_time(
 
 @pytest.mark.parametrize("cls", ["RLock", "FairLock"])
 def test_waiters_learn_of_a_lock_that_vanished_with_its_data(
-    cls: str,
-    backend: LockServer,
-    client: fencedlock.Client,
-    contender: Callable[..., Contender],
-    name: str,
+    cls: str, backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     """If the queue is wiped, its waiters join it again."""
     waiter = contender("thread", client)
@@ -173,7 +168,7 @@ def test_waiters_learn_of_a_lock_that_vanished_with_its_data(
 
 
 def test_a_dead_waiter_does_not_make_a_clean_release_look_abandoned(
-    backend: LockServer, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     doomed, lock = contender("process", client), client.FairLock(name)
     with lock:

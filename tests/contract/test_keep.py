@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.conftest import eventually
+from tests.conftest import NewContender, eventually
 from tests.contenders import Contender
 from tests.proxy import HOLD
 from tests.servers import LockServer
@@ -97,10 +97,7 @@ def test_it_may_be_kept_for_longer_than_its_lease(
 
 
 def test_a_dead_waiter_delays_nobody_when_the_time_is_over(
-    connect: Callable[..., Any],
-    contender: Callable[..., Contender],
-    backend: LockServer,
-    name: str,
+    connect: Callable[..., Any], contender: NewContender, backend: LockServer, name: str
 ) -> None:
     client = connect(backend.url, ttl=60)
     lock, waiting = client.RLock(name), connect(backend.url, ttl=60).FairLock(name)

@@ -6,14 +6,13 @@ import asyncio
 import re
 import threading
 import time
-from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import fencedlock
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.contenders import Contender
 from tests.servers import LockServer
 
@@ -22,12 +21,7 @@ class TestMaxHold:
     @pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
     @pytest.mark.parametrize("max_hold", [1.0, 1.2, 2.5])
     def test_a_hold_ends_then_and_says_why(
-        self,
-        cls: str,
-        max_hold: float,
-        connect: Callable[..., fencedlock.Client],
-        backend: LockServer,
-        name: str,
+        self, cls: str, max_hold: float, connect: Connect, backend: LockServer, name: str
     ) -> None:
         reasons: list[str] = []
         client = connect(backend.url, ttl=1, on_lost=lambda _, reason: reasons.append(reason))
@@ -58,11 +52,7 @@ class TestMaxHold:
             lock.ensure_held()
 
     def test_it_limits_a_hold_that_was_handed_over_too(
-        self,
-        client: fencedlock.Client,
-        connect: Callable[..., fencedlock.Client],
-        backend: LockServer,
-        name: str,
+        self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
     ) -> None:
         limited = connect(backend.url, ttl=2).FairLock(name, max_hold=2)
         got = threading.Event()
@@ -204,11 +194,7 @@ class TestRequires:
                 fencedlock.assert_held(name)
 
     def test_a_lost_hold_of_one_client_does_not_hide_that_of_another(
-        self,
-        client: fencedlock.Client,
-        connect: Callable[..., fencedlock.Client],
-        backend: LockServer,
-        name: str,
+        self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
     ) -> None:
         one, other = client.RLock(name), connect(backend.url, ttl=10).RLock(name)
         passed: list[fencedlock.FencingToken] = []

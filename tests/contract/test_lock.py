@@ -6,14 +6,13 @@ import math
 import pickle
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import fencedlock
 from fencedlock import FencingToken, LockLostError
-from tests.conftest import eventually
+from tests.conftest import Connect, NewContender, eventually
 from tests.contenders import Contender
 from tests.servers import REDIS_KINDS, TOPOLOGIES, LockServer
 
@@ -54,7 +53,7 @@ def test_a_waiter_gets_the_lock_when_it_is_released(
 
 
 def test_the_server_knows_depth_and_owner_and_only_the_last_release_frees(
-    client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     lock = client.FairLock(name)
     waiters = [contender("thread", client), contender("process", client)]
@@ -129,7 +128,7 @@ def test_counting_under_contention_loses_no_update(
     cls: str,
     kind: str,
     client: fencedlock.Client,
-    contender: Callable[..., Contender],
+    contender: NewContender,
     backend: LockServer,
     name: str,
     tmp_path: Path,
@@ -232,10 +231,7 @@ def test_a_condition_waits_at_depth_and_the_token_changes(
 
 
 def test_a_pickled_handle_is_the_same_lock_and_carries_no_ownership(
-    backend: LockServer,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
-    name: str,
+    backend: LockServer, connect: Connect, contender: NewContender, name: str
 ) -> None:
     client = connect(backend.url, ttl=7)
     lock = client.FairLock(name, ttl=3)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 import pytest
 
 import fencedlock
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, NewServer
 from tests.servers import LockServer
 
 pytestmark = pytest.mark.not_on_quorum
@@ -18,14 +17,14 @@ DELAY_SECONDS = 2
 
 
 @pytest.fixture
-def client(backend: LockServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, lock_delay=DELAY_SECONDS, ttl=TTL_SECONDS)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", ["RLock", "FairLock"])
 def test_the_holder_dies(
-    cls: str, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    cls: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     lock, other = getattr(client, cls)(name), contender("process", client)
     with lock:
@@ -53,9 +52,7 @@ def test_a_hold_ends_while_its_client_lives(client: fencedlock.Client, name: str
         limited.release()
 
 
-def test_the_holder_does_not_count_on_the_delay(
-    new_server: Callable[[], LockServer], connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_the_holder_does_not_count_on_the_delay(new_server: NewServer, connect: Connect) -> None:
     server = new_server()
     lock = connect(server.url, lock_delay=60, ttl=TTL_SECONDS).RLock("x")
     lock.acquire()
@@ -67,9 +64,7 @@ def test_the_holder_does_not_count_on_the_delay(
 
 
 @pytest.mark.slow
-def test_the_delay_counts_after_an_outage(
-    new_server: Callable[[], LockServer], connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_the_delay_counts_after_an_outage(new_server: NewServer, connect: Connect) -> None:
     server = new_server()
     client = connect(server.url, lock_delay=DELAY_SECONDS, ttl=TTL_SECONDS)
     lock = client.RLock("x")

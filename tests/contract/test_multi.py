@@ -17,8 +17,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio as tasks
 from fencedlock import ConfigurationError, MultiLock
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import NewContender, eventually
 from tests.interrupts import Interrupt, TimeLimit
 from tests.servers import LockServer, RedisServer
 
@@ -54,7 +53,7 @@ def test_all_are_held_and_released(locks: list[fencedlock.RLock]) -> None:
 
 
 def test_one_that_is_busy_leaves_none_held(
-    locks: list[fencedlock.RLock], contender: Callable[..., Contender], client: fencedlock.Client
+    locks: list[fencedlock.RLock], contender: NewContender, client: fencedlock.Client
 ) -> None:
     other = contender("thread", client)
     other.ask("acquire", locks[0].name)  # the last one by its name
@@ -73,7 +72,7 @@ def test_one_that_is_busy_leaves_none_held(
 @pytest.mark.slow
 def test_one_that_is_lost_while_others_are_waited_for_is_acquired_anew(
     locks: list[fencedlock.RLock],
-    contender: Callable[..., Contender],
+    contender: NewContender,
     client: fencedlock.Client,
     server: RedisServer,
     connect: Callable[..., Any],

@@ -15,8 +15,7 @@ import pytest
 
 import fencedlock
 from fencedlock.errors import BackendError
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, eventually
 from tests.etcd_servers import EtcdServer
 from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 from tests.servers import LockServer
@@ -31,7 +30,7 @@ def wire(backend: LockServer, proxy: Callable[[LockServer], Any]) -> Any:
 
 
 @pytest.fixture
-def remote(wire: Any, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def remote(wire: Any, connect: Connect) -> fencedlock.Client:
     """A client behind the proxy, whose requests time out soon.
 
     It has already opened everything that it opens only once.
@@ -206,7 +205,7 @@ class TestLatePackets:
         self,
         backend: LockServer,
         client: fencedlock.Client,
-        connect: Callable[..., fencedlock.Client],
+        connect: Connect,
         wire: Any,
         ctrl_c: Callable[[], None],
         name: str,
@@ -234,7 +233,7 @@ class TestLatePackets:
         blocking: bool,
         backend: LockServer,
         client: fencedlock.Client,
-        connect: Callable[..., fencedlock.Client],
+        connect: Connect,
         wire: Any,
         name: str,
     ) -> None:
@@ -332,7 +331,7 @@ class TestLatePackets:
         client: fencedlock.Client,
         remote: fencedlock.Client,
         wire: Any,
-        contender: Callable[..., Contender],
+        contender: NewContender,
         name: str,
     ) -> None:
         waiter = contender("thread", remote)
@@ -354,12 +353,7 @@ class TestLatePackets:
         )
 
     def test_acquire_of_a_hold_that_was_lost(
-        self,
-        backend: LockServer,
-        client: fencedlock.Client,
-        connect: Callable[..., fencedlock.Client],
-        wire: Any,
-        name: str,
+        self, backend: LockServer, client: fencedlock.Client, connect: Connect, wire: Any, name: str
     ) -> None:
         """The lock was taken from its holder, and only then its first packet arrives."""
         lock = connect(wire.url, ttl=60).FairLock(name)
@@ -400,8 +394,8 @@ def test_a_grant_that_is_read_after_its_lease_is_not_used(
     used: bool,
     backend: LockServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
     wire: Any,
     name: str,
 ) -> None:
@@ -454,9 +448,7 @@ class TestBeatsGoOn:
             time.sleep(0.02)
 
     @pytest.mark.slow
-    def test_while_a_release_is_not_answered(
-        self, connect: Callable[..., fencedlock.Client], wire: Any, name: str
-    ) -> None:
+    def test_while_a_release_is_not_answered(self, connect: Connect, wire: Any, name: str) -> None:
         client = connect(wire.url, ttl=30, socket_timeout=1)
         stuck, healthy = client.RLock(f"{name}/stuck"), client.RLock(f"{name}/healthy", ttl=1.5)
         stuck.acquire()
@@ -485,7 +477,7 @@ class TestBeatsGoOn:
 
 
 def test_closing_does_not_wait_for_each_hold_of_a_silent_server(
-    connect: Callable[..., fencedlock.Client], wire: Any, name: str
+    connect: Connect, wire: Any, name: str
 ) -> None:
     client = connect(wire.url, ttl=3, socket_timeout=0.4)
     locks = [client.RLock(f"{name}/{number}") for number in range(10)]

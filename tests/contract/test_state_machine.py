@@ -33,7 +33,7 @@ from fencedlock import (
 from fencedlock.backends.etcd import connections as calls
 from fencedlock.backends.etcd.messages import locks_prefix, messages
 from tests import servers
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.etcd_servers import EtcdServer
 from tests.everyday import examples
 from tests.servers import LockServer, RedisServer
@@ -334,9 +334,7 @@ def end_lease(server: LockServer, name: str) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_a_lock_does_what_its_model_does(
-    backend: LockServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_a_lock_does_what_its_model_does(backend: LockServer, connect: Connect) -> None:
     class Machine(LockMachine):
         server = backend
         clients = tuple(connect(backend.url, ttl=TTL_SECONDS) for _ in range(OWNERS + 1))

@@ -10,7 +10,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.contenders import Contender
 from tests.servers import LockServer
 
@@ -135,10 +135,7 @@ def test_a_blocking_wait_for_a_lock_that_a_task_of_this_loop_has_taken_is_an_err
 
 
 def test_a_task_that_ends_while_holding_has_lost_the_lock(
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    backend: LockServer,
-    name: str,
+    client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
 ) -> None:
     reasons: list[str] = []
     short = connect(backend.url, ttl=1, on_lost=lambda _, reason: reasons.append(reason))
@@ -154,10 +151,7 @@ def test_a_task_that_ends_while_holding_has_lost_the_lock(
 
 
 def test_a_thread_that_waits_for_itself_by_another_client_is_told(
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    backend: LockServer,
-    name: str,
+    client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
 ) -> None:
     second = connect(backend.url, ttl=10).RLock(name)
     with client.RLock(name):

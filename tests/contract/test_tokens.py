@@ -9,7 +9,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken
-from tests.conftest import eventually
+from tests.conftest import Connect, NewContender, eventually
 from tests.contenders import Contender
 from tests.servers import LockServer
 
@@ -44,10 +44,7 @@ def test_tokens_rise_from_hold_to_hold_and_from_owner_to_owner(
 
 
 def test_tokens_rise_through_expiry(
-    client: fencedlock.Client,
-    contender: Callable[..., Contender],
-    name: str,
-    backend: LockServer,
+    client: fencedlock.Client, contender: NewContender, name: str, backend: LockServer
 ) -> None:
     doomed = contender("process", client)
     doomed.ask("make", name, ttl=0.3)
@@ -83,7 +80,7 @@ def test_tokens_rise_through_force_release(
 
 
 def test_tokens_rise_when_the_server_forgets_the_lock(
-    backend: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    backend: LockServer, connect: Connect, name: str
 ) -> None:
     client, stranger = connect(backend.url, ttl=2), connect(backend.url, ttl=2)
     lock = client.RLock(name)
@@ -115,8 +112,8 @@ def test_a_frozen_holder_knows_when_it_wakes_and_harms_nobody(
     wait: bool,
     server_kind: str,
     own_server: Callable[..., LockServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
 ) -> None:
     server = own_server(server_kind)
     client = connect(server.url, ttl=10)

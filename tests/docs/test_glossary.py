@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(
 
 def glossary() -> list[str]:
     text = (ROOT / "docs" / "concepts.rst").read_text(encoding="utf-8")
-    words, _, _ = text.partition("What is promised")
+    _, _, words = text.partition("\nWords\n")
     return re.findall(r"^   \* - (\w+)$", words, re.MULTILINE)
 
 

@@ -25,7 +25,7 @@ import httpx
 import pytest
 
 import fencedlock
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.docs.test_howtos import code_of
 from tests.servers import LockServer, free_port
 
@@ -106,7 +106,7 @@ def start(tmp_path: Path) -> Iterator[Callable[[str], Service]]:
 def test_statuses(
     start: Callable[[str], Service],
     own_server: Callable[..., Any],
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     tmp_path: Path,
 ) -> None:
     server = own_server()
@@ -129,7 +129,7 @@ def test_statuses(
 def test_a_payment_that_is_written_is_not_refused(
     kind: str,
     own_server: Callable[..., Any],
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

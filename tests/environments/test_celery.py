@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-import fencedlock
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.environments.conftest import Program
 from tests.servers import LockServer, RedisServer
 
@@ -108,11 +107,7 @@ def test_tasks_of_a_pool_exclude_each_other_on_etcd(
 
 @pytest.mark.slow
 def test_a_soft_time_limit_ends_a_wait_and_leaves_nothing_behind(
-    lock_server: LockServer,
-    worker: Worker,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
-    tmp_path: Path,
+    lock_server: LockServer, worker: Worker, connect: Connect, name: str, tmp_path: Path
 ) -> None:
     """The exception comes while another client still holds the lock.
 

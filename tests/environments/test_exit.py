@@ -17,9 +17,8 @@ from typing import Any
 
 import pytest
 
-import fencedlock
 from fencedlock.runtime.lifecycle import CLOSE_SECONDS
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.environments.conftest import Program
 from tests.environments.exiting import KINDS
 from tests.servers import LockServer, RedisServer, free_port
@@ -121,10 +120,7 @@ def test_an_exit_waits_for_a_thread_that_has_not_begun(
 
 @pytest.mark.slow
 def test_a_service_that_closes_its_client_leaves_no_lock_to_a_request_that_did_not_end(
-    lock_server: LockServer,
-    connect: Callable[..., fencedlock.Client],
-    command: Callable[..., Program],
-    name: str,
+    lock_server: LockServer, connect: Connect, command: Callable[..., Program], name: str
 ) -> None:
     pytest.importorskip("uvicorn")
     port, looking = free_port(), connect(lock_server.url)

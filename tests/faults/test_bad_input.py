@@ -22,7 +22,7 @@ from fencedlock import BackendError, ConfigurationError, FencedLockError
 from fencedlock.backends.etcd import connections as calls
 from fencedlock.backends.etcd.messages import locks_prefix, messages
 from fencedlock.core.checks import MAX_NAME_BYTES
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.etcd_servers import EtcdServer
 from tests.everyday import examples
 from tests.proxy import hang_up
@@ -147,7 +147,7 @@ class TestArguments:
     )
 )
 def test_a_name_is_refused_before_any_io_or_works_as_it_is(
-    backend: LockServer, connect: Callable[..., fencedlock.Client], name: Any
+    backend: LockServer, connect: Connect, name: Any
 ) -> None:
     client = _client(backend, connect)
     try:
@@ -178,7 +178,7 @@ def _encodable(name: str) -> bool:
 _clients: dict[str, fencedlock.Client] = {}
 
 
-def _client(server: LockServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def _client(server: LockServer, connect: Connect) -> fencedlock.Client:
     """Return a client for all examples of a test."""
     client = _clients.get(server.url)
     if client is None or client.closed:
@@ -281,7 +281,7 @@ def corrupt(server: Any, name: str, rng: random.Random) -> None:
 @settings(many, max_examples=examples(80))
 @given(seed=st.integers(0, 2**32))
 def test_corrupted_keys_raise_our_errors_and_hang_nobody(
-    backend: LockServer, connect: Callable[..., fencedlock.Client], seed: int
+    backend: LockServer, connect: Connect, seed: int
 ) -> None:
     rng = random.Random(seed)
     client, name = _client(backend, connect), f"corrupted/{next(_numbers)}"
@@ -409,10 +409,7 @@ def impostor() -> Iterator[Callable[[Callable[[socket.socket], None]], Impostor]
 @pytest.mark.parametrize("scheme", ["redis", "etcd"])
 @pytest.mark.parametrize("answer", [*ANSWERS, "drip", "flood"])
 def test_garbage_on_the_wire_is_told_in_time(
-    scheme: str,
-    answer: str,
-    impostor: Callable[..., Impostor],
-    connect: Callable[..., fencedlock.Client],
+    scheme: str, answer: str, impostor: Callable[..., Impostor], connect: Connect
 ) -> None:
     says = {"drip": drip, "flood": flood}.get(
         answer, lambda connection: connection.sendall(ANSWERS[answer])

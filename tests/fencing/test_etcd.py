@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,7 +13,7 @@ from fencedlock.backends.etcd import connections as calls
 from fencedlock.backends.etcd.messages import messages
 from fencedlock.fencing.etcd import EtcdFence
 from tests.backends.etcd.ready import ready_client
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender
 from tests.etcd_servers import EtcdServer
 
 
@@ -26,7 +25,7 @@ def value_of(server: EtcdServer, key: str) -> bytes | None:
 
 
 @pytest.fixture
-def client(etcd_server: EtcdServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(etcd_server: EtcdServer, connect: Connect) -> fencedlock.Client:
     return connect(etcd_server.url, ttl=10)
 
 
@@ -51,10 +50,7 @@ def test_what_the_holder_writes_is_accepted_all_or_nothing(
 
 
 def test_a_holder_frozen_past_its_lease_writes_nothing(
-    etcd_server: EtcdServer,
-    client: fencedlock.Client,
-    contender: Callable[..., Contender],
-    name: str,
+    etcd_server: EtcdServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     frozen = contender("process", client)
     frozen.ask("make", name, ttl=1)
@@ -135,7 +131,7 @@ def test_a_token_that_no_lock_has_issued_is_refused(client: fencedlock.Client, n
 
 
 def test_wrong_arguments(
-    client: fencedlock.Client, server: Any, connect: Callable[..., fencedlock.Client], name: str
+    client: fencedlock.Client, server: Any, connect: Connect, name: str
 ) -> None:
     for wrong in (None, "etcd://x", connect(server.url)):
         with pytest.raises(fencedlock.ConfigurationError, match="etcd"):
@@ -150,7 +146,7 @@ def test_wrong_arguments(
 
 
 def test_the_compare_in_a_transaction_of_etcd3(
-    etcd_server: EtcdServer, connect: Callable[..., fencedlock.Client], name: str
+    etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
     etcd = ready_client(etcd_server)
     fence, key = EtcdFence(etcd), f"{name}/a"

@@ -12,6 +12,7 @@ import valkey
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.redis import RedisFence
+from tests.conftest import NewRedis
 from tests.servers import RedisServer
 
 DAY_MS = 24 * 3600 * 1000
@@ -307,7 +308,7 @@ class TestMulti:
                 fence.check(wrong, token)
 
 
-def test_in_a_cluster_the_resource_is_the_hash_tag(own_server: Callable[..., RedisServer]) -> None:
+def test_in_a_cluster_the_resource_is_the_hash_tag(own_server: NewRedis) -> None:
     server = own_server(cluster_enabled="yes")
     with server.client() as plain:
         plain.execute_command("CLUSTER", "ADDSLOTS", *range(16384))

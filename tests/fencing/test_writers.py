@@ -18,7 +18,7 @@ import pytest
 
 import fencedlock
 from fencedlock import LockLostError, RLock, StaleTokenError
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.fencing.stores import STORES, Store
 
 WRITERS = 6
@@ -91,11 +91,7 @@ def write_and_freeze(
 @pytest.mark.slow
 @pytest.mark.parametrize("store_name", list(STORES))
 def test_no_update_is_lost_and_no_stale_one_accepted(
-    store_name: str,
-    open_store: Callable[..., Store],
-    connect: Callable[..., fencedlock.Client],
-    server: object,
-    name: str,
+    store_name: str, open_store: Callable[..., Store], connect: Connect, server: object, name: str
 ) -> None:
     url = server.url  # type: ignore[attr-defined]
     client = connect(url, ttl=LEASE_SECONDS)

@@ -7,7 +7,6 @@ import asyncio
 import gc
 import logging
 import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -18,15 +17,12 @@ from fencedlock.backends.redis.lock import RedisLock
 from fencedlock.core.claims import CLOSED_REASON, LeaseEvent, LeaseState
 from fencedlock.runtime.holding import report_lost
 from fencedlock.runtime.reporting import Calls
-from tests.conftest import eventually
+from tests.conftest import Connect, NewRedis, eventually
 from tests.servers import RedisServer
 
 
 def test_callbacks_of_one_client_come_in_order_on_one_thread(
-    server: RedisServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     told: list[tuple[str, int]] = []
     go = threading.Event()
@@ -75,11 +71,7 @@ def test_a_loss_is_logged_where_no_thread_can_be_started(
 
 @pytest.mark.parametrize("closes", ["before", "beside", "after"])
 def test_closing_beside_a_release_reports_no_other_loss(
-    closes: str,
-    server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    caplog: pytest.LogCaptureFixture,
-    name: str,
+    closes: str, server: RedisServer, connect: Connect, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     told: list[str] = []
     with caplog.at_level(logging.WARNING, "fencedlock"):
@@ -108,10 +100,7 @@ def test_closing_beside_a_release_reports_no_other_loss(
 
 
 def test_a_release_that_has_begun_is_done_before_its_client_is_closed(
-    server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    monkeypatch: pytest.MonkeyPatch,
-    name: str,
+    server: RedisServer, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     client = connect(server.url, ttl=10)
     lock = client.RLock(name)
@@ -162,7 +151,7 @@ class TestCondition:
         self.works(condition)
 
     def test_a_lock_that_can_not_be_taken_again(
-        self, own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
+        self, own_server: NewRedis, connect: Connect
     ) -> None:
         server = own_server()
         client = connect(server.url, outage_timeout=0.3, socket_timeout=0.3)
@@ -210,7 +199,7 @@ class TestCondition:
 
 
 def test_a_loss_is_recorded_when_its_client_is_closed_and_its_handle_is_gone(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
+    server: RedisServer, connect: Connect, name: str
 ) -> None:
     client = connect(server.url, ttl=10, on_lost=lambda lock, reason: None)
     kept, lock = client.RLock(name), client.RLock(name)
@@ -231,7 +220,7 @@ def test_a_coroutine_function_of_a_client_is_awaited(
     owner: str,
     fails: bool,
     server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     name: str,
     caplog: pytest.LogCaptureFixture,
 ) -> None:

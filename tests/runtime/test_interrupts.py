@@ -24,7 +24,13 @@ from fencedlock.backends.etcd.messages import FloorHistory
 from fencedlock.backends.redis import cluster
 from fencedlock.backends.redis.wire import BoundedSocket
 from fencedlock.runtime.interrupts import raised_by_handler
-from tests.conftest import eventually, is_free, shared_server
+from tests.conftest import (
+    Connect,
+    NewServer,
+    eventually,
+    is_free,
+    shared_server,
+)
 from tests.interrupts import FamiliarError, Interrupt, TimeLimit, TimeLimitError
 from tests.servers import LockServer, RedisServer
 
@@ -60,9 +66,7 @@ def _no_collections() -> Iterator[None]:
 class _Stage:
     """A client whose calls are interrupted, and another client that observes the lock."""
 
-    def __init__(
-        self, connect: Callable[..., fencedlock.Client], server: LockServer, name: str
-    ) -> None:
+    def __init__(self, connect: Connect, server: LockServer, name: str) -> None:
         self.client = connect(server.url, ttl=TTL_SECONDS)
         self.other = connect(server.url, ttl=TTL_SECONDS)
         self.lock = self.client.RLock(name)
@@ -142,7 +146,7 @@ class _Stage:
 
 
 @pytest.fixture
-def stage(connect: Callable[..., fencedlock.Client], server: LockServer, name: str) -> _Stage:
+def stage(connect: Connect, server: LockServer, name: str) -> _Stage:
     return _Stage(connect, server, name)
 
 
@@ -222,9 +226,7 @@ def test_the_error_of_a_handlers_own_call_leaves_nothing_held(stage: _Stage) -> 
 
 
 @pytest.mark.slow
-def test_at_each_place_of_close(
-    connect: Callable[..., fencedlock.Client], server: LockServer, name: str
-) -> None:
+def test_at_each_place_of_close(connect: Connect, server: LockServer, name: str) -> None:
     other = connect(server.url)
     for number in range(1, MAX_PLACES):
         client = connect(server.url, ttl=TTL_SECONDS)
@@ -244,9 +246,7 @@ def test_at_each_place_of_close(
 # redis-py leaves a socket to Python's reference counts if it is interrupted while it connects.
 @pytest.mark.filterwarnings("ignore:unclosed <s:ResourceWarning")
 @pytest.mark.slow
-def test_at_each_place_of_the_first_call(
-    connect: Callable[..., fencedlock.Client], server: LockServer, name: str
-) -> None:
+def test_at_each_place_of_the_first_call(connect: Connect, server: LockServer, name: str) -> None:
     other = connect(server.url)
     for number in range(1, MAX_PLACES, 1 if type(server) is RedisServer else 5):
         client = connect(server.url, ttl=TTL_SECONDS)
@@ -361,8 +361,8 @@ def test_a_time_limit_ends_a_wait_at_once(
 )
 def test_a_time_limit_ends_a_call_to_a_silent_server(
     kind: type[BaseException],
-    new_server: Callable[[], LockServer],
-    connect: Callable[..., fencedlock.Client],
+    new_server: NewServer,
+    connect: Connect,
     alarm: Callable[[type[BaseException]], None],
 ) -> None:
     alarm(kind)
@@ -385,8 +385,8 @@ def test_a_time_limit_ends_a_call_to_a_silent_server(
 @pytest.mark.parametrize("kind", [TimeLimit, TimeLimitError, ConnectionError])
 def test_a_time_limit_ends_the_opening_of_a_connection(
     kind: type[BaseException],
-    own_server: Callable[[], LockServer],
-    connect: Callable[..., fencedlock.Client],
+    own_server: NewServer,
+    connect: Connect,
     alarm: Callable[[type[BaseException]], None],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -510,6 +510,9 @@ other.force_release("imports")
 fails(lock.renew)
 fails(lock.release)
 thread.join()
+kept = client.Lock("imports/kept")
+kept.acquire()
+fails(lambda: kept.release(keep=0.1))
 client.close()
 other.close()
 armed = False

@@ -25,8 +25,7 @@ from fencedlock.clock import Deadline
 from fencedlock.core.claims import Claim
 from fencedlock.runtime.heartbeat import Heartbeat
 from fencedlock.runtime.lifecycle import CLOSE_SECONDS
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, eventually
 from tests.servers import LockServer
 
 TTL_SECONDS = 0.6
@@ -40,7 +39,7 @@ def server(request: pytest.FixtureRequest, server: LockServer) -> LockServer:
 
 
 def test_a_thread_that_ends_while_holding_loses_the_lock_after_its_lease(
-    server: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    server: LockServer, connect: Connect, name: str
 ) -> None:
     lost: list[tuple[str, str]] = []
     client = connect(
@@ -58,7 +57,7 @@ def test_a_thread_that_ends_while_holding_loses_the_lock_after_its_lease(
 
 
 def test_a_thread_outside_threading_that_ends_while_holding_is_noticed_too(
-    server: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    server: LockServer, connect: Connect, name: str
 ) -> None:
     import _thread
 
@@ -192,7 +191,7 @@ def _in_child(held: fencedlock.RLock, free: fencedlock.RLock) -> int:
 def test_ctrl_c_while_waiting_leaves_nothing_behind(
     server: LockServer,
     client: fencedlock.Client,
-    contender: Callable[..., Contender],
+    contender: NewContender,
     ctrl_c: Callable[[], None],
     name: str,
 ) -> None:
@@ -218,7 +217,7 @@ def test_ctrl_c_while_waiting_leaves_nothing_behind(
 
 
 def test_cancel_ends_a_wait_at_once(
-    server: LockServer, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    server: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     other = contender("process", client)
     other.ask("acquire", name)
@@ -248,10 +247,7 @@ def test_cancel_ends_a_wait_at_once(
 
 
 def test_close_releases_holds_and_ends_waiting(
-    server: LockServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    server: LockServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     leaving = connect(server.url)
     held, awaited = leaving.RLock(name), leaving.FairLock(f"{name}/awaited")
@@ -295,7 +291,7 @@ def test_closing_ends_an_acquisition_whose_grant_is_on_its_way(
     when: str,
     server: LockServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -359,7 +355,7 @@ def test_ctrl_c_in_a_renewal_leaves_no_hold_without_its_beats(
 def test_ctrl_c_in_the_middle_of_a_release_lets_nobody_believe_in_the_lock(
     server: LockServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -452,7 +448,7 @@ def test_a_destructor_that_locks_may_run_in_the_middle_of_anything(
 
 @pytest.mark.parametrize("kind", ["thread", "task"])
 def test_closing_beside_the_first_question_leaves_nothing(
-    kind: str, server: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    kind: str, server: LockServer, connect: Connect, name: str
 ) -> None:
     """A new client does not know the server's time, so it may have to ask twice."""
     other, random_ = connect(server.url), random.Random(1)
@@ -499,7 +495,7 @@ def suppressed(action: Callable[[], object]) -> None:
     ("server", "closes"), [("redis", False), ("redis", True), ("etcd", False)], indirect=["server"]
 )
 def test_a_handler_uses_a_client_whose_first_call_is_under_way(
-    closes: bool, server: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    closes: bool, server: LockServer, connect: Connect, name: str
 ) -> None:
     """No thread for which the handler waits may wait for what the interrupted call holds."""
     slow: list[float] = []
@@ -533,7 +529,7 @@ def test_a_handler_uses_a_client_whose_first_call_is_under_way(
 def test_a_handler_uses_a_lock_while_its_thread_is_about_to_wait(
     busy_seconds: float,
     server: LockServer,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -570,7 +566,7 @@ def test_a_handler_uses_a_lock_while_its_thread_is_about_to_wait(
 
 
 def test_who_works_under_a_lock_learns_that_its_client_was_closed(
-    server: LockServer, connect: Callable[..., fencedlock.Client], name: str
+    server: LockServer, connect: Connect, name: str
 ) -> None:
     told: list[str] = []
     client = connect(server.url, ttl=20, on_lost=lambda lock, reason: told.append(reason))

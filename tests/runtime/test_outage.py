@@ -14,8 +14,7 @@ import fencedlock
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Renewed
 from fencedlock.core.claims import NOT_OURS_REASON
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, NewRedis, NewServer, eventually
 from tests.proxy import LOSE, Proxy
 from tests.servers import LockServer, RedisServer, free_port
 
@@ -24,7 +23,7 @@ from tests.servers import LockServer, RedisServer, free_port
 def dead_url(
     request: pytest.FixtureRequest,
     family: str,
-    new_server: Callable[[], LockServer],
+    new_server: NewServer,
     proxy: Callable[[LockServer], Any],
 ) -> str:
     """The URL of a server that refuses connections, is frozen, or is behind a silent network."""
@@ -41,7 +40,7 @@ def dead_url(
 
 
 class TestDeadServer:
-    def test_a_try_raises(self, dead_url: str, connect: Callable[..., fencedlock.Client]) -> None:
+    def test_a_try_raises(self, dead_url: str, connect: Connect) -> None:
         lock = connect(dead_url, socket_timeout=0.3).RLock("x")
         begun = time.monotonic()
         with pytest.raises(fencedlock.BackendUnavailableError) as caught:
@@ -51,9 +50,7 @@ class TestDeadServer:
         assert caught.value.lock == "x"
         assert not lock._is_owned()
 
-    def test_a_timeout_is_kept(
-        self, dead_url: str, connect: Callable[..., fencedlock.Client]
-    ) -> None:
+    def test_a_timeout_is_kept(self, dead_url: str, connect: Connect) -> None:
         lock = connect(dead_url).FairLock("x")
         begun = time.monotonic()
         with pytest.raises(fencedlock.BackendUnavailableError):
@@ -61,7 +58,7 @@ class TestDeadServer:
         assert 0.5 <= time.monotonic() - begun < 0.6 + 2
 
     def test_without_a_timeout_the_outage_timeout_is_kept(
-        self, dead_url: str, connect: Callable[..., fencedlock.Client]
+        self, dead_url: str, connect: Connect
     ) -> None:
         lock = connect(dead_url, outage_timeout=0.6, socket_timeout=0.2).FairLock("x")
         begun = time.monotonic()
@@ -69,9 +66,7 @@ class TestDeadServer:
             lock.acquire()
         assert 0.5 <= time.monotonic() - begun < 3
 
-    def test_cancel_ends_the_backoff(
-        self, dead_url: str, connect: Callable[..., fencedlock.Client]
-    ) -> None:
+    def test_cancel_ends_the_backoff(self, dead_url: str, connect: Connect) -> None:
         lock = connect(dead_url, socket_timeout=0.2).RLock("x")
         cancellation = fencedlock.Cancellation()
         threading.Timer(0.3, cancellation.cancel).start()
@@ -82,7 +77,7 @@ class TestDeadServer:
 
 
 def test_acquire_waits_for_a_server_that_comes_back(
-    new_server: Callable[[], LockServer], connect: Callable[..., fencedlock.Client]
+    new_server: NewServer, connect: Connect
 ) -> None:
     server = new_server()
     client = connect(server.url)
@@ -95,7 +90,7 @@ def test_acquire_waits_for_a_server_that_comes_back(
 
 
 def test_an_idle_connection_that_the_server_closed_is_replaced_at_once(
-    own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
+    own_server: NewRedis, connect: Connect
 ) -> None:
     server = own_server()
     lock = connect(server.url).RLock("x")
@@ -109,9 +104,7 @@ def test_an_idle_connection_that_the_server_closed_is_replaced_at_once(
 
 @pytest.mark.slow
 def test_a_restart_with_its_data_within_the_lease_costs_nobody_the_lock(
-    own_server: Callable[..., RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    own_server: NewRedis, connect: Connect, contender: NewContender
 ) -> None:
     server = own_server(appendonly="yes", appendfsync="always")
     client = connect(server.url, ttl=3, socket_timeout=0.5)
@@ -132,7 +125,7 @@ def test_a_restart_with_its_data_within_the_lease_costs_nobody_the_lock(
 
 
 def test_a_restart_without_its_data_costs_the_lock_but_no_fence(
-    own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
+    own_server: NewRedis, connect: Connect
 ) -> None:
     lost: list[str] = []
     server = own_server()
@@ -155,7 +148,7 @@ def test_a_restart_without_its_data_costs_the_lock_but_no_fence(
 
 class TestDownWhileHolding:
     def test_the_lease_is_unknown_then_lost_and_the_body_is_done_first(
-        self, new_server: Callable[[], LockServer], connect: Callable[..., fencedlock.Client]
+        self, new_server: NewServer, connect: Connect
     ) -> None:
         calls: list[tuple[str, str, str]] = []
         server = new_server()
@@ -184,7 +177,7 @@ class TestDownWhileHolding:
         )
 
     def test_the_error_of_the_body_is_not_replaced(
-        self, new_server: Callable[[], LockServer], connect: Callable[..., fencedlock.Client]
+        self, new_server: NewServer, connect: Connect
     ) -> None:
         server = new_server()
         lock = connect(server.url, ttl=0.5).RLock("x")
@@ -196,11 +189,7 @@ class TestDownWhileHolding:
         assert not lock._is_owned()
 
     def test_a_blip_is_survived(
-        self,
-        server: RedisServer,
-        connect: Callable[..., fencedlock.Client],
-        proxy: Callable[..., Proxy],
-        name: str,
+        self, server: RedisServer, connect: Connect, proxy: Callable[..., Proxy], name: str
     ) -> None:
         wire = proxy(server)
         lock = connect(wire.url, ttl=1.5).RLock(name)
@@ -220,7 +209,7 @@ class TestDownWhileHolding:
         self,
         server: RedisServer,
         client: fencedlock.Client,
-        connect: Callable[..., fencedlock.Client],
+        connect: Connect,
         proxy: Callable[..., Proxy],
         caplog: pytest.LogCaptureFixture,
         name: str,
@@ -238,10 +227,7 @@ class TestDownWhileHolding:
 
 class TestRefusals:
     def test_at_maxmemory_renewal_and_release_work_and_acquire_says_why(
-        self,
-        own_server: Callable[..., RedisServer],
-        connect: Callable[..., fencedlock.Client],
-        contender: Callable[..., Contender],
+        self, own_server: NewRedis, connect: Connect, contender: NewContender
     ) -> None:
         server = own_server(maxmemory_policy="noeviction")
         client = connect(server.url, ttl=1)
@@ -268,9 +254,7 @@ class TestRefusals:
         assert not client.inspect("x").locked
 
     @pytest.mark.slow
-    def test_a_read_only_replica(
-        self, own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
-    ) -> None:
+    def test_a_read_only_replica(self, own_server: NewRedis, connect: Connect) -> None:
         master, replica = own_server(), own_server()
         with replica.client() as raw:
             raw.replicaof("127.0.0.1", str(master.port))
@@ -278,9 +262,7 @@ class TestRefusals:
         with pytest.raises(fencedlock.BackendError, match=r"(?i)read.?only"):
             connect(replica.url, outage_timeout=0.5).RLock("x").acquire()
 
-    def test_a_missing_permission(
-        self, own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
-    ) -> None:
+    def test_a_missing_permission(self, own_server: NewRedis, connect: Connect) -> None:
         server = own_server()
         with server.client() as raw:
             raw.execute_command("ACL", "SETUSER", "weak", "on", ">pw", "~*", "&*", "+@all", "-hset")
@@ -371,9 +353,7 @@ class TestRefusals:
 
 
 def test_dangerous_settings_are_logged_once(
-    own_server: Callable[..., RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    caplog: pytest.LogCaptureFixture,
+    own_server: NewRedis, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = own_server(maxmemory_policy="allkeys-lru")
     client = connect(server.url)
@@ -389,7 +369,7 @@ def test_a_lease_that_was_made_shorter_without_an_answer_is_undone_for_as_long_a
     released: str,
     server: RedisServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     proxy: Callable[..., Proxy],
     name: str,
 ) -> None:

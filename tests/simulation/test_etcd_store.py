@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.conftest import NewEtcd
 from tests.everyday import examples
 
 pytest.importorskip("grpc", reason="grpcio is not installed")
@@ -17,7 +18,7 @@ pytest.importorskip("grpc", reason="grpcio is not installed")
 from fencedlock.backends.etcd import connections as calls
 from fencedlock.backends.etcd.messages import OLDEST_FIRST, messages
 from fencedlock.errors import BackendError
-from tests.etcd_servers import EtcdServer, any_etcd
+from tests.etcd_servers import any_etcd
 from tests.simulation.etcd_store import EtcdStore, RefusedError
 
 keys = st.sampled_from([b"a", b"b", b"c"])
@@ -190,7 +191,7 @@ def once_each(request: Any) -> bool:
 
 
 @pytest.mark.slow
-def test_the_same_requests_have_the_same_answers(own_server: Callable[..., EtcdServer]) -> None:
+def test_the_same_requests_have_the_same_answers(own_server: NewEtcd) -> None:
     real = own_server(any_etcd()).connections()
     known = messages()
 

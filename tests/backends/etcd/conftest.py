@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.conftest import NewEtcd
 from tests.etcd_servers import EtcdCluster, EtcdServer
 
 
@@ -16,13 +17,13 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def start(server_kind: str, own_server: Callable[..., EtcdServer]) -> Callable[..., EtcdServer]:
+def start(server_kind: str, own_server: NewEtcd) -> NewEtcd:
     """A function that starts servers for this test alone."""
     return lambda **settings: own_server(server_kind, **settings)
 
 
 @pytest.fixture
-def guarded(start: Callable[..., EtcdServer]) -> EtcdServer:
+def guarded(start: NewEtcd) -> EtcdServer:
     """A server that requires a user, and whose authentication tokens expire after a second."""
     server = start(auth_token_ttl="1")
     server.ctl("user", "add", "root:sesame")

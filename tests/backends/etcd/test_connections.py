@@ -20,6 +20,7 @@ from fencedlock.backends.etcd.connections import Connections, LeaseGoneError
 from fencedlock.backends.etcd.grpc_process import TASKS
 from fencedlock.backends.etcd.messages import CREATE, EQUAL, messages
 from fencedlock.backends.urls import Settings
+from tests.conftest import NewEtcd
 from tests.etcd_servers import EtcdServer
 from tests.servers import free_port
 
@@ -45,7 +46,7 @@ def status(connection: Connections, seconds: float = 10) -> str:
 
 class TestCalls:
     def test_transactions_and_leases(
-        self, start: Callable[..., EtcdServer], open_connection: Callable[..., Connections]
+        self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(start().endpoint)
         lease = connection.call(wire.LEASE_GRANT, M.LeaseGrantRequest(TTL=60), 10)
@@ -75,7 +76,7 @@ class TestCalls:
         assert connection.call(wire.RANGE, M.RangeRequest(key=b"p/1"), 10).count == 0
 
     def test_errors_are_told_in_our_words(
-        self, start: Callable[..., EtcdServer], open_connection: Callable[..., Connections]
+        self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(start().endpoint)
         with pytest.raises(LeaseGoneError, match="requested lease not found"):
@@ -87,7 +88,7 @@ class TestCalls:
             status(connection)
 
     def test_a_watch_sees_what_happens(
-        self, start: Callable[..., EtcdServer], open_connection: Callable[..., Connections]
+        self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(start().endpoint)
         done = threading.Event()
@@ -109,14 +110,14 @@ class TestCalls:
 
 class TestEndpoints:
     def test_a_dead_one_is_passed_over_and_remembered(
-        self, start: Callable[..., EtcdServer], open_connection: Callable[..., Connections]
+        self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(f"127.0.0.1:{free_port()}", start().endpoint)
         assert status(connection).startswith("3.")
         assert connection._index == 1
 
     def test_a_frozen_one_is_passed_over_in_time(
-        self, start: Callable[..., EtcdServer], open_connection: Callable[..., Connections]
+        self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         frozen, alive = start(), start()
         connection = open_connection(frozen.endpoint, alive.endpoint)
@@ -126,7 +127,7 @@ class TestEndpoints:
         assert connection._index == 1
 
     def test_without_any_it_ends_in_time_and_comes_back(
-        self, start: Callable[..., EtcdServer], open_connection: Callable[..., Connections]
+        self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         server = start()
         connection = open_connection(server.endpoint, f"127.0.0.1:{free_port()}")
@@ -173,7 +174,7 @@ class TestUsers:
 
 
 def test_tls_and_mutual_tls(
-    start: Callable[..., EtcdServer], open_connection: Callable[..., Connections], tmp_path: Path
+    start: NewEtcd, open_connection: Callable[..., Connections], tmp_path: Path
 ) -> None:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
@@ -195,7 +196,7 @@ def test_tls_and_mutual_tls(
 
 @pytest.mark.parametrize("parent", ["idle", "calling"])
 def test_a_forked_child_calls_by_itself(
-    start: Callable[..., EtcdServer], open_connection: Callable[..., Connections], parent: str
+    start: NewEtcd, open_connection: Callable[..., Connections], parent: str
 ) -> None:
     connection = open_connection(start().endpoint)
     assert status(connection)
@@ -227,9 +228,7 @@ def test_a_forked_child_calls_by_itself(
 
 
 def test_a_fork_knows_of_a_channel_that_was_opened_while_it_waited(
-    start: Callable[..., EtcdServer],
-    open_connection: Callable[..., Connections],
-    monkeypatch: pytest.MonkeyPatch,
+    start: NewEtcd, open_connection: Callable[..., Connections], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The fork has to wait for the end of gRPC's threads.
 
@@ -281,9 +280,7 @@ sys.exit(os.waitpid(child, 0)[1])
 
 
 @pytest.mark.slow
-def test_a_child_that_is_forked_during_the_first_call_is_not_stuck(
-    start: Callable[..., EtcdServer],
-) -> None:
+def test_a_child_that_is_forked_during_the_first_call_is_not_stuck(start: NewEtcd) -> None:
     """The fork must not happen in the middle of the import of gRPC, which takes a while.
 
     Otherwise the child would wait for ever for a thread that it does not have.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -10,11 +9,12 @@ import pytest
 import fencedlock
 from fencedlock.backends.etcd.connections import LEASE_TIME_TO_LIVE, RANGE, LeaseGoneError
 from fencedlock.backends.etcd.messages import messages
+from tests.conftest import Connect
 from tests.etcd_servers import EtcdServer
 
 
 @pytest.fixture
-def client(backend: EtcdServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=10)
 
 

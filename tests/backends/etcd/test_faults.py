@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
@@ -15,8 +15,7 @@ import fencedlock
 from fencedlock import FencingToken
 from fencedlock.backends.etcd import connections as calls
 from fencedlock.backends.etcd.messages import lock_keys, messages
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, NewEtcd, eventually
 from tests.etcd_proxy import Call, EtcdProxy
 from tests.etcd_servers import EtcdServer, any_etcd
 from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
@@ -32,13 +31,13 @@ def wire(backend: EtcdServer) -> Iterator[EtcdProxy]:
 
 
 @pytest.fixture
-def client(backend: EtcdServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=10)
 
 
 @pytest.mark.slow
 def test_a_shorter_lease_whose_answer_was_lost_does_not_outlive_the_longer_one_after_it(
-    wire: EtcdProxy, client: fencedlock.Client, connect: Callable[..., fencedlock.Client], name: str
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     lock = connect(wire.url, ttl=12, socket_timeout=0.3).RLock(name)
     with lock:
@@ -53,7 +52,7 @@ def test_a_shorter_lease_whose_answer_was_lost_does_not_outlive_the_longer_one_a
 
 
 def test_a_manual_renewal_is_asked_again_while_a_member_has_no_leader(
-    wire: EtcdProxy, client: fencedlock.Client, connect: Callable[..., fencedlock.Client], name: str
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     lock = connect(wire.url, ttl=12).RLock(name)
     refusals = iter([HOLD_AND_CUT] * 4)
@@ -66,11 +65,7 @@ def test_a_manual_renewal_is_asked_again_while_a_member_has_no_leader(
 
 
 def test_a_waiter_whose_place_had_no_answer_is_served(
-    wire: EtcdProxy,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
-    name: str,
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, contender: NewContender, name: str
 ) -> None:
     remote = connect(wire.url, ttl=5, socket_timeout=0.3)
     with remote.RLock("warm up"):
@@ -90,7 +85,7 @@ def test_a_waiter_whose_place_had_no_answer_is_served(
 
 
 def test_a_late_packet_finds_its_claim_buried_though_the_hold_has_moved_to_another_lease(
-    wire: EtcdProxy, client: fencedlock.Client, connect: Callable[..., fencedlock.Client], name: str
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     remote = connect(wire.url, ttl=6, socket_timeout=0.3)
     with remote.RLock(f"{name}/other"):  # keeps the lease of six seconds alive
@@ -116,7 +111,7 @@ def is_acquire(request: Call) -> bool:
 
 @pytest.mark.slow
 def test_a_release_goes_on_as_long_as_the_lease_is_kept_alive(
-    wire: EtcdProxy, client: fencedlock.Client, connect: Callable[..., fencedlock.Client], name: str
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     remote = connect(wire.url, ttl=2, socket_timeout=0.3)
     with remote.RLock(f"{name}/other") as token:
@@ -132,10 +127,7 @@ def test_a_release_goes_on_as_long_as_the_lease_is_kept_alive(
 
 @pytest.mark.slow
 def test_a_lease_that_is_not_granted_costs_no_hold_on_another_one(
-    wire: EtcdProxy,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
-    name: str,
+    wire: EtcdProxy, connect: Connect, contender: NewContender, name: str
 ) -> None:
     remote = connect(wire.url, ttl=2, socket_timeout=5)
     stuck = contender("thread", remote)
@@ -162,10 +154,7 @@ def put_dead_places(backend: EtcdServer, name: str, count: int) -> None:
 
 
 def test_a_newcomer_does_not_overtake_who_waits_behind_the_dead(
-    backend: EtcdServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     order: list[str] = []
 
@@ -200,9 +189,7 @@ def test_one_try_takes_a_free_lock_from_the_dead(
     lock.release()
 
 
-def test_a_floor_is_never_lowered_on_an_idle_cluster(
-    start: Callable[..., EtcdServer], connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_a_floor_is_never_lowered_on_an_idle_cluster(start: NewEtcd, connect: Connect) -> None:
     client = connect(start().url)
     client.raise_floor(FencingToken("x", 1_000_000))
     client.raise_floor(FencingToken("x", 5_000))
@@ -215,7 +202,7 @@ def test_a_floor_is_never_lowered_on_an_idle_cluster(
 
 @pytest.mark.slow
 def test_holds_whose_keys_are_megabytes_are_renewed_and_listed(
-    backend: EtcdServer, connect: Callable[..., fencedlock.Client], name: str
+    backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     client = connect(backend.url, ttl=3)
     locks = [client.RLock(f"{name}/{number:05}" + "/" * 3900) for number in range(400)]
@@ -232,7 +219,7 @@ def test_holds_whose_keys_are_megabytes_are_renewed_and_listed(
 
 
 def test_who_waits_for_another_threads_login_waits_no_longer_than_its_time(
-    guarded: EtcdServer, connect: Callable[..., fencedlock.Client]
+    guarded: EtcdServer, connect: Connect
 ) -> None:
     client = connect(f"etcd://root:sesame@{guarded.endpoint}", socket_timeout=1)
     seconds: list[float] = []
@@ -263,7 +250,7 @@ def give_up(lock: fencedlock.RLock) -> None:
 
 @pytest.mark.slow
 def test_what_was_lost_in_an_outage_blocks_nobody_after_it(
-    own_server: Callable[..., EtcdServer], connect: Callable[..., fencedlock.Client]
+    own_server: NewEtcd, connect: Connect
 ) -> None:
     """Holds and places that are given up have to be removed on the server.
 
@@ -299,11 +286,7 @@ def test_what_was_lost_in_an_outage_blocks_nobody_after_it(
 
 @pytest.mark.slow
 def test_a_grant_that_came_under_an_older_lease_is_tied_to_the_present_one(
-    wire: EtcdProxy,
-    backend: EtcdServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    wire: EtcdProxy, backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     """The answer of the grant was lost, and its lease is over by our clock, but not on the server.
 

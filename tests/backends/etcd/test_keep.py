@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,11 +13,12 @@ from fencedlock.backends.etcd.messages import messages
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import RELEASED
 from fencedlock.core.claims import KEPT
+from tests.conftest import Connect
 from tests.etcd_servers import EtcdServer
 
 
 @pytest.fixture
-def client(backend: EtcdServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=10)
 
 

@@ -6,7 +6,6 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +17,8 @@ from fencedlock.backends.etcd.leases import ticket_of
 from fencedlock.backends.etcd.lock import EtcdLock
 from fencedlock.backends.etcd.messages import lock_keys, messages
 from fencedlock.clock import now_seconds
-from tests.conftest import eventually
-from tests.contenders import Contender, visit
+from tests.conftest import Connect, NewContender, NewEtcd, eventually
+from tests.contenders import visit
 from tests.etcd_servers import EtcdServer
 from tests.proxy import HOLD
 
@@ -27,7 +26,7 @@ M = messages()
 
 
 @pytest.fixture
-def client(backend: EtcdServer, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=10)
 
 
@@ -39,7 +38,7 @@ def revoke_leases_of(client: fencedlock.Client, backend: EtcdServer) -> None:
 
 class TestLeases:
     def test_a_holder_whose_lease_was_revoked_learns_at_its_next_beat(
-        self, backend: EtcdServer, connect: Callable[..., fencedlock.Client], name: str
+        self, backend: EtcdServer, connect: Connect, name: str
     ) -> None:
         client, stranger = connect(backend.url, ttl=3), connect(backend.url, ttl=3)
         lock = client.RLock(name)
@@ -57,11 +56,7 @@ class TestLeases:
             assert again > later
 
     def test_a_waiter_whose_lease_was_revoked_queues_again(
-        self,
-        backend: EtcdServer,
-        client: fencedlock.Client,
-        connect: Callable[..., fencedlock.Client],
-        name: str,
+        self, backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
     ) -> None:
         waiting = connect(backend.url, ttl=3)
         waiter = threading.Thread(target=visit, args=(waiting.FairLock(name),))
@@ -75,7 +70,7 @@ class TestLeases:
         assert not waiter.is_alive()
 
     def test_an_idle_client_whose_lease_ran_out_locks_with_another(
-        self, backend: EtcdServer, connect: Callable[..., fencedlock.Client], name: str
+        self, backend: EtcdServer, connect: Connect, name: str
     ) -> None:
         client = connect(backend.url, ttl=3)
         lock = client.RLock(name)
@@ -87,7 +82,7 @@ class TestLeases:
             lock.renew()
 
     def test_a_client_has_one_lease_for_each_length_and_takes_it_along(
-        self, backend: EtcdServer, connect: Callable[..., fencedlock.Client], name: str
+        self, backend: EtcdServer, connect: Connect, name: str
     ) -> None:
         before = set(backend.ctl("lease", "list").split()[3:])
         with connect(backend.url, ttl=10) as client:
@@ -118,7 +113,7 @@ class TestLeases:
 
 
 def test_a_forced_release_is_noticed_though_another_thread_of_the_client_has_the_lock_since(
-    client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     first, second = contender("thread", client), contender("thread", client)
     first.ask("make", name, ttl=2)
@@ -132,10 +127,7 @@ def test_a_forced_release_is_noticed_though_another_thread_of_the_client_has_the
 
 
 def test_a_delayed_delete_of_an_old_claim_leaves_the_new_holder_alone(
-    backend: EtcdServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     """A release must not delete the key of a later holder.
 
@@ -161,7 +153,7 @@ def test_a_delayed_delete_of_an_old_claim_leaves_the_new_holder_alone(
 
 
 def test_a_compaction_during_a_wait_costs_nothing(
-    backend: EtcdServer, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    backend: EtcdServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     waiters = [contender("thread", client), contender("process", client)]
     with client.FairLock(name):
@@ -180,7 +172,7 @@ def test_a_compaction_during_a_wait_costs_nothing(
 
 
 def test_a_watch_that_the_server_cancels_is_opened_anew(
-    client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     """The server cancels a watch, for example, if a compaction overtakes a slow watcher."""
     waiter = contender("thread", client)
@@ -200,9 +192,9 @@ def test_a_watch_that_the_server_cancels_is_opened_anew(
 
 def test_others_hear_who_leaves_the_queue_and_who_stood_before_them(
     backend: EtcdServer,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     client: fencedlock.Client,
-    contender: Callable[..., Contender],
+    contender: NewContender,
     name: str,
 ) -> None:
     """Claims that join the queue are not watched, so that they wake nobody.
@@ -240,10 +232,7 @@ def test_others_hear_who_leaves_the_queue_and_who_stood_before_them(
 
 
 def test_places_use_the_same_key_again(
-    backend: EtcdServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     """Claims use the same keys for their places again and again.
 
@@ -278,8 +267,8 @@ def test_places_use_the_same_key_again(
 def test_a_withdrawal_that_was_sent_twice_leaves_the_next_place_alone(
     backend: EtcdServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
     name: str,
 ) -> None:
     """It is sent once to each endpoint, and the first copy arrives when another claim waits."""
@@ -320,10 +309,7 @@ def wait_until_cancelled(lock: fencedlock.RLock, cancellation: fencedlock.Cancel
 class TestUsers:
     @pytest.mark.slow
     def test_an_expired_token_during_acquire_wait_and_renewal_is_renewed(
-        self,
-        guarded: EtcdServer,
-        connect: Callable[..., fencedlock.Client],
-        contender: Callable[..., Contender],
+        self, guarded: EtcdServer, connect: Connect, contender: NewContender
     ) -> None:
         url = f"etcd://root:sesame@{guarded.endpoint}"
         client, waiting = connect(url, ttl=30), connect(url, ttl=30)
@@ -356,9 +342,7 @@ class TestUsers:
         assert lock.acquire(False)
         lock.release()
 
-    def test_who_may_not_is_told_so(
-        self, guarded: EtcdServer, connect: Callable[..., fencedlock.Client]
-    ) -> None:
+    def test_who_may_not_is_told_so(self, guarded: EtcdServer, connect: Connect) -> None:
         with pytest.raises(fencedlock.BackendMisconfiguredError, match="permission denied"):
             connect(f"etcd://joe:secret@{guarded.endpoint}").RLock("x").acquire()
         with pytest.raises(
@@ -367,10 +351,7 @@ class TestUsers:
             connect(guarded.url).RLock("x").acquire()
 
     def test_the_role_that_the_documentation_names_is_enough(
-        self,
-        guarded: EtcdServer,
-        connect: Callable[..., fencedlock.Client],
-        contender: Callable[..., Contender],
+        self, guarded: EtcdServer, connect: Connect, contender: NewContender
     ) -> None:
         named = "etcdctl role grant-permission locker --prefix=true readwrite fencedlock/"
         assert named in (Path(__file__).parents[3] / "docs" / "operations.rst").read_text()
@@ -418,10 +399,7 @@ CROWD = 300
 @pytest.mark.slow
 @pytest.mark.timeout(400)  # enough even if eight busy processes run at the same time
 def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection(
-    backend: EtcdServer,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
-    name: str,
+    backend: EtcdServer, connect: Connect, contender: NewContender, name: str
 ) -> None:
     holding = contender("process", connect(backend.url, ttl=60))
     names = [f"{name}/{number}" for number in range(CROWD)]
@@ -470,7 +448,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
 @pytest.mark.slow
 @pytest.mark.parametrize("parent", ["idle", "waiting"])
 def test_forked_children_can_lock_and_release(
-    parent: str, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    parent: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     other, waiter = contender("process", client), contender("thread", client)
     held = f"{name}/held"
@@ -504,7 +482,7 @@ def test_forked_children_can_lock_and_release(
 
 
 def test_a_revision_that_goes_back_is_not_believed(
-    start: Callable[..., EtcdServer], connect: Callable[..., fencedlock.Client], tmp_path: Path
+    start: NewEtcd, connect: Connect, tmp_path: Path
 ) -> None:
     server = start()
     lock = connect(server.url, outage_timeout=20).RLock("x")
@@ -557,7 +535,7 @@ def test_what_depends_on_a_lease_is_not_forgotten_while_a_renewal_may_still_succ
 def test_nobody_is_passed_over_between_two_streams_of_events(
     client: fencedlock.Client,
     backend: EtcdServer,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

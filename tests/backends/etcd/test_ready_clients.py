@@ -8,19 +8,16 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
 
 import pytest
 
 import fencedlock
 from tests.backends.etcd.ready import ready_client
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.etcd_servers import EtcdServer
 
 
-def test_locks_waits_and_hands_over(
-    backend: EtcdServer, connect: Callable[..., fencedlock.Client], name: str
-) -> None:
+def test_locks_waits_and_hands_over(backend: EtcdServer, connect: Connect, name: str) -> None:
     etcd = ready_client(backend)
     client = connect(etcd, ttl=3)
     lock = client.FairLock(name)
@@ -48,7 +45,7 @@ def test_locks_waits_and_hands_over(
 
 
 def test_its_channel_metadata_and_timeout_are_read_at_every_call(
-    guarded: EtcdServer, connect: Callable[..., fencedlock.Client]
+    guarded: EtcdServer, connect: Connect
 ) -> None:
     etcd = ready_client(guarded, user="root", password="sesame", timeout=3)
     lock = connect(etcd, ttl=9).RLock("x")
@@ -75,7 +72,7 @@ def test_its_channel_metadata_and_timeout_are_read_at_every_call(
 
 
 def test_a_forked_child_is_told_to_connect_anew(
-    backend: EtcdServer, connect: Callable[..., fencedlock.Client], name: str
+    backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     lock = connect(ready_client(backend)).RLock(name)
     with lock:
@@ -110,8 +107,6 @@ def test_a_copy_that_was_forked_in_c_gets_one_clear_error_by_url_too(
     assert (ran.returncode, ran.stdout) == (0, "done\n"), ran.stderr
 
 
-def test_its_locks_can_not_be_pickled(
-    backend: EtcdServer, connect: Callable[..., fencedlock.Client], name: str
-) -> None:
+def test_its_locks_can_not_be_pickled(backend: EtcdServer, connect: Connect, name: str) -> None:
     with pytest.raises(TypeError, match="connect with a URL"):
         pickle.dumps(connect(ready_client(backend)).RLock(name))

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
 
 import pytest
 
 import fencedlock
 from fencedlock.errors import BackendUnavailableError
 from fencedlock.runtime.heartbeat import MAX_CLEANUPS
-from tests.conftest import eventually
-from tests.proxy import LOSE, Proxy
+from tests.conftest import Connect, NewProxy, eventually
+from tests.proxy import LOSE
 from tests.servers import RedisServer
 
 
@@ -78,10 +77,7 @@ def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) 
 
 
 def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
-    server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    proxy: Callable[[RedisServer], Proxy],
-    name: str,
+    server: RedisServer, connect: Connect, proxy: NewProxy, name: str
 ) -> None:
     wire = proxy(server)
     client = connect(wire.url, ttl=1, socket_timeout=0.1)
@@ -120,11 +116,7 @@ def _try_often(lock: fencedlock.RLock) -> None:
 
 
 def test_a_cleanup_frees_no_newer_hold(
-    server: RedisServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    proxy: Callable[[RedisServer], Proxy],
-    name: str,
+    server: RedisServer, client: fencedlock.Client, connect: Connect, proxy: NewProxy, name: str
 ) -> None:
     wire = proxy(server)
     lock = connect(wire.url, ttl=30, socket_timeout=0.1).FairLock(name)

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import fencedlock
 from tests.backends.redis.test_quorum import url_of
-from tests.conftest import eventually, make_server
-from tests.contenders import Contender
+from tests.conftest import (
+    Connect,
+    NewContender,
+    NewRedis,
+    eventually,
+    make_server,
+)
 from tests.faults.clocks import WallClock, why_not
 from tests.servers import RedisServer
 
@@ -51,11 +56,7 @@ def clocked(short_folder: Path, tmp_path: Path) -> Iterator[_Clocked]:
 @pytest.mark.parametrize("lease", ["as granted", "renewed for longer", "nested"])
 @pytest.mark.parametrize("first", ["step", "crash", "step and beat"])
 def test_a_holder_that_dies_blocks_others_for_its_lease_though_the_clock_was_set_back(
-    first: str,
-    lease: str,
-    clocked: _Clocked,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    first: str, lease: str, clocked: _Clocked, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(clocked.server.url, ttl=TTL_SECONDS)
     holder, waiter = contender("process", client), contender("thread", client)
@@ -87,9 +88,7 @@ def test_a_holder_that_dies_blocks_others_for_its_lease_though_the_clock_was_set
 
 @pytest.mark.slow
 def test_a_holder_keeps_the_lock_while_others_shorten_what_is_left_too_long(
-    clocked: _Clocked,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    clocked: _Clocked, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(clocked.server.url, ttl=TTL_SECONDS)
     lock, other = (
@@ -106,9 +105,7 @@ def test_a_holder_keeps_the_lock_while_others_shorten_what_is_left_too_long(
 
 
 def test_tokens_rise_through_steps_of_the_clock_by_hand_overs_too(
-    clocked: _Clocked,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    clocked: _Clocked, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(clocked.server.url, ttl=10)
     others = [connect(clocked.server.url, ttl=10) for _ in range(2)]
@@ -138,11 +135,7 @@ def test_tokens_rise_through_steps_of_the_clock_by_hand_overs_too(
 
 @pytest.mark.parametrize("late", range(2))
 def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
-    late: int,
-    clocked: _Clocked,
-    own_server: Callable[..., RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    late: int, clocked: _Clocked, own_server: NewRedis, connect: Connect, contender: NewContender
 ) -> None:
     """The holder lacks another server. So a rival can get most of them: this one and that."""
     others = [own_server() for _ in range(2)]
@@ -174,10 +167,7 @@ def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     [(-10, "behind"), (10, "ahead of"), (-3, "behind"), (0.4, None), (0, None)],
 )
 def test_a_clock_that_is_more_than_a_second_off_is_told(
-    seconds: float,
-    direction: str | None,
-    clocked: _Clocked,
-    connect: Callable[..., fencedlock.Client],
+    seconds: float, direction: str | None, clocked: _Clocked, connect: Connect
 ) -> None:
     clocked.clock.step(seconds)
     client = connect(clocked.server.url)

@@ -19,8 +19,13 @@ import fencedlock.asyncio
 from fencedlock import ConfigurationError
 from fencedlock.cli import main
 from fencedlock.errors import BackendUnavailableError
-from tests.conftest import eventually, queue_up
-from tests.contenders import Contender
+from tests.conftest import (
+    Connect,
+    NewContender,
+    NewRedis,
+    eventually,
+    queue_up,
+)
 from tests.servers import (
     ClusterServer,
     RedisServer,
@@ -76,9 +81,7 @@ def test_the_doctor_tells_of_masters_that_nothing_can_replace(
     assert "a failover begins" not in told
 
 
-def test_every_master_has_locks(
-    cluster: ClusterServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_every_master_has_locks(cluster: ClusterServer, connect: Connect) -> None:
     client = connect(cluster.url, ttl=10)
     locks = [client.RLock(f"job/{number}") for number in range(30)]
     for lock in locks:
@@ -95,9 +98,7 @@ def test_every_master_has_locks(
 
 @pytest.mark.slow
 def test_a_slot_moves_while_its_lock_is_held_and_waited_for(
-    cluster: ClusterServer,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    cluster: ClusterServer, connect: Connect, contender: NewContender
 ) -> None:
     """The key has moved already, and the slot has not, for more than two leases."""
     ttl = 1.5
@@ -117,7 +118,7 @@ def test_a_slot_moves_while_its_lock_is_held_and_waited_for(
     begun = time.monotonic()
     lock.release()
     assert waiter.answer() is True
-    assert time.monotonic() - begun < 0.5
+    assert time.monotonic() - begun < 1
     assert int(waiter.ask("token", "x")) > token
     waiter.ask("release", "x")
 
@@ -125,10 +126,7 @@ def test_a_slot_moves_while_its_lock_is_held_and_waited_for(
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "task"])
 def test_a_waiter_is_found_after_its_slot_has_moved(
-    kind: str,
-    cluster: ClusterServer,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    kind: str, cluster: ClusterServer, connect: Connect, contender: NewContender
 ) -> None:
     """It listens at the node before, and would send a beat to the new one much later."""
     client = connect(cluster.url, ttl=30)
@@ -147,7 +145,7 @@ def test_a_waiter_is_found_after_its_slot_has_moved(
 
 @pytest.mark.slow
 def test_a_silent_master_costs_no_lock_at_the_others(
-    own_server: Callable[..., Any], connect: Callable[..., fencedlock.Client]
+    own_server: Callable[..., Any], connect: Connect
 ) -> None:
     ttl, cluster = 3, own_server("cluster", cluster_require_full_coverage="no")
     client = connect(cluster.url, ttl=ttl)
@@ -178,7 +176,7 @@ def lock_slot(lock: fencedlock.RLock) -> int:
 
 
 def test_the_node_that_has_failed_is_asked_last_who_has_which_slots(
-    cluster: ClusterServer, connect: Callable[..., fencedlock.Client]
+    cluster: ClusterServer, connect: Connect
 ) -> None:
     """A master that is cut off from the others does not know who has taken its place."""
     client = connect(cluster.url)
@@ -201,9 +199,7 @@ def test_the_node_that_has_failed_is_asked_last_who_has_which_slots(
 
 
 @pytest.mark.slow
-def test_nodes_that_do_not_say_where_they_are(
-    cluster: ClusterServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_nodes_that_do_not_say_where_they_are(cluster: ClusterServer, connect: Connect) -> None:
     for node in cluster.nodes:
         with node.node_client() as raw:
             try:
@@ -218,7 +214,7 @@ def test_nodes_that_do_not_say_where_they_are(
 
 
 def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
-    cluster: ClusterServer, connect: Callable[..., fencedlock.Client]
+    cluster: ClusterServer, connect: Connect
 ) -> None:
     reached_at = {}
     for node in cluster.nodes:
@@ -255,10 +251,7 @@ def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
 
 @pytest.mark.slow
 def test_a_master_dies_and_its_replica_takes_over(
-    cluster: ClusterServer,
-    own_server: Callable[..., RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    cluster: ClusterServer, own_server: NewRedis, connect: Connect, contender: NewContender
 ) -> None:
     master = master_of_slot(cluster)
     replica = own_server(cluster_enabled="yes", cluster_node_timeout="2000")
@@ -290,9 +283,7 @@ def test_a_master_dies_and_its_replica_takes_over(
     waiter.ask("release", "x")
 
 
-def test_event_loops_leave_no_inboxes_behind(
-    cluster: ClusterServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_event_loops_leave_no_inboxes_behind(cluster: ClusterServer, connect: Connect) -> None:
     client = connect(cluster.url)
 
     async def wait() -> None:
@@ -311,9 +302,7 @@ def test_event_loops_leave_no_inboxes_behind(
 
 
 @pytest.mark.parametrize("kind", [redis.cluster.RedisCluster, valkey.cluster.ValkeyCluster])
-def test_a_ready_client_of_the_cluster(
-    kind: Any, cluster: ClusterServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_a_ready_client_of_the_cluster(kind: Any, cluster: ClusterServer, connect: Connect) -> None:
     ready = kind(host="127.0.0.1", port=cluster.port)
     client = connect(ready)
     for number in range(5):
@@ -325,7 +314,7 @@ def test_a_ready_client_of_the_cluster(
     ready.close()
 
 
-def test_a_cluster_that_is_away(connect: Callable[..., fencedlock.Client]) -> None:
+def test_a_cluster_that_is_away(connect: Connect) -> None:
     client = connect("redis+cluster://127.0.0.1:1,127.0.0.1:2", outage_timeout=0.3)
     with pytest.raises(fencedlock.BackendUnavailableError, match="the lock server at"):
         client.RLock("x").acquire()

@@ -12,12 +12,16 @@ from typing import Any
 
 import pytest
 
-import fencedlock
 from fencedlock import FencingToken
 from fencedlock.backends.redis.scripts import pack, scripts_of, with_text
 from fencedlock.clock import now_seconds
-from tests.conftest import eventually, make_server
-from tests.contenders import Contender
+from tests.conftest import (
+    Connect,
+    NewContender,
+    NewProxy,
+    eventually,
+    make_server,
+)
 from tests.faults.clocks import WallClock, why_not
 from tests.proxy import LOSE, Proxy
 from tests.servers import RedisServer
@@ -54,15 +58,13 @@ class _Pair:
 
 
 @pytest.fixture
-def pair(own_server: Callable[..., Any], proxy: Callable[[RedisServer], Proxy]) -> _Pair:
+def pair(own_server: Callable[..., Any], proxy: NewProxy) -> _Pair:
     master = own_server(repl_diskless_sync_delay="0")
     return _Pair(master, own_server(), proxy(master))
 
 
 @pytest.fixture
-def slow_pair(
-    short_folder: Path, tmp_path: Path, proxy: Callable[[RedisServer], Proxy]
-) -> Iterator[_Pair]:
+def slow_pair(short_folder: Path, tmp_path: Path, proxy: NewProxy) -> Iterator[_Pair]:
     """A pair in which the clock of the replica is ten seconds behind."""
     reason = why_not()
     if reason:
@@ -81,10 +83,7 @@ def slow_pair(
 @pytest.mark.parametrize("raised", [False, True])
 @pytest.mark.parametrize("asks_first", ["nothing", "another lock", "a beat", "the clock"])
 def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
-    asks_first: str,
-    raised: bool,
-    slow_pair: _Pair,
-    connect: Callable[..., fencedlock.Client],
+    asks_first: str, raised: bool, slow_pair: _Pair, connect: Connect
 ) -> None:
     pair, wire = slow_pair, slow_pair.wire
     stays, other = connect(wire.url, ttl=30), connect(wire.url, ttl=30)
@@ -125,7 +124,7 @@ def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
 
 @pytest.mark.slow
 def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
-    pair: _Pair, connect: Callable[..., fencedlock.Client], contender: Callable[..., Contender]
+    pair: _Pair, connect: Connect, contender: NewContender
 ) -> None:
     """The waiter's inbox stays at the old master, and nobody listens at the new master.
 
@@ -169,7 +168,7 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
 
 
 def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_again(
-    pair: _Pair, connect: Callable[..., fencedlock.Client], contender: Callable[..., Contender]
+    pair: _Pair, connect: Connect, contender: NewContender
 ) -> None:
     holder, waiting = connect(pair.wire.url, ttl=6), connect(pair.wire.url, ttl=6)
     held, wanted, waiter = (
@@ -208,7 +207,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
 
 
 def test_read_only_closes_all_connections_those_in_flight_and_the_inbox_too(
-    pair: _Pair, connect: Callable[..., fencedlock.Client], contender: Callable[..., Contender]
+    pair: _Pair, connect: Connect, contender: NewContender
 ) -> None:
     remote = connect(pair.wire.url, ttl=30)
     slow = contender("thread", remote)
@@ -243,8 +242,8 @@ def is_alive(known: weakref.ref[Any]) -> bool:
 def test_an_inbox_that_is_at_another_server_is_found_out_though_the_first_question_fails(
     answer: str | bytes,
     own_server: Callable[..., Any],
-    proxy: Callable[[RedisServer], Proxy],
-    connect: Callable[..., fencedlock.Client],
+    proxy: NewProxy,
+    connect: Connect,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The connections of calls are closed, but the connection of the inbox is not."""
@@ -278,7 +277,7 @@ def test_an_inbox_that_is_at_another_server_is_found_out_though_the_first_questi
 
 
 def test_what_was_sent_to_the_master_of_before_does_not_count(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], proxy: Callable[..., Proxy]
+    server: RedisServer, connect: Connect, proxy: Callable[..., Proxy]
 ) -> None:
     """Otherwise a hold that the new master has lost would count as released by an earlier copy."""
     wire = proxy(server)

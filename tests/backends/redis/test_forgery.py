@@ -6,16 +6,15 @@ Their author may publish messages and listen to them, but has no right to any ke
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 import redis
 
 import fencedlock
 from fencedlock import FencingToken
-from tests.conftest import eventually
-from tests.contenders import Contender
-from tests.proxy import HOLD, LOSE, Proxy
+from tests.conftest import Connect, NewContender, NewProxy, NewRedis, eventually
+from tests.proxy import HOLD, LOSE
 from tests.servers import RedisServer
 
 
@@ -61,7 +60,7 @@ class _Forger:
 
 
 @pytest.fixture
-def forger(own_server: Callable[..., RedisServer]) -> Iterator[tuple[RedisServer, _Forger]]:
+def forger(own_server: NewRedis) -> Iterator[tuple[RedisServer, _Forger]]:
     server = own_server()
     forger = _Forger(server)
     yield server, forger
@@ -86,10 +85,7 @@ TOKENS = [
 
 @pytest.mark.parametrize("cls", ["FairLock", "RLock"])
 def test_whoever_guesses_lets_nobody_in_and_raises_no_token(
-    cls: str,
-    forger: tuple[RedisServer, _Forger],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    cls: str, forger: tuple[RedisServer, _Forger], connect: Connect, contender: NewContender
 ) -> None:
     server, evil = forger
     holding, waiting = connect(server.url, ttl=10), connect(server.url, ttl=10)
@@ -149,9 +145,7 @@ def test_whoever_guesses_lets_nobody_in_and_raises_no_token(
 
 
 def test_who_hears_what_is_published_learns_no_claim_that_waits(
-    forger: tuple[RedisServer, _Forger],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    forger: tuple[RedisServer, _Forger], connect: Connect, contender: NewContender
 ) -> None:
     """After a hand-off to a waiter with a short span, a message makes the next waiter ask again.
 
@@ -180,10 +174,7 @@ def test_who_hears_what_is_published_learns_no_claim_that_waits(
 
 
 def test_a_claim_that_was_named_by_a_notification_is_not_used_to_wait_again(
-    forger: tuple[RedisServer, _Forger],
-    connect: Callable[..., fencedlock.Client],
-    proxy: Callable[[RedisServer], Proxy],
-    contender: Callable[..., Contender],
+    forger: tuple[RedisServer, _Forger], connect: Connect, proxy: NewProxy, contender: NewContender
 ) -> None:
     """The notification of a waiter comes too late, so the waiter asks again.
 

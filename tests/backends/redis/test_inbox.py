@@ -10,7 +10,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
 
 import pytest
 
@@ -18,18 +17,21 @@ import fencedlock
 from fencedlock.backends.redis.inbox import _Stream
 from fencedlock.clock import now_seconds
 from fencedlock.runtime.acquiring import Wakeup
-from tests.conftest import eventually, queue_up
-from tests.contenders import Contender, visit
+from tests.conftest import (
+    Connect,
+    NewContender,
+    NewProxy,
+    eventually,
+    queue_up,
+)
+from tests.contenders import visit
 from tests.proxy import HOLD, HOLD_AND_CUT, Proxy
 from tests.servers import RedisServer
 
 
 @pytest.mark.slow
 def test_a_thousand_waiters_on_a_thousand_locks_need_two_threads_and_two_connections(
-    server: RedisServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     crowd = connect(f"{server.url}?client_name=crowd", ttl=30)
     holds = [client.RLock(f"{name}/{number}") for number in range(1000)]
@@ -58,8 +60,8 @@ def test_a_thousand_waiters_on_a_thousand_locks_need_two_threads_and_two_connect
 def test_nothing_stays_unread_while_nobody_waits(
     server: RedisServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
     name: str,
 ) -> None:
     """A node of a cluster sends each message also to the inboxes of the client at other nodes."""
@@ -122,9 +124,9 @@ def test_a_forked_child_does_not_keep_its_dead_parents_inbox(
 def test_a_grant_at_the_moment_of_the_timeout_is_handed_on(
     server: RedisServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    proxy: Callable[[RedisServer], Proxy],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    proxy: NewProxy,
+    contender: NewContender,
     name: str,
 ) -> None:
     wire = proxy(server)
@@ -153,11 +155,7 @@ def test_a_grant_at_the_moment_of_the_timeout_is_handed_on(
 
 @pytest.mark.parametrize("leaves", ["granted", "out of time", "cancelled"])
 def test_who_reads_the_inbox_passes_it_on_when_it_leaves(
-    leaves: str,
-    server: RedisServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    leaves: str, server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     crowd, cancellation = connect(server.url, ttl=30), fencedlock.Cancellation()
     first, second = client.RLock(f"{name}/first"), client.RLock(f"{name}/second")
@@ -202,10 +200,7 @@ def test_who_reads_the_inbox_passes_it_on_when_it_leaves(
 
 
 def test_an_inbox_that_was_cut_while_nobody_slept_is_opened_for_the_next_who_does(
-    server: RedisServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     late = connect(server.url, ttl=30)
     late._table.listen(5)
@@ -255,10 +250,7 @@ def test_a_signal_handler_waits_while_its_thread_reads(
 
 
 def test_beats_that_fall_due_about_the_same_time_share_an_exchange(
-    proxy: Callable[[RedisServer], Proxy],
-    server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    proxy: NewProxy, server: RedisServer, connect: Connect, name: str
 ) -> None:
     wire = proxy(server)
     crowd = connect(wire.url, ttl=6)
@@ -278,10 +270,10 @@ def _renewals(wire: Proxy) -> int:
 
 
 def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnection(
-    proxy: Callable[[RedisServer], Proxy],
+    proxy: NewProxy,
     server: RedisServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     monkeypatch: pytest.MonkeyPatch,
     name: str,
 ) -> None:

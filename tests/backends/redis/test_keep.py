@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.servers import RedisServer, queue_entry
 
 
@@ -67,7 +67,7 @@ def test_a_hold_whose_token_is_another_s_is_not_kept(
 
 
 def test_the_server_remembers_a_closed_lock_for_longer_than_its_token(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
+    server: RedisServer, connect: Connect, name: str
 ) -> None:
     """Otherwise the lock would be free while its lease goes on."""
     client, patient = connect(server.url, token_memory=60), connect(server.url, ttl=900)

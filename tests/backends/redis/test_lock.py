@@ -10,9 +10,8 @@ import pytest
 import fencedlock
 from fencedlock import FencingToken
 from fencedlock.clock import now_seconds
-from tests.conftest import eventually
-from tests.contenders import Contender
-from tests.proxy import LOSE_REPLY, Proxy
+from tests.conftest import Connect, NewContender, NewProxy, eventually
+from tests.proxy import LOSE_REPLY
 from tests.servers import REDIS_KINDS, RedisServer, end_lease, queue_entry
 
 
@@ -28,7 +27,7 @@ def server(backend: RedisServer) -> RedisServer:
 
 
 def test_a_hold_begins_without_what_the_one_before_it_left(
-    server: RedisServer, client: fencedlock.Client, contender: Callable[..., Contender], name: str
+    server: RedisServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     """A hand-over writes the next grant over the last one, so nothing of that may be left."""
     next_one = contender("thread", client)
@@ -53,10 +52,7 @@ def test_a_hold_begins_without_what_the_one_before_it_left(
 
 
 def test_a_try_that_passes_over_a_deaf_waiter_is_a_hold_like_others(
-    server: RedisServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     """The server sees that nobody listens to the waiter's inbox.
 
@@ -128,7 +124,7 @@ MAX_TEST_US = 60 * 1_000_000
 
 @pytest.fixture
 def hand_over(
-    contender: Callable[..., Contender], name: str
+    contender: NewContender, name: str
 ) -> Callable[[fencedlock.RLock, fencedlock.Client], int]:
     """A function that hands the lock over to a waiter of a client, and returns the new token."""
 
@@ -147,7 +143,7 @@ def hand_over(
 def test_tokens_rise_by_a_hand_over_when_the_servers_clock_goes_back(
     server: RedisServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     hand_over: Callable[[fencedlock.RLock, fencedlock.Client], int],
     name: str,
 ) -> None:
@@ -164,7 +160,7 @@ def test_tokens_rise_by_a_hand_over_when_the_servers_clock_goes_back(
 
 def test_tokens_rise_by_a_hand_over_above_what_the_next_one_has_seen(
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     server: RedisServer,
     hand_over: Callable[[fencedlock.RLock, fencedlock.Client], int],
     name: str,
@@ -181,7 +177,7 @@ def test_tokens_rise_by_a_hand_over_above_what_the_next_one_has_seen(
 def test_a_name_is_remembered_for_the_clients_own_time(
     server: RedisServer,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     hand_over: Callable[[fencedlock.RLock, fencedlock.Client], int],
     name: str,
 ) -> None:
@@ -237,8 +233,8 @@ def test_a_hand_over_lets_the_token_be_remembered_for_another_week(
 
 def test_a_hand_over_whose_answer_is_lost_is_a_release(
     server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    proxy: Callable[[RedisServer], Proxy],
+    connect: Connect,
+    proxy: NewProxy,
     hand_over: Callable[[fencedlock.RLock, fencedlock.Client], int],
     name: str,
 ) -> None:

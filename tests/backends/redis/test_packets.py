@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,19 +13,18 @@ from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Gone, NotOurs
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.runtime.owners import this_thread
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, NewProxy, eventually
 from tests.proxy import HOLD, LOSE, SPLIT, Proxy
 from tests.servers import RedisServer
 
 
 @pytest.fixture
-def wire(server: RedisServer, proxy: Callable[[RedisServer], Proxy]) -> Proxy:
+def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
     return proxy(server)
 
 
 @pytest.fixture
-def remote(wire: Proxy, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def remote(wire: Proxy, connect: Connect) -> fencedlock.Client:
     """A client behind the proxy, whose requests time out soon.
 
     It has already opened everything that it opens only once.
@@ -42,7 +40,7 @@ def test_a_late_beat_of_a_claim_that_was_served_does_nothing(
     client: fencedlock.Client,
     remote: fencedlock.Client,
     wire: Proxy,
-    contender: Callable[..., Contender],
+    contender: NewContender,
     name: str,
 ) -> None:
     waiter, beat = contender("thread", remote), b"b0 1 fencedlock:inbox:"
@@ -63,7 +61,7 @@ def test_a_stale_notification_lets_nobody_in(
     client: fencedlock.Client,
     remote: fencedlock.Client,
     wire: Proxy,
-    contender: Callable[..., Contender],
+    contender: NewContender,
     name: str,
 ) -> None:
     waiter = contender("thread", remote)
@@ -89,7 +87,7 @@ def test_a_stale_notification_lets_nobody_in(
 
 
 def test_an_old_answer_does_not_lengthen_a_shorter_lease(
-    connect: Callable[..., fencedlock.Client], client: fencedlock.Client, wire: Proxy, name: str
+    connect: Connect, client: fencedlock.Client, wire: Proxy, name: str
 ) -> None:
     remote = connect(wire.url, ttl=60)
     lock = remote.RLock(name)
@@ -110,7 +108,7 @@ def test_an_old_answer_does_not_lengthen_a_shorter_lease(
 
 
 def test_a_hold_is_renewed_while_settings_are_not_answered(
-    connect: Callable[..., fencedlock.Client], wire: Proxy, name: str
+    connect: Connect, wire: Proxy, name: str
 ) -> None:
     wire.rule = lambda request: LOSE if b"CONFIG" in request else None
     lock = connect(wire.url, ttl=1).RLock(name)
@@ -122,10 +120,7 @@ def test_a_hold_is_renewed_while_settings_are_not_answered(
 
 
 def test_an_answer_that_comes_in_two_pieces_is_read_as_one(
-    connect: Callable[..., fencedlock.Client],
-    wire: Proxy,
-    contender: Callable[..., Contender],
-    name: str,
+    connect: Connect, wire: Proxy, contender: NewContender, name: str
 ) -> None:
     owner = contender("thread", connect(wire.url, ttl=30))
     # Afterwards the connection is open, and the scripts are loaded.

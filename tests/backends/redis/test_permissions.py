@@ -14,9 +14,7 @@ import redis
 
 import fencedlock
 from fencedlock import FencingToken
-from tests.conftest import eventually
-from tests.contenders import Contender
-from tests.proxy import Proxy
+from tests.conftest import Connect, NewContender, NewProxy, eventually
 from tests.servers import REDIS_KINDS, RedisServer
 
 ROOT = Path(__file__).parents[3]
@@ -69,8 +67,8 @@ def limited(server_kind: str, own_server: Callable[..., Any]) -> RedisServer:
 
 def test_they_are_enough(
     limited: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     client_url = make_user(limited)
@@ -165,10 +163,7 @@ def test_they_are_no_more_than_that(limited: RedisServer) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("missing", ["-subscribe", "-publish", "resetchannels", "-pubsub"])
 def test_without_channels_locks_work_and_hand_offs_take_half_a_second(
-    missing: str,
-    own_server: Callable[..., Any],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    missing: str, own_server: Callable[..., Any], connect: Connect, contender: NewContender
 ) -> None:
     client = connect(make_user(own_server(), missing), ttl=10)
     waiter = contender("thread", client)
@@ -186,7 +181,7 @@ def test_without_channels_locks_work_and_hand_offs_take_half_a_second(
 
 
 def test_another_database_needs_to_be_selected(
-    own_server: Callable[..., Any], connect: Callable[..., fencedlock.Client]
+    own_server: Callable[..., Any], connect: Connect
 ) -> None:
     server = own_server()
     with pytest.raises(fencedlock.BackendMisconfiguredError):
@@ -196,9 +191,7 @@ def test_another_database_needs_to_be_selected(
 
 
 def test_an_error_that_is_answered_ends_no_connection(
-    own_server: Callable[..., Any],
-    proxy: Callable[[RedisServer], Proxy],
-    connect: Callable[..., fencedlock.Client],
+    own_server: Callable[..., Any], proxy: NewProxy, connect: Connect
 ) -> None:
     """This user may not ask which clients listen, so the inbox can't be checked.
 

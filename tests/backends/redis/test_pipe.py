@@ -19,6 +19,7 @@ from fencedlock.clock import now_seconds
 from fencedlock.core.claims import Claim
 from fencedlock.runtime.owners import current_owner
 from tests.asyncio.conftest import eventually, waiting
+from tests.conftest import Connect
 from tests.interrupts import Interrupt, TimeLimit, TimeLimitError
 from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY, SPLIT, Proxy
 from tests.servers import RedisServer
@@ -33,7 +34,7 @@ def wire(server: RedisServer, proxy: Callable[..., Any]) -> Proxy:
 
 
 @pytest.fixture
-def remote(wire: Proxy, connect: Callable[..., fencedlock.Client]) -> fencedlock.Client:
+def remote(wire: Proxy, connect: Connect) -> fencedlock.Client:
     """A client behind the proxy, whose requests time out soon."""
     return connect(wire.url, ttl=3, socket_timeout=REQUEST_SECONDS)
 
@@ -63,7 +64,7 @@ def test_no_task_takes_the_answer_to_another_question_after_an_interrupt(
     method: str,
     kind: type[Exception],
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     server: RedisServer,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -122,7 +123,7 @@ def test_a_waiter_whose_connections_are_cut_still_gets_the_lock(
 
 
 def test_a_try_that_is_cut_is_sent_again_and_its_first_copy_comes_too_late(
-    wire: Proxy, connect: Callable[..., fencedlock.Client], client: fencedlock.Client, name: str
+    wire: Proxy, connect: Connect, client: fencedlock.Client, name: str
 ) -> None:
     remote = connect(wire.url, ttl=10)
     copies = iter([HOLD_AND_CUT])
@@ -140,10 +141,7 @@ def test_a_try_that_is_cut_is_sent_again_and_its_first_copy_comes_too_late(
 
 
 def test_a_notification_that_was_lost_is_made_up_for_after_the_reconnection(
-    wire: Proxy,
-    connect: Callable[..., fencedlock.Client],
-    monkeypatch: pytest.MonkeyPatch,
-    name: str,
+    wire: Proxy, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """The next beat that is due anyway would come minutes later."""
     monkeypatch.setattr("fencedlock.core.claims.MAX_SPAN_SECONDS", 600)
@@ -318,9 +316,7 @@ def test_a_late_acquire_is_not_executed(
     run(main)
 
 
-def test_replies_may_come_in_pieces(
-    wire: Proxy, connect: Callable[..., fencedlock.Client], name: str
-) -> None:
+def test_replies_may_come_in_pieces(wire: Proxy, connect: Connect, name: str) -> None:
     remote = connect(wire.url, ttl=90)
 
     async def main() -> None:
@@ -351,9 +347,7 @@ def test_garbage_is_one_clear_error(wire: Proxy, remote: fencedlock.Client, name
 
 
 @pytest.mark.slow
-def test_many_questions_at_once_find_room(
-    connect: Callable[..., fencedlock.Client], own_server: Callable[..., Any]
-) -> None:
+def test_many_questions_at_once_find_room(connect: Connect, own_server: Callable[..., Any]) -> None:
     """While the server stands still, more is sent than the socket takes."""
     server = own_server()
     client = connect(server.url, ttl=300, socket_timeout=60)
@@ -398,9 +392,7 @@ async def _is_free(lock: RLock) -> bool:
     return not (await lock.info()).locked
 
 
-def test_a_server_that_is_away_comes_back(
-    connect: Callable[..., fencedlock.Client], own_server: Callable[..., Any]
-) -> None:
+def test_a_server_that_is_away_comes_back(connect: Connect, own_server: Callable[..., Any]) -> None:
     server = own_server()
     client = connect(server.url, ttl=2, outage_timeout=30)
 
@@ -418,9 +410,7 @@ def test_a_server_that_is_away_comes_back(
     run(main)
 
 
-def test_a_refused_user_is_one_clear_error(
-    server: RedisServer, connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_a_refused_user_is_one_clear_error(server: RedisServer, connect: Connect) -> None:
     client = connect(f"redis://nobody:secret@127.0.0.1:{server.port}/0")
 
     async def main() -> None:
@@ -432,9 +422,7 @@ def test_a_refused_user_is_one_clear_error(
 
 
 @pytest.mark.parametrize("way", ["unix socket", "user and database", "ready client"])
-def test_ways_to_connect(
-    way: str, server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
-) -> None:
+def test_ways_to_connect(way: str, server: RedisServer, connect: Connect, name: str) -> None:
     if way == "unix socket":
         client = connect(f"unix://{server.socket}?db=3")
     elif way == "user and database":
@@ -473,10 +461,7 @@ def test_tls(tls: tuple[RedisServer, int, Path], connect: Callable[..., Any]) ->
 
 
 def test_the_first_question_of_a_client_is_not_late(
-    server: RedisServer,
-    client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
-    name: str,
+    server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     """Otherwise it would be asked again, and a task that asks after it would overtake it."""
     with client.FairLock(name):

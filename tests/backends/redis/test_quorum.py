@@ -28,15 +28,21 @@ from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Busy, Gone, NotOurs, Renewed, Waiting
 from fencedlock.core.claims import Claim
 from fencedlock.runtime.owners import this_thread
-from tests.conftest import eventually, is_free, queue_up
-from tests.contenders import Contender
+from tests.conftest import (
+    Connect,
+    NewContender,
+    NewRedis,
+    eventually,
+    is_free,
+    queue_up,
+)
 from tests.servers import RedisServer
 
 TTL_SECONDS = 5
 
 
 @pytest.fixture
-def nodes(own_server: Callable[..., RedisServer]) -> list[RedisServer]:
+def nodes(own_server: NewRedis) -> list[RedisServer]:
     return [own_server() for _ in range(3)]
 
 
@@ -88,8 +94,8 @@ def test_a_minority_may_fail(
     fault: Callable[[RedisServer], None],
     place: int,
     nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
 ) -> None:
     client = connect(url_of(nodes, quarantine=3), ttl=3, socket_timeout=0.5)
     lock, waiter = client.FairLock("x"), contender("process", client)
@@ -112,9 +118,7 @@ def test_a_minority_may_fail(
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["RLock", "FairLock"])
 def test_a_hold_survives_servers_that_fail_one_after_another(
-    kind: str,
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
+    kind: str, nodes: list[RedisServer], connect: Connect
 ) -> None:
     """A server that has forgotten the hold, or could not be asked for long, grants it anew."""
     client = connect(url_of(nodes), ttl=1, socket_timeout=0.3)
@@ -137,9 +141,7 @@ def test_a_hold_survives_servers_that_fail_one_after_another(
 
 
 def test_a_holder_that_gets_the_last_server_late_leaves_nothing_in_its_queue(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     alone, client = connect(nodes[2].url, ttl=1), connect(url_of(nodes), ttl=3)
     rival, waiter = alone.Lock("x"), contender("process", client)
@@ -156,7 +158,7 @@ def test_a_holder_that_gets_the_last_server_late_leaves_nothing_in_its_queue(
 
 
 def test_an_error_of_a_server_keeps_nothing_alive(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """Otherwise, a connection that an interrupt drops would stay open until the next collection."""
     lock = connect(url_of(nodes)).RLock("x")
@@ -172,7 +174,7 @@ def test_an_error_of_a_server_keeps_nothing_alive(
 
 
 def test_an_acquisition_leaves_nothing_to_the_garbage_collector(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(url_of(nodes))
     lock = client.RLock("x")
@@ -192,9 +194,7 @@ def test_an_acquisition_leaves_nothing_to_the_garbage_collector(
         gc.enable()
 
 
-def test_a_question_without_an_answer_may_still_be_executed(
-    connect: Callable[..., fencedlock.Client],
-) -> None:
+def test_a_question_without_an_answer_may_still_be_executed(connect: Connect) -> None:
     """So a withdrawal has to name the time until which the server has to refuse it."""
     backend: Any = connect("redis+quorum://h1,h2,h3")._table.backend
     lock = backend._nodes[0].bind_lock("x")
@@ -208,7 +208,7 @@ def test_a_question_without_an_answer_may_still_be_executed(
 
 
 def test_a_holder_that_never_waited_gets_the_last_server_soon(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     rival, lock = connect(nodes[0].url).Lock("x"), connect(url_of(nodes), ttl=60).RLock("x")
     rival.acquire()
@@ -219,9 +219,7 @@ def test_a_holder_that_never_waited_gets_the_last_server_soon(
 
 
 def test_a_beat_does_not_put_off_the_next_question(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     """The claim may have lost its places at all servers, and then it has to ask."""
     client, waiting = connect(url_of(nodes), ttl=30), connect(url_of(nodes), ttl=30)
@@ -241,7 +239,7 @@ def test_a_beat_does_not_put_off_the_next_question(
 
 
 def test_a_server_does_not_take_back_what_was_ended_by_force(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(url_of(nodes), ttl=1)
     lock = client.RLock("x")
@@ -255,7 +253,7 @@ def test_a_server_does_not_take_back_what_was_ended_by_force(
 
 
 def test_force_ends_a_hold_of_which_the_servers_know_different_tokens(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """One of them has granted the lock late, and the other two have agreed before."""
     client = connect(url_of(nodes), ttl=30)
@@ -278,9 +276,7 @@ def test_force_ends_a_hold_of_which_the_servers_know_different_tokens(
 
 
 def test_force_has_ended_a_hold_when_it_says_so(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    monkeypatch: pytest.MonkeyPatch,
+    nodes: list[RedisServer], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One server tells late by which token it knows the hold, and another one ends it late."""
 
@@ -312,7 +308,7 @@ def test_force_has_ended_a_hold_when_it_says_so(
 
 
 def test_a_renewal_by_a_token_that_is_being_replaced_loses_no_server(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """Its answer says that the hold is not there, because the server knows it by another token."""
     lock = connect(url_of(nodes), ttl=30).RLock("x")
@@ -351,8 +347,8 @@ def test_a_hold_lasts_until_its_servers_are_no_majority_any_more() -> None:
 
 def test_a_try_looks_again_when_others_have_single_servers(
     nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Some servers hear of a release, or of the end of a try, later than the others."""
@@ -371,7 +367,7 @@ def test_a_try_looks_again_when_others_have_single_servers(
 
 
 def test_a_server_that_has_restarted_grants_nothing_that_would_end_a_hold(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """So the hold lasts until another one has forgotten it, too."""
     client = connect(url_of(nodes), ttl=90)
@@ -392,7 +388,7 @@ def test_a_server_that_has_restarted_grants_nothing_that_would_end_a_hold(
 
 
 def test_a_server_that_was_away_learns_of_a_release(
-    lasting: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    lasting: list[RedisServer], connect: Connect
 ) -> None:
     """Otherwise the lock would be closed until its lease ends, if another server fails then."""
     nodes = lasting
@@ -410,13 +406,13 @@ def test_a_server_that_was_away_learns_of_a_release(
 
 
 @pytest.fixture
-def lasting(own_server: Callable[..., RedisServer]) -> list[RedisServer]:
+def lasting(own_server: NewRedis) -> list[RedisServer]:
     """Servers that come back with all of their data."""
     return [own_server(appendonly="yes", appendfsync="always") for _ in range(3)]
 
 
 def test_a_server_that_was_silent_learns_of_many_releases(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """They are more than the threads that wait for it."""
     client = connect(url_of(nodes), ttl=120, socket_timeout=0.5)
@@ -440,9 +436,7 @@ def test_a_server_that_was_silent_learns_of_many_releases(
 
 
 def test_a_waiter_takes_back_a_server_that_it_had_left_to_the_holder(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     client, waiter = (
         connect(url_of(nodes), ttl=60),
@@ -465,9 +459,7 @@ def test_a_waiter_takes_back_a_server_that_it_had_left_to_the_holder(
 
 
 def test_a_waiter_leaves_only_a_minority_to_the_holder(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     """It had left each server when that was free, if a busy machine told of them one by one."""
     client = connect(url_of(nodes), ttl=60)
@@ -494,8 +486,8 @@ def test_a_waiter_leaves_only_a_minority_to_the_holder(
 def test_a_waiter_whose_places_are_gone_takes_new_ones_at_once(
     kind: str,
     nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Servers pass over a waiter that seems to be dead. Until it is back, it is overtaken."""
@@ -517,7 +509,7 @@ def test_a_waiter_whose_places_are_gone_takes_new_ones_at_once(
 
 
 def test_a_majority_that_is_away_is_an_error_in_time(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(url_of(nodes), ttl=TTL_SECONDS, socket_timeout=0.5, outage_timeout=1)
     lock = client.RLock("x")
@@ -538,9 +530,7 @@ def test_a_majority_that_is_away_is_an_error_in_time(
 
 
 def test_a_server_that_has_forgotten_its_locks_does_not_count(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     """The holder has two servers. One of them forgets, and the third one has never known."""
     careful, careless = (
@@ -572,7 +562,7 @@ def test_a_server_that_has_forgotten_its_locks_does_not_count(
 
 
 def test_tokens_rise_from_one_majority_to_the_next(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """The clock of one server is an hour ahead of those of the others, as far as tokens tell."""
     with connect(nodes[0].url) as ahead:
@@ -596,9 +586,7 @@ def test_tokens_rise_from_one_majority_to_the_next(
 
 
 def test_many_contenders_get_on_with_it(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     """Contenders that come at the same time get different servers first."""
     client = connect(url_of(nodes), ttl=TTL_SECONDS)
@@ -609,9 +597,7 @@ def test_many_contenders_get_on_with_it(
     assert len({token for token, _ in served}) == 20
 
 
-def test_clients_of_the_servers(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_clients_of_the_servers(nodes: list[RedisServer], connect: Connect) -> None:
     clients = [redis.Redis(port=node.port) for node in nodes]
     with connect(clients, ttl=1).RLock("x") as token:
         assert connect(url_of(nodes)).inspect("x").token == int(token)
@@ -637,7 +623,7 @@ def test_bad_targets(target: object, message: str) -> None:
 
 
 def test_what_a_quorum_does_not_have_is_refused_and_loses_nothing(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     client, calls = connect(url_of(nodes, quarantine=TTL_SECONDS), ttl=TTL_SECONDS), list[int]()
     task_lock = fencedlock.asyncio.Lock("task", client=client)
@@ -688,9 +674,7 @@ def test_doctor_tells_of_each_server(
 
 
 def test_the_log_tells_once_that_a_server_is_away_and_once_that_it_is_back(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    caplog: pytest.LogCaptureFixture,
+    nodes: list[RedisServer], connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     lock = connect(url_of(nodes), ttl=TTL_SECONDS, socket_timeout=0.5).RLock("x")
     for change in (kill, RedisServer.start):
@@ -711,9 +695,7 @@ def test_the_log_tells_once_that_a_server_is_away_and_once_that_it_is_back(
 
 
 def test_who_waits_in_vain_for_a_quorum_that_has_restarted_hears_why(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     """Nobody holds the lock, so nothing may say that somebody does."""
     client = connect(url_of(nodes, quarantine=60), ttl=TTL_SECONDS)
@@ -724,7 +706,7 @@ def test_who_waits_in_vain_for_a_quorum_that_has_restarted_hears_why(
 
 
 def test_an_answer_from_before_a_message_takes_no_grant_away(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """Otherwise another claim would get the server while this one counts on it."""
     lock = connect(url_of(nodes), ttl=TTL_SECONDS).RLock("x")
@@ -741,7 +723,7 @@ def test_an_answer_from_before_a_message_takes_no_grant_away(
 
 
 def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """The lease may have been over too early at one of the two others."""
     lock = connect(url_of(nodes), ttl=60).RLock("x")
@@ -769,7 +751,7 @@ def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
 
 
 def test_what_is_left_of_a_hold_ends_with_its_lease(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    nodes: list[RedisServer], connect: Connect
 ) -> None:
     """Beats may have renewed it at one server, which would keep others out for one more lease."""
     client, alone = connect(url_of(nodes), ttl=60), connect(nodes[0].url)
@@ -786,7 +768,7 @@ def test_what_is_left_of_a_hold_ends_with_its_lease(
 
 
 def test_a_hold_that_was_ended_by_force_after_a_rolling_restart_stays_lost(
-    lasting: list[RedisServer], connect: Callable[..., fencedlock.Client]
+    lasting: list[RedisServer], connect: Connect
 ) -> None:
     client, other = (connect(url_of(lasting), ttl=60) for _ in range(2))
     lock, next_lock = client.RLock("x"), other.RLock("x")
@@ -806,9 +788,7 @@ def test_a_hold_that_was_ended_by_force_after_a_rolling_restart_stays_lost(
         lock.release()
 
 
-def test_a_frozen_server_delays_nobody_for_long(
-    nodes: list[RedisServer], connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_a_frozen_server_delays_nobody_for_long(nodes: list[RedisServer], connect: Connect) -> None:
     client, alone = connect(url_of(nodes), ttl=60), connect(nodes[0].url)
     with client.RLock("warm"):
         pass
@@ -827,9 +807,7 @@ def test_a_frozen_server_delays_nobody_for_long(
 
 
 def test_the_first_claim_of_a_host_with_a_wrong_clock_has_its_right_place(
-    nodes: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    monkeypatch: pytest.MonkeyPatch,
+    nodes: list[RedisServer], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: right() + 3600 * 10**9)

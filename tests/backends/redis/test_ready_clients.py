@@ -15,7 +15,7 @@ import redis.retry
 import valkey
 
 import fencedlock
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.contenders import visit
 from tests.servers import RedisServer
 
@@ -48,9 +48,7 @@ CLIENTS: dict[str, Callable[[RedisServer], Any]] = {
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
-def test_locks_work_through_it(
-    kind: str, server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
-) -> None:
+def test_locks_work_through_it(kind: str, server: RedisServer, connect: Connect, name: str) -> None:
     ready = CLIENTS[kind](server)
     client = connect(ready, ttl=5)
     lock = client.FairLock(f"{name}/ü")
@@ -80,7 +78,7 @@ def test_what_is_no_client_is_refused(target: object) -> None:
 
 
 def test_a_url_has_its_database_and_its_options(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
+    server: RedisServer, connect: Connect, name: str
 ) -> None:
     client = connect(f"redis://127.0.0.1:{server.port}/3?client_name=billing&socket_timeout=1")
     with client.RLock(name), redis.Redis(port=server.port, db=3) as raw:
@@ -90,16 +88,14 @@ def test_a_url_has_its_database_and_its_options(
     assert unix.inspect(name).locked is False
 
 
-def test_a_namespace_keeps_locks_apart(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
-) -> None:
+def test_a_namespace_keeps_locks_apart(server: RedisServer, connect: Connect, name: str) -> None:
     one, two = connect(server.url), connect(server.url, namespace="other")
     with one.RLock(name), two.RLock(name):
         assert [info.name for info in two.locks(name)] == [name]
 
 
 def test_a_handle_of_a_ready_client_can_not_be_pickled(
-    server: RedisServer, connect: Callable[..., fencedlock.Client], name: str
+    server: RedisServer, connect: Connect, name: str
 ) -> None:
     with (
         redis.Redis(port=server.port) as ready,

@@ -19,8 +19,7 @@ import redis
 
 import fencedlock
 from fencedlock.backends.redis.refusals import Meaning, meaning_of
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, NewProxy, eventually
 from tests.proxy import Proxy
 from tests.servers import REDIS_KINDS, RedisServer, free_port
 
@@ -131,7 +130,7 @@ def test_a_lock_that_is_named_as_an_error_changes_no_meaning() -> None:
 
 
 @pytest.fixture
-def wire(server: RedisServer, proxy: Callable[[RedisServer], Proxy]) -> Proxy:
+def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
     return proxy(server)
 
 
@@ -154,11 +153,7 @@ class _Says:
 @pytest.mark.slow
 @pytest.mark.parametrize("words", PASSES.values(), ids=list(PASSES))
 def test_what_passes_is_waited_out(
-    words: str,
-    connect: Callable[..., fencedlock.Client],
-    client: fencedlock.Client,
-    wire: Proxy,
-    name: str,
+    words: str, connect: Connect, client: fencedlock.Client, wire: Proxy, name: str
 ) -> None:
     lock = connect(wire.url, ttl=3).RLock(name)
     for acquire in (lambda: lock.acquire(timeout=10), lock.acquire):
@@ -195,7 +190,7 @@ def test_what_passes_is_waited_out(
 
 @pytest.mark.parametrize("words", [*STAYS.values(), *REFUSED.values()], ids=[*STAYS, *REFUSED])
 def test_what_stays_is_one_error_at_once(
-    words: str, connect: Callable[..., fencedlock.Client], wire: Proxy, name: str
+    words: str, connect: Connect, wire: Proxy, name: str
 ) -> None:
     lock = connect(wire.url, ttl=10).RLock(name)
     with lock:
@@ -304,8 +299,8 @@ def test_a_real_server_that_does_not_serve_for_a_while_is_waited_for(
     situation: str,
     server_kind: str,
     own_server: Callable[..., Any],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
 ) -> None:
     situations = _Situations(server_kind, own_server)
     with situations.ends:
@@ -322,7 +317,7 @@ def test_a_real_server_that_does_not_serve_for_a_while_is_waited_for(
 
 
 def test_a_node_of_a_cluster_says_what_it_is(
-    own_server: Callable[..., Any], connect: Callable[..., fencedlock.Client]
+    own_server: Callable[..., Any], connect: Connect
 ) -> None:
     one, other = (own_server(cluster_enabled="yes") for _ in range(2))
     with one.client() as raw, other.client() as peer:
@@ -351,9 +346,7 @@ def test_a_node_of_a_cluster_says_what_it_is(
 
 
 def test_tls_works_with_the_authority_named(
-    tls: tuple[RedisServer, int, Path],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    tls: tuple[RedisServer, int, Path], connect: Connect, contender: NewContender
 ) -> None:
     _, port, authority = tls
     client = connect(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={authority}", ttl=10)
@@ -377,11 +370,7 @@ def test_tls_works_with_the_authority_named(
     ],
 )
 def test_a_certificate_that_is_not_trusted_is_one_clear_error_at_once(
-    url: str,
-    words: str,
-    call: str,
-    tls: tuple[RedisServer, int, Path],
-    connect: Callable[..., fencedlock.Client],
+    url: str, words: str, call: str, tls: tuple[RedisServer, int, Path], connect: Connect
 ) -> None:
     server, port, authority = tls
     lock = connect(url.format(tls=port, plain=server.port, authority=authority), ttl=30).RLock("x")
@@ -406,10 +395,7 @@ def test_a_certificate_that_is_not_trusted_is_one_clear_error_at_once(
     ],
 )
 def test_where_only_one_side_speaks_tls_the_error_says_what_to_try(
-    url: str,
-    words: str,
-    tls: tuple[RedisServer, int, Path],
-    connect: Callable[..., fencedlock.Client],
+    url: str, words: str, tls: tuple[RedisServer, int, Path], connect: Connect
 ) -> None:
     server, port, _ = tls
     client = connect(url.format(tls=port, plain=server.port), ttl=30, socket_timeout=0.5)

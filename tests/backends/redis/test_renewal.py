@@ -14,7 +14,7 @@ import pytest
 import fencedlock
 from fencedlock.backends.redis.backend import RedisBackend
 from fencedlock.core.claims import Hold
-from tests.conftest import eventually
+from tests.conftest import Connect, NewProxy, eventually
 from tests.proxy import Proxy
 from tests.servers import RedisServer
 
@@ -38,7 +38,7 @@ def gate() -> _Gate:
 
 
 @pytest.fixture
-def wire(server: RedisServer, proxy: Callable[[RedisServer], Proxy]) -> Proxy:
+def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
     return proxy(server)
 
 
@@ -64,7 +64,7 @@ def test_a_beat_whose_answer_is_read_after_a_renewal(
     before: float,
     after: float,
     gate: _Gate,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     client: fencedlock.Client,
     wire: Proxy,
     monkeypatch: pytest.MonkeyPatch,
@@ -96,7 +96,7 @@ def test_a_beat_that_is_packed_while_a_renewal_changes_the_lease(
     before: float,
     after: float,
     gate: _Gate,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     client: fencedlock.Client,
     wire: Proxy,
     monkeypatch: pytest.MonkeyPatch,

@@ -6,27 +6,25 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 
 import pytest
 
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, NewRedis, eventually
 from tests.servers import RedisServer
 
 TTL_SECONDS = 1.5
 
 
 @pytest.fixture
-def master(own_server: Callable[..., RedisServer]) -> RedisServer:
+def master(own_server: NewRedis) -> RedisServer:
     return own_server(repl_diskless_sync_delay="0")
 
 
 @pytest.fixture
-def replicas(own_server: Callable[..., RedisServer], master: RedisServer) -> list[RedisServer]:
+def replicas(own_server: NewRedis, master: RedisServer) -> list[RedisServer]:
     replicas = [own_server(), own_server()]
     for replica in replicas:
         with replica.client() as raw:
@@ -40,10 +38,7 @@ def replicas(own_server: Callable[..., RedisServer], master: RedisServer) -> lis
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [1, 2])
 def test_a_lock_that_too_few_replicas_have_is_refused_and_nothing_is_left(
-    frozen: int,
-    master: RedisServer,
-    replicas: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
+    frozen: int, master: RedisServer, replicas: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(f"{master.url}?min_replicas=2", ttl=5, socket_timeout=0.5, outage_timeout=1)
     lock = client.RLock("x")
@@ -67,7 +62,7 @@ def test_a_lock_that_too_few_replicas_have_is_refused_and_nothing_is_left(
 def test_a_lock_that_is_kept_for_somebody_has_to_be_confirmed_too(
     master: RedisServer,
     replicas: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     client = connect(master.url, min_replicas=2, ttl=30, socket_timeout=0.5)
@@ -83,9 +78,7 @@ def test_a_lock_that_is_kept_for_somebody_has_to_be_confirmed_too(
 
 
 def test_a_renewal_that_too_few_replicas_have_does_not_move_the_deadline(
-    master: RedisServer,
-    replicas: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
+    master: RedisServer, replicas: list[RedisServer], connect: Connect
 ) -> None:
     """Otherwise a replica that takes over could grant the lock before the holder's deadline."""
     client = connect(master.url, min_replicas=1, ttl=TTL_SECONDS)
@@ -99,10 +92,7 @@ def test_a_renewal_that_too_few_replicas_have_does_not_move_the_deadline(
 
 
 def test_waiters_are_served_in_order_and_only_with_confirmed_grants(
-    master: RedisServer,
-    replicas: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    master: RedisServer, replicas: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     client = connect(master.url, min_replicas=2, ttl=5, socket_timeout=0.5)
     waiter = contender("process", client)
@@ -121,9 +111,7 @@ def test_waiters_are_served_in_order_and_only_with_confirmed_grants(
 
 
 def test_tasks_have_confirmed_grants_too(
-    master: RedisServer,
-    replicas: list[RedisServer],
-    connect: Callable[..., fencedlock.Client],
+    master: RedisServer, replicas: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(master.url, min_replicas=2, ttl=5, socket_timeout=0.5)
 
@@ -145,9 +133,7 @@ def test_tasks_have_confirmed_grants_too(
 
 
 def test_a_grant_by_hand_off_has_the_delay_too(
-    master: RedisServer,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    master: RedisServer, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(master.url, lock_delay=5, ttl=TTL_SECONDS)
     waiter = contender("process", client)

@@ -13,9 +13,8 @@ import fencedlock
 from fencedlock import ConfigurationError
 from fencedlock.backends.redis import sentinels
 from fencedlock.cli import main
-from tests.conftest import eventually
-from tests.contenders import Contender
-from tests.servers import RedisServer, SentinelService
+from tests.conftest import Connect, NewContender, NewRedis, eventually
+from tests.servers import SentinelService
 
 TTL_SECONDS = 20
 """More than one and a half times as long as a failover takes."""
@@ -24,7 +23,7 @@ SOON_SECONDS = 1.0
 
 
 @pytest.fixture
-def service(own_server: Callable[..., RedisServer]) -> Iterator[SentinelService]:
+def service(own_server: NewRedis) -> Iterator[SentinelService]:
     service = SentinelService([own_server(repl_diskless_sync_delay="0") for _ in range(3)])
     yield service
     for server in service.servers:
@@ -57,8 +56,8 @@ def replicated(service: SentinelService) -> None:
 def test_a_failover_within_the_lease_costs_nobody_the_lock(
     fault: Callable[[SentinelService], None],
     service: SentinelService,
-    connect: Callable[..., fencedlock.Client],
-    contender: Callable[..., Contender],
+    connect: Connect,
+    contender: NewContender,
 ) -> None:
     holder, waiter = (
         connect(service.url, ttl=TTL_SECONDS),
@@ -91,7 +90,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock(
 
 @pytest.mark.slow
 def test_a_hold_that_the_new_master_does_not_know_is_lost_and_not_released(
-    service: SentinelService, connect: Callable[..., fencedlock.Client]
+    service: SentinelService, connect: Connect
 ) -> None:
     """Its grant was not replicated. Another client has held and released the lock meanwhile."""
     lock, other = (connect(service.url, ttl=TTL_SECONDS).RLock("x") for _ in range(2))
@@ -120,7 +119,7 @@ def test_a_hold_that_the_new_master_does_not_know_is_lost_and_not_released(
 
 @pytest.mark.slow
 def test_a_sentinel_that_is_behind_does_not_lead_back(
-    service: SentinelService, connect: Callable[..., fencedlock.Client]
+    service: SentinelService, connect: Connect
 ) -> None:
     behind = service.sentinels[2]
     with connect(service.url).RLock("x"):
@@ -136,7 +135,7 @@ def test_a_sentinel_that_is_behind_does_not_lead_back(
 
 @pytest.mark.slow
 def test_a_ready_client_of_the_master_is_watched_too(
-    service: SentinelService, connect: Callable[..., fencedlock.Client]
+    service: SentinelService, connect: Connect
 ) -> None:
     hosts = [("127.0.0.1", sentinel.port) for sentinel in service.sentinels]
     sentinel = redis.sentinel.Sentinel(hosts)
@@ -154,14 +153,14 @@ def test_a_ready_client_of_the_master_is_watched_too(
 
 
 def test_a_service_that_the_sentinels_do_not_know(
-    service: SentinelService, connect: Callable[..., fencedlock.Client]
+    service: SentinelService, connect: Connect
 ) -> None:
     url = service.url.replace(f"/{service.name}/", "/others/")
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="no master called 'others'"):
         connect(url).RLock("x").acquire()
 
 
-def test_no_sentinel_answers(connect: Callable[..., fencedlock.Client]) -> None:
+def test_no_sentinel_answers(connect: Connect) -> None:
     client = connect("redis+sentinel://127.0.0.1:1,127.0.0.1:2/locks", outage_timeout=0.3)
     with pytest.raises(fencedlock.BackendUnavailableError, match="no sentinel of locks"):
         client.RLock("x").acquire()
@@ -199,9 +198,7 @@ def test_the_password_is_the_masters_and_sentinels_have_their_own(
 
 @pytest.mark.slow
 def test_sentinels_that_were_set_up_anew_are_believed_after_a_while(
-    service: SentinelService,
-    connect: Callable[..., fencedlock.Client],
-    monkeypatch: pytest.MonkeyPatch,
+    service: SentinelService, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They count from 0 again, as if they were behind."""
     monkeypatch.setattr(sentinels, "ANEW_SECONDS", 3.0)

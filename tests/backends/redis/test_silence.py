@@ -15,8 +15,7 @@ import pytest
 
 import fencedlock
 from fencedlock.core.claims import LeaseState
-from tests.conftest import eventually
-from tests.contenders import Contender
+from tests.conftest import Connect, NewContender, NewProxy, eventually
 from tests.proxy import HOLD_AND_CUT, LOSE, Proxy
 from tests.servers import RedisServer
 
@@ -28,7 +27,7 @@ It is shorter than all time limits in this file.
 
 
 @pytest.fixture
-def wire(server: RedisServer, proxy: Callable[[RedisServer], Proxy]) -> Proxy:
+def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
     return proxy(server)
 
 
@@ -55,7 +54,7 @@ CALLS_OF_A_FREE_LOCK: dict[str, Callable[[fencedlock.Client, fencedlock.RLock], 
 @pytest.mark.usefixtures("rested")
 @pytest.mark.parametrize("call", CALLS_OF_A_FREE_LOCK)
 def test_a_call_survives_that_its_idle_connection_was_forgotten(
-    call: str, connect: Callable[..., fencedlock.Client], wire: Proxy, name: str
+    call: str, connect: Connect, wire: Proxy, name: str
 ) -> None:
     client = connect(wire.url, ttl=30)
     lock = client.RLock(name)
@@ -71,7 +70,7 @@ def test_a_call_survives_that_its_idle_connection_was_forgotten(
 
 @pytest.mark.usefixtures("rested")
 def test_a_hold_survives_that_idle_connections_were_forgotten(
-    connect: Callable[..., fencedlock.Client], client: fencedlock.Client, wire: Proxy, name: str
+    connect: Connect, client: fencedlock.Client, wire: Proxy, name: str
 ) -> None:
     lock = connect(wire.url, ttl=30).RLock(name)
     lock.acquire()
@@ -93,7 +92,7 @@ def test_a_hold_survives_that_idle_connections_were_forgotten(
 
 @pytest.mark.usefixtures("rested")
 def test_a_beat_survives_that_its_idle_connection_was_forgotten(
-    connect: Callable[..., fencedlock.Client], wire: Proxy, name: str
+    connect: Connect, wire: Proxy, name: str
 ) -> None:
     remote = connect(wire.url, ttl=3)
     lock = remote.RLock(name)
@@ -116,9 +115,9 @@ def test_a_beat_survives_that_its_idle_connection_was_forgotten(
 def test_waiters_get_the_lock_where_nobody_can_subscribe(
     fate: str,
     client: fencedlock.Client,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     wire: Proxy,
-    contender: Callable[..., Contender],
+    contender: NewContender,
     name: str,
 ) -> None:
     wire.rule = lambda request: fate if b"SUBSCRIBE" in request else None
@@ -139,7 +138,7 @@ def test_waiters_get_the_lock_where_nobody_can_subscribe(
 
 
 def test_one_half_open_connection_costs_no_other_lock_its_short_lease(
-    connect: Callable[..., fencedlock.Client], wire: Proxy, name: str
+    connect: Connect, wire: Proxy, name: str
 ) -> None:
     remote = connect(wire.url, ttl=30)
     patient, hasty = remote.RLock(f"{name}/patient"), remote.RLock(f"{name}/hasty", ttl=1.0)
@@ -246,7 +245,7 @@ def silences(wire: Proxy, monkeypatch: pytest.MonkeyPatch) -> Iterator[_Silences
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", SILENCES)
 def test_no_call_outlasts_its_callers_limit(
-    silent: str, silences: _Silences, connect: Callable[..., fencedlock.Client], name: str
+    silent: str, silences: _Silences, connect: Connect, name: str
 ) -> None:
     client = connect(getattr(silences, silent)(), ttl=30, socket_timeout=1.2)
     lock = client.FairLock(name)
@@ -270,7 +269,7 @@ def test_no_call_outlasts_its_callers_limit(
 @pytest.mark.slow
 @pytest.mark.parametrize("fate", [LOSE, HOLD_AND_CUT])
 def test_a_new_connection_that_fails_costs_no_short_lease(
-    fate: str, connect: Callable[..., fencedlock.Client], wire: Proxy, name: str
+    fate: str, connect: Connect, wire: Proxy, name: str
 ) -> None:
     """All open connections are cut, and the first new one fails while it is being opened.
 
@@ -291,7 +290,7 @@ def test_a_new_connection_that_fails_costs_no_short_lease(
 
 
 def test_a_new_connection_that_is_cut_costs_a_caller_little_time(
-    connect: Callable[..., fencedlock.Client], wire: Proxy, name: str
+    connect: Connect, wire: Proxy, name: str
 ) -> None:
     failures = iter((HOLD_AND_CUT, HOLD_AND_CUT))
     wire.rule = lambda request: next(failures, None) if b"SETNAME" in request else None
@@ -303,7 +302,7 @@ def test_a_new_connection_that_is_cut_costs_a_caller_little_time(
 
 
 def test_subscribing_is_part_of_the_time_that_a_caller_has(
-    client: fencedlock.Client, connect: Callable[..., fencedlock.Client], wire: Proxy, name: str
+    client: fencedlock.Client, connect: Connect, wire: Proxy, name: str
 ) -> None:
     """The server goes silent after its first answer, which says that the lock is held."""
     remote = connect(wire.url, ttl=30)

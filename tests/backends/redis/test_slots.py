@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 import redis
 
-import fencedlock
 from fencedlock.backends.redis.connections import MAX_CONNECTIONS
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.contenders import visit
 from tests.servers import RedisServer
 
@@ -66,7 +65,7 @@ def test_a_connection_class_that_raises_costs_no_connection(
     place: str,
     failure: str,
     server: RedisServer,
-    connect: Callable[..., fencedlock.Client],
+    connect: Connect,
     monkeypatch: pytest.MonkeyPatch,
     name: str,
 ) -> None:

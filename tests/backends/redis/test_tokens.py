@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import fencedlock
+from tests.conftest import Connect, NewRedis
 from tests.servers import RedisServer
 
 
-def test_tokens_rise_through_flushall_and_restart(
-    own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
-) -> None:
+def test_tokens_rise_through_flushall_and_restart(own_server: NewRedis, connect: Connect) -> None:
     server = own_server()
     client, stranger = connect(server.url, ttl=2), connect(server.url, ttl=2)
     lock = client.RLock("x")
@@ -39,7 +37,7 @@ def test_tokens_rise_through_flushall_and_restart(
 
 
 def test_tokens_do_not_fall_below_what_the_client_has_seen(
-    own_server: Callable[..., RedisServer], connect: Callable[..., fencedlock.Client]
+    own_server: NewRedis, connect: Connect
 ) -> None:
     """The last token is ahead of the server's clock, and the server forgets it.
 

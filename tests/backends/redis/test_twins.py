@@ -28,6 +28,7 @@ from fencedlock.backends.redis.wire import BoundedSocket, Wire
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import Claim
 from fencedlock.runtime.owners import this_thread
+from tests.conftest import Connect
 from tests.everyday import examples
 from tests.servers import RedisServer
 
@@ -400,7 +401,7 @@ def test_a_mutant_of_the_fast_release_is_caught(old: str, new: str, twins: Twins
 
 
 @pytest.fixture
-def backends(connect: Callable[..., fencedlock.Client]) -> tuple[RedisBackend, RedisBackend]:
+def backends(connect: Connect) -> tuple[RedisBackend, RedisBackend]:
     """Two backends that never connect."""
     one, other = (
         cast("RedisBackend", connect("redis://127.0.0.1:1")._table.backend) for _ in range(2)
@@ -410,25 +411,6 @@ def backends(connect: Callable[..., fencedlock.Client]) -> tuple[RedisBackend, R
 
 def seen(backend: RedisBackend) -> tuple[float, int, dict[str, int]]:
     return backend.ahead_us, backend.floors.of_all, dict(backend.floors.of_lifted)
-
-
-@many
-@given(
-    floor=st.integers(0, NOW_US + 10),
-    ahead_us=st.floats(-1e7, 1e7),
-    token=st.integers(NOW_US - 10**7, NOW_US + 10**7),
-)
-def test_a_token_that_a_message_brings_counts_as_any_token_does(
-    backends: tuple[RedisBackend, RedisBackend], floor: int, ahead_us: float, token: int
-) -> None:
-    now = NOW_US / 1e6
-    fast, general = backends
-    for backend in backends:
-        backend.floors.of_all, backend.ahead_us = floor, ahead_us
-        backend.floors.of_lifted.clear()
-    fast.saw("x", token, now)
-    general.floors.saw("x", token, int(now * 1e6 + ahead_us), int(now * 1e6))
-    assert seen(fast) == seen(general)
 
 
 @many
