@@ -12,7 +12,7 @@ from fencedlock.core.checks import checked_keep
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 from fencedlock.handle import Handle, seconds_to_wait
 from fencedlock.locks import FairLock
-from fencedlock.runtime.client_state import Resource, all_states
+from fencedlock.runtime.client_state import holds_named
 from fencedlock.runtime.holding import raise_if_lost
 from fencedlock.runtime.owners import current_owner
 from fencedlock.runtime.process import become_own
@@ -187,18 +187,17 @@ def assert_held(name: str) -> None:
     become_own()
     owner = current_owner()
     lost: LockLostError | None = None
-    for state in list(all_states):
-        resource: Resource | None = state.resources.get(name)
-        for hold in list(resource.holds.values()) if resource is not None else ():
-            if hold.owner in (owner, owner.thread) or hold.owner.kind == "handle":
-                try:
-                    raise_if_lost(state, hold)
-                except LockLostError as error:
-                    lost = error  # another client may hold it
-                except NotOwnedError:
-                    pass  # another thread has just released it
-                else:
-                    return
+    for resource, hold in holds_named(name):
+        is_ours = hold.owner in (owner, owner.thread) or hold.owner.kind == "handle"
+        if is_ours and resource.is_callers(hold):
+            try:
+                raise_if_lost(resource.state, hold)
+            except LockLostError as error:
+                lost = error  # another client may hold it
+            except NotOwnedError:
+                pass  # another thread has just released it
+            else:
+                return
     if lost is not None:
         try:
             raise lost

@@ -38,6 +38,12 @@ before it checks anything else about it.
 """
 
 
+OTHER_WORK = (
+    "this thread holds it for other work (another request, coroutine or greenlet). Where work "
+    "shares or changes threads, use fencedlock.Lock, which belongs to its handle"
+)
+
+
 class Handle:
     """A named lock as its owner sees it: its settings, and what is known of the present hold."""
 
@@ -203,11 +209,11 @@ class Handle:
         return self  # a lock of a copied client would wait for what this one holds
 
     def _is_owned(self) -> bool:
-        return self._hold() is not None
+        return self._recursion_count() > 0
 
     def _recursion_count(self) -> int:
         hold = self._hold()
-        return 0 if hold is None else hold.depth
+        return hold.depth if hold is not None and self._settings.resource.is_callers(hold) else 0
 
     def _hold(self) -> Hold | None:
         if not own[0]:
@@ -233,7 +239,11 @@ class Handle:
 
     def _held(self) -> Hold:
         hold = self._hold_around()
-        return self._owned() if hold is None else hold
+        if hold is None:
+            return self._owned()
+        if not self._settings.resource.is_callers(hold):
+            raise NotOwnedError(f"can't use lock {self.name!r}: {OTHER_WORK}", lock=self.name)
+        return hold
 
     def _owned(self, otherwise: str = "") -> Hold:
         hold = self._hold()
@@ -246,7 +256,9 @@ class Handle:
         """Return which other owner of this process holds the lock, for the text of an error."""
         held = self._held_here()
         if held is None:
-            return ""
+            latest = self._settings.latest
+            has_ended = latest is not None and latest.reason and not latest.owner.alive()
+            return f": {latest.reason}" if latest and has_ended else ""
         kind = held.owner.kind
         words = f": {held.owner.name()} of this process holds it, and only the {kind} that took it "
         words += "may release it"

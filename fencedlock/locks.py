@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fencedlock.core.backend import LockInfo
 from fencedlock.core.checks import checked_ttl
 from fencedlock.core.claims import Hold, LeaseState
-from fencedlock.errors import FencedLockError
-from fencedlock.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
+from fencedlock.errors import FencedLockError, WouldDeadlockError
+from fencedlock.handle import FOR_EVER, OTHER_WORK, Handle, SelfOwned, seconds_to_wait
 from fencedlock.runtime.acquiring import Cancellation, acquire, attach
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import (
@@ -284,7 +284,9 @@ class NamedLock(WithStatement, Handle):
         settings = self._settings
         try:
             acquire(settings, self._owner(), FOR_EVER, None)
-            set_depth(settings.state, self._owned(), depth)
+            hold = self._owned()
+            settings.resource.entered.set((hold.claim.id, depth))
+            set_depth(settings.state, hold, depth)
         except BaseException:
             _leave_condition(sys._getframe(1))
             raise
@@ -399,6 +401,7 @@ class RLock(NamedLock):
         meanwhile. Raises BackendUnavailableError if the server does not answer within the timeout
         (without a timeout, within the ``outage_timeout`` of the client), and BackendError if the
         server refuses. Raises LockLostError if this thread still holds a lease that was lost.
+        Raises WouldDeadlockError if this thread holds the lock for another request or coroutine.
         Raises ConfigurationError if the client was closed before. For invalid arguments it raises
         what ``threading`` raises: ValueError, OverflowError or TypeError.
         """
@@ -411,6 +414,13 @@ class RLock(NamedLock):
         owner, settings = self._owner(), self._settings
         hold = settings.resource.holds.get(owner.id)
         if hold is not None and hold.state is not _RELEASED:
+            if not settings.resource.is_callers(hold):
+                if not timeout_seconds:
+                    return False
+                raise WouldDeadlockError(
+                    f"can't wait for lock {self.name!r}: {OTHER_WORK}", lock=self.name
+                )
+            settings.resource.entered.set((hold.claim.id, hold.depth + 1))
             acquire_nested(settings.state, hold)
             return True
         return acquire(settings, owner, timeout_seconds, cancel)
@@ -438,7 +448,10 @@ class RLock(NamedLock):
         if hold.depth > 1:
             if keep_seconds:
                 raise self._keep_refused(hold.depth)
-            release_nested(settings.state, hold)
+            try:
+                release_nested(settings.state, hold)
+            finally:
+                settings.resource.entered.set((hold.claim.id, hold.depth))
         else:
             release(settings, hold, keep_seconds)
 

@@ -69,9 +69,9 @@ class _MultiLockBase(Generic[_Handle]):
         held = []
         for lock in self._in_order:
             hold = lock._hold()
-            if hold is not None and hold.acquirer is None:
+            if hold is not None and hold.acquirer is None and lock.owned():
                 lock.ensure_held()
-            held.append((hold, lock.depth))
+            held.append((hold, hold.depth if hold else 0))
         return held
 
     def _acquired_since(self, before: list[tuple[Hold | None, int]]) -> Iterator[_Handle]:

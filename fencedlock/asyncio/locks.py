@@ -135,8 +135,26 @@ class TaskLock(Handle):
         return self._attach(self._attacher(), secret)
 
     async def _attach(self, owner: Owner | None, secret: str) -> None:
+        if owner is None:
+            self._raise_if_whole_task(self._attach)
         self._raise_if_not_attachable()
         await attach(self._settings, owner or self._owner(), secret)
+
+    def _raise_if_whole_task(self, method: Callable[..., object]) -> None:
+        """Raise ConfigurationError if the task that would own the lock ends with this method."""
+        if asyncio._get_running_loop() is None:
+            raise ConfigurationError(
+                "the locks of fencedlock.asyncio need a loop of asyncio: under trio or Twisted, "
+                "acquire a fencedlock.Lock in a thread"
+            )
+        task = asyncio.current_task()
+        code = getattr(task and task.get_coro(), "cr_code", None)
+        if self._owner().kind == "task" and code in (method.__code__, asyncio.wait_for.__code__):
+            raise ConfigurationError(
+                f"lock {self.name!r} would belong to a task that ends as soon as it has it: "
+                "acquire and release it in one coroutine, or use fencedlock.asyncio.Lock, which "
+                "belongs to its handle"
+            )
 
     def attaching(self, secret: str) -> Attaching:
         """Return an async context manager that takes over a detached hold.
@@ -328,6 +346,7 @@ class RLock(TaskLock):
 
     async def _acquire_in_task(self, timeout_seconds: float) -> bool:
         """Acquire for the task that awaits, because no task has called."""
+        self._raise_if_whole_task(self._acquire_in_task)
         return await self._acquire(self._owner(), timeout_seconds)
 
     def release(self, *, keep: float = 0.0) -> Release:
@@ -572,6 +591,8 @@ class MultiLock(_MultiLockBase[TaskLock]):
         return self._acquire(current_owner(), deadline)
 
     async def _acquire(self, caller: Owner, deadline: float) -> bool:
+        for lock in self.locks if caller.kind != "task" else ():
+            lock._raise_if_whole_task(self._acquire)
         if caller.kind != "task" or caller is current_owner():
             return await self._acquire_here(deadline)
         with acting_for(caller):  # asyncio.wait_for() of Python 3.11 awaits in a task of its own

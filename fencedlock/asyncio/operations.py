@@ -63,10 +63,10 @@ async def acquire(
     """
     state = settings.state
     state.raise_if_closed()
-    session = session_of(state)
     patient = timeout_seconds > 0
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     while True:
+        session = session_of(state)
         claim = Claim(
             new_claim_id(session.client_id, owner.id),
             settings.resource.bound,

@@ -16,6 +16,7 @@ from fencedlock.runtime.acquiring import give_up
 from fencedlock.runtime.client_state import ClientState
 from fencedlock.runtime.heartbeat import Schedules
 from fencedlock.runtime.interrupts import Event
+from fencedlock.runtime.owners import this_thread
 from fencedlock.runtime.process import become_own, own
 
 MAX_THREADS = 8
@@ -42,6 +43,7 @@ class Session:
         self.client_id: str = f"{state.client_id}-{next(_numbers)}"
         """The ids of the claims of the loop's tasks begin with it."""
         self.closed: bool = False
+        self._thread = this_thread.owner
         self._was_tried = False
         """True once it was tried to open the connection on which notifications arrive."""
         self._gate = asyncio.Lock()
@@ -112,6 +114,11 @@ class Session:
         """Close the connections, from any thread, if the loop was closed without a shutdown."""
         if self.loop.is_closed():
             self.close()
+
+    def seems_dropped(self) -> bool:
+        """Return True if no task waits in the loop, and its thread has ended or runs another."""
+        has_left = self._thread is this_thread.owner or not self._thread.alive()
+        return has_left and not (self.loop.is_running() or self._coming or self._claims())
 
     # --- work in the background
 
@@ -240,6 +247,11 @@ def session_of(state: ClientState) -> Session:
     state.raise_if_closed()
     for other in list(state.sessions.values()):
         other.close_if_ended()
+    # A session keeps its loop alive, so nothing tells that the program has dropped the loop. If it
+    # runs again, it gets a new session. The latest one stays, for two loops that take turns.
+    for other in [each for each in list(state.sessions.values()) if each.seems_dropped()][:-1]:
+        if state.sessions.pop(other.loop, None) is other:
+            other.close()
     session = state.sessions[loop] = Session(state, loop)
     return session
 

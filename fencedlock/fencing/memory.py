@@ -5,12 +5,16 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from fencedlock.errors import WouldDeadlockError
 from fencedlock.fencing import checked_resource, other_lock, stale_token
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.owners import Owner, current_owner
 from fencedlock.token import FencingToken
+
+_entered: ContextVar[tuple[object, ...]] = ContextVar("fencedlock_guards", default=())
+"""The entries of guards by the calling work. A thread may run several requests in turns."""
 
 
 class MonotonicFence:
@@ -56,23 +60,26 @@ class MonotonicFence:
             guard = self._guards.get(name)
             if guard is None:
                 guard = self._guards[name] = _Guard()
-        caller = current_owner()
+        caller, entered = current_owner(), _entered.get()
         with guard.mutex:
             inside = guard.inside
-            if inside is not None and inside is not caller:
+            if inside is not None and (inside[0] is not caller or inside not in entered):
+                who = "other work" if inside[0] is caller else inside[0].name()
                 raise WouldDeadlockError(
-                    f"{inside.name()} of this thread is inside the guard of {name!r}, and can't "
+                    f"{who} of this thread is inside the guard of {name!r}, and can't "
                     "leave it while this one waits: do not await inside of a guard, or take an "
                     "asyncio.Lock around it",
                     lock=token.lock,
                     token=token,
                 )
-            guard.inside = caller
             try:
+                guard.inside = caller, object()
+                _entered.set((*entered, guard.inside))
                 self.check(token, name)
                 yield
             finally:
                 guard.inside = inside
+                _entered.set(entered)
 
 
 class _Guard:
@@ -80,5 +87,5 @@ class _Guard:
 
     def __init__(self) -> None:
         self.mutex = make_mutex(released_in_waits=False)
-        self.inside: Owner | None = None
-        """The thread or task that is inside."""
+        self.inside: tuple[Owner, object] | None = None
+        """The thread or task that is inside, and a mark of this entry."""

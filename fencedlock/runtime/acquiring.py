@@ -37,12 +37,13 @@ from fencedlock.runtime.client_state import (
     ClientState,
     HandleSettings,
     Resource,
-    all_states,
+    holds_named,
 )
-from fencedlock.runtime.holding import detached_by, forget, report_lost
+from fencedlock.runtime.holding import detached_by, forget, report_lost, report_owner_ended
 from fencedlock.runtime.interrupts import wait_without_mutexes
 from fencedlock.runtime.owners import (
     Owner,
+    TaskOwner,
     current_owner,
     new_claim_id,
     raise_if_patched_too_late,
@@ -175,7 +176,11 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
         return False
     holds = settings.resource.holds
     hold = Hold(claim, token, deadline, abandoned, settings.handle, holds)
-    if owner.thread is None:
+    if owner.thread is owner:
+        settings.resource.entered.set((claim.id, 1))
+    elif isinstance(owner, TaskOwner):
+        owner.at_end(hold, partial(report_owner_ended, state))
+    else:
         hold.acquirer = current_owner()
         _supersede(settings, holds.get(owner.id), hold.acquirer)
     if settings.max_hold_seconds is not None:
@@ -593,18 +598,14 @@ def raise_if_held_by_another_client(state: ClientState, claim: Claim) -> None:
     The server is asked only if another client of this process holds a lock of this name in this
     thread, because that may be the lock of another server.
     """
-    for other in list(all_states):
-        resource: Resource | None = other.resources.get(claim.bound.name)
-        if other is state or resource is None:
-            continue
-        for hold in list(resource.holds.values()):
-            if _is_in_thread(hold, claim.owner):
-                try:
-                    info = claim.bound.inspect(state.request_seconds(claim.lease_seconds))
-                except FencedLockError:
-                    return  # the wait goes on, and reports what is wrong with the server
-                if info.owner == hold.claim_id:
-                    raise _deadlock(hold, f"{hold.owner.name()} by another client of its server")
+    for resource, hold in holds_named(claim.bound.name):
+        if resource.state is not state and _is_in_thread(hold, claim.owner):
+            try:
+                info = claim.bound.inspect(state.request_seconds(claim.lease_seconds))
+            except FencedLockError:
+                return  # the wait goes on, and reports what is wrong with the server
+            if info.owner == hold.claim_id:
+                raise _deadlock(hold, f"{hold.owner.name()} by another client of its server")
 
 
 def _is_in_thread(hold: Hold, owner: Owner) -> bool:

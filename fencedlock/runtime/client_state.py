@@ -6,11 +6,12 @@ import warnings
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Backend, BackendFactory, ClaimAnswer, not_on_quorum
+from fencedlock.core.backend import Backend, BackendFactory, ClaimAnswer, LockInfo, not_on_quorum
 from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseState
 from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.interrupts import make_mutex
@@ -242,6 +243,9 @@ all_states: weakref.WeakSet[ClientState] = weakref.WeakSet()
 class Resource:
     """One named lock of a client. All handles with its name share it and keep it alive."""
 
+    spare_variables: ClassVar[list[ContextVar[tuple[str, int]]]] = []
+    """They are used again, because a context keeps each variable that was ever set in it."""
+
     def __init__(self, state: ClientState, name: str) -> None:
         self.state: ClientState = state
         self.name: str = name
@@ -251,10 +255,26 @@ class Resource:
 
         There is more than one hold only while a lost hold is not unwound yet.
         """
+        self.entered: ContextVar[tuple[str, int]] = _take_variable()
+        """The claim and the depth of the hold that the calling work has entered last.
+
+        A thread may run several requests or coroutines in turns, each in a context of its own.
+        """
+        self.crowded: tuple[float, LockInfo | None] = 0.0, None
+        """What the server said of a long queue, after the local time until which that is used."""
         self.slow_until: float = 0.0
         """The local time until which it is known to the log that this lock is waited for."""
 
+    def is_callers(self, hold: Hold) -> bool:
+        """Return False if the calling thread has this hold for other work than the caller's."""
+        if hold.claim.owner.kind != "thread":
+            return True
+        claim_id, depth = self.entered.get()
+        return claim_id == hold.claim.id and depth >= hold.depth
+
     def __del__(self) -> None:
+        if hasattr(self, "entered"):
+            self.spare_variables.append(self.entered)
         held = [
             hold
             for hold in getattr(self, "holds", {}).values()
@@ -268,6 +288,19 @@ class Resource:
                 stacklevel=2,
                 source=self,
             )
+
+
+def _take_variable() -> ContextVar[tuple[str, int]]:
+    try:
+        return Resource.spare_variables.pop()
+    except IndexError:
+        return ContextVar("fencedlock", default=("", 0))
+
+
+def holds_named(name: str) -> list[tuple[Resource, Hold]]:
+    """Return the holds that all clients of this process have of the locks with this name."""
+    resources = [state.resources.get(name) for state in list(all_states)]
+    return [(each, hold) for each in resources if each for hold in list(each.holds.values())]
 
 
 class HandleSettings:

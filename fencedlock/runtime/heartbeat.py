@@ -26,6 +26,7 @@ from fencedlock.runtime.holding import (
     release_dropped,
     report_deadline_passed,
     report_lost,
+    report_owner_ended,
 )
 from fencedlock.runtime.owners import Dropped
 from fencedlock.runtime.threads import Worker, interpreter_ends
@@ -350,8 +351,7 @@ class Heartbeat:
             if not hold.wants_beats():
                 self.discard(hold)
             elif not hold.owner.alive():
-                reason = f"its {hold.owner.kind} ended without a release"
-                report_lost(self._state, hold, LeaseEvent.OWNER_DIED, reason)
+                report_owner_ended(self._state, hold)
             elif now >= hold.deadline:
                 report_deadline_passed(self._state, hold, now)
             elif now > hold.renew_until:

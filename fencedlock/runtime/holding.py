@@ -35,7 +35,7 @@ from fencedlock.errors import (
 )
 from fencedlock.runtime.client_state import ClientState, HandleSettings
 from fencedlock.runtime.interrupts import Event, make_mutex
-from fencedlock.runtime.owners import Owner
+from fencedlock.runtime.owners import Owner, TaskOwner
 from fencedlock.runtime.process import in_child
 from fencedlock.runtime.reporting import logger
 
@@ -83,6 +83,8 @@ def end_here(hold: Hold, keep_seconds: float = 0.0) -> bool:
     siblings, owner = hold.siblings, hold.claim.owner
     if owner.thread is not None:
         taken = siblings.pop(owner.id, None)
+        if type(owner) is TaskOwner:
+            owner.forget(hold)
     else:
         # Another thread may have released it, and a third one may have the next hold.
         with hold.changing:
@@ -334,6 +336,13 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
         state.heartbeat.clean_up(
             f"the end of lost lock {hold.bound.name!r}", end, state.expires_at(hold)
         )
+
+
+def report_owner_ended(state: ClientState, hold: Hold) -> None:
+    """Record that the thread or task of a hold has ended, which makes the hold lost."""
+    kind = hold.owner.kind
+    advice = "" if kind == "handle" else f" (a Lock belongs to its handle, and outlives a {kind})"
+    report_lost(state, hold, LeaseEvent.OWNER_DIED, f"its {kind} ended without a release{advice}")
 
 
 def beat_failed(state: ClientState, hold: Hold) -> None:

@@ -108,13 +108,14 @@ class ThreadOwner(Owner):
 class TaskOwner(Owner):
     """One task of an event loop."""
 
-    __slots__ = ("_name", "_task")
+    __slots__ = ("_at_end", "_name", "_task")
 
     kind = "task"
 
     def __init__(self, task: Any) -> None:
         self._name: str = task.get_name()
         self._task = weakref.ref(task)
+        self._at_end: dict[Hold, Callable[[Hold], object]] | None = None
         shown = ascii(self._name)[1:-1].replace(" ", "_")[:MAX_TASK_NAME]
         thread = this_thread.owner
         super().__init__(f"{thread.holder}/{shown}")
@@ -122,7 +123,25 @@ class TaskOwner(Owner):
 
     def alive(self) -> bool:
         task = self._task()
-        return task is not None and not task.done()
+        return task is not None and not task.done() and not task.get_loop().is_closed()
+
+    def at_end(self, hold: Hold, report: Callable[[Hold], object]) -> None:
+        """Call ``report`` when the task ends, if it still has this hold then."""
+        if self._at_end is None:
+            self._at_end, task = {}, self._task()
+            if task is not None:
+                task.add_done_callback(self._ended)
+        self._at_end[hold] = report
+
+    def forget(self, hold: Hold) -> None:
+        """Note that the task does not have this hold any more."""
+        if self._at_end:
+            self._at_end.pop(hold, None)
+
+    def _ended(self, _task: object) -> None:
+        holds, self._at_end = self._at_end or {}, None
+        for hold, report in list(holds.items()):
+            report(hold)
 
     def name(self) -> str:
         return f"task {self._name!r}"

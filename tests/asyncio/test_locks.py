@@ -506,7 +506,7 @@ def test_a_task_that_ends_while_holding_has_lost_the_lock(
         await eventually(lambda: asyncio.sleep(0, reasons))
 
     asyncio.run(main())
-    assert reasons == ["its task ended without a release"]
+    assert [each.partition(" (")[0] for each in reasons] == ["its task ended without a release"]
     with client.RLock(name).within(20):
         pass
 

@@ -227,7 +227,9 @@ def test_on_lost_is_called_although_the_loop_is_closed(
         await lock.acquire()
 
     asyncio.run(take())
-    eventually_here(lambda: told == ["its task ended without a release"])
+    eventually_here(
+        lambda: [each.partition(" (")[0] for each in told] == ["its task ended without a release"]
+    )
 
 
 @pytest.mark.parametrize("kind", ["uvloop", "eager tasks"])

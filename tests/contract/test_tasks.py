@@ -145,7 +145,11 @@ def test_a_task_that_ends_while_holding_has_lost_the_lock(
 
     kept = short.RLock(name)
     run(main())
-    eventually(lambda: reasons == ["its task ended without a release"])
+    eventually(
+        lambda: (
+            [each.partition(" (")[0] for each in reasons] == ["its task ended without a release"]
+        )
+    )
     with client.RLock(name):
         assert kept.locked()
 
