@@ -20,10 +20,15 @@ are never compared.
 class Deadline:
     """The point in time by which several waits together must be over."""
 
-    __slots__ = ("at",)
+    __slots__ = ("_seconds", "at")
 
     def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
         self.at: float = now_seconds() + seconds
+
+    def restart(self) -> None:
+        """Count the time from now on, because the work makes progress."""
+        self.at = now_seconds() + self._seconds
 
     def left(self) -> float:
         """Return the seconds until the deadline, or 0 if it has passed."""

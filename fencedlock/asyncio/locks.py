@@ -231,7 +231,8 @@ class TaskLock(Handle):
         return Answer(self._in_thread(renew, self._settings.state, hold, lease_seconds))
 
     async def _in_thread(self, function: Callable[..., _T], *arguments: Any) -> _T:
-        answer: _T = await session_of(self._settings.state).in_thread(function, *arguments)
+        session = session_of(self._settings.state)
+        answer: _T = await session.in_thread(self._settings.resource.bound, function, *arguments)
         return answer
 
     def _session(self) -> Session | None:

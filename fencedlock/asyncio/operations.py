@@ -139,7 +139,7 @@ async def _ask_and_sleep(
             claim.waiting(answer)
         if claim.grant is not None or claim.must_ask:
             return False
-        if state.closed or state.outage.since is not None:
+        if state.closed or state.outage.since:
             return False
         try:
             raise_if_held_by_thread_of_loop(resource)
@@ -174,8 +174,8 @@ async def _ask(
         raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
         answer = await session.calls.acquire(claim, join, timeout_seconds, sleep)
-        if state.outage.since is not None:
-            state.outage.answered(answer)
+        if state.outage.since:
+            state.outage.answered(answer, state.backend.server_of(claim.bound))
         return answer
     except BackendError as error:
         if record_failure(error, state, claim, may_exist=before):
@@ -235,7 +235,7 @@ async def _take(session: Session, claim: Claim, wakeup: TaskWakeup, step: Step) 
     elif isinstance(step, KeepPlace):
         session.keep(claim)
     else:
-        telling = session.in_thread(tell_who_holds, state, claim, claim.give_up_at)
+        telling = session.in_thread(claim.bound, tell_who_holds, state, claim, claim.give_up_at)
         telling.add_done_callback(_look_at)
     return None
 
@@ -372,7 +372,7 @@ async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     # Twin of fencedlock.runtime.holding.detach.
     session, seconds = session_of(state), state.request_seconds(hold.lease_seconds)
     with detaching(state, hold, lease_seconds) as secret:
-        answer = await session.in_thread(hold.bound.release, hold, seconds, 2)
+        answer = await session.in_thread(hold.bound, hold.bound.release, hold, seconds, 2)
         raise_unless_none(error_of_answer(state, hold, answer))
     return secret
 

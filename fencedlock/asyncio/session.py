@@ -11,7 +11,7 @@ from typing import Any
 
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import LoopCalls
-from fencedlock.core.claims import Claim
+from fencedlock.core.claims import BoundLock, Claim
 from fencedlock.runtime.acquiring import give_up
 from fencedlock.runtime.client_state import ClientState
 from fencedlock.runtime.heartbeat import Schedules
@@ -129,9 +129,12 @@ class Session:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def in_thread(self, function: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:
-        """Run a function that blocks in another thread, and return its future."""
-        return asyncio.wrap_future(self._threads.submit(function, *arguments), loop=self.loop)
+    def in_thread(
+        self, bound: BoundLock, function: Callable[..., Any], *arguments: Any
+    ) -> asyncio.Future[Any]:
+        """Make a blocking call about this lock in another thread, and return its future."""
+        call = self.calls.threads_of(bound).submit(function, *arguments)
+        return asyncio.wrap_future(call, loop=self.loop)
 
     def finish(self, future: asyncio.Future[None]) -> None:
         """Wake whoever awaits this future. Called in any thread."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any
 
@@ -17,14 +18,37 @@ from fencedlock.core.backend import (
     ReleaseAnswer,
     SleepOn,
 )
-from fencedlock.core.claims import Claim, Hold
+from fencedlock.core.claims import BoundLock, Claim, Hold
 from fencedlock.errors import BackendUnavailableError
 from fencedlock.runtime.client_state import MIN_REQUEST_SECONDS
 
 RELEASE_ATTEMPTS = 2
 
-ENDERS = 4
-"""The number of threads of one event loop that send releases and withdrawals."""
+
+class _Lane:
+    """The threads that ask one server. If it is silent, calls to others do not wait for them."""
+
+    def __init__(self) -> None:
+        self.askers = ThreadPoolExecutor(8, thread_name_prefix="fencedlock-asyncio")
+        self.enders = ThreadPoolExecutor(4, thread_name_prefix="fencedlock-asyncio")
+        """The threads for releases and withdrawals, which do not wait behind questions."""
+        self.answered_at = 0.0
+        """The local time of the last answer to the question of a claim."""
+        self.failed_at = 0.0
+        """The local time at which such a question was given up last."""
+
+    def raise_if_silent(self, since: float) -> None:
+        """Raise BackendUnavailableError if a question had no answer since this time, and none has.
+
+        Otherwise there are only many tasks, which the server serves one after another.
+        """
+        if self.failed_at > max(since, self.answered_at):
+            error = BackendUnavailableError(
+                "the lock server gave no answer in time to the questions before this one, so it "
+                "was not sent"
+            )
+            error.sent = False
+            raise error
 
 
 class ThreadCalls:
@@ -35,13 +59,8 @@ class ThreadCalls:
         self._threads = threads
         self._asking: dict[Claim, Future[Any]] = {}
         """The questions of claims that are under way."""
-        self._answered_at = 0.0
-        """The local time of the last answer to such a question."""
-        self._failed_at = 0.0
-        """The local time at which such a question was given up last."""
         self._turns: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
-        self._enders = ThreadPoolExecutor(ENDERS, thread_name_prefix="fencedlock-asyncio")
-        """The threads for releases and withdrawals, which do not wait behind questions."""
+        self._lanes: defaultdict[Hashable, _Lane] = defaultdict(_Lane)
         self._ending: set[Future[Any]] = set()
         """The releases and withdrawals that are under way."""
 
@@ -70,30 +89,23 @@ class ThreadCalls:
                 asked_at = now_seconds()
                 await asyncio.wait((taking,), timeout=min(timeout_seconds, left))
                 if not taking.done():
-                    self._raise_if_silent(asked_at)
+                    self._lane(claim.bound).raise_if_silent(asked_at)
             return await self._acquire(claim, join, timeout_seconds)
         finally:
             if not (taking.cancel() or taking.cancelled()):
                 turn.release()
 
-    def _raise_if_silent(self, since: float) -> None:
-        """Raise BackendUnavailableError if a question had no answer since this time, and none has.
+    def _lane(self, bound: BoundLock) -> _Lane:
+        return self._lanes[self._backend.server_of(bound)]
 
-        Otherwise there are only many tasks, which the server serves one after another.
-        """
-        if self._failed_at > max(since, self._answered_at):
-            error = BackendUnavailableError(
-                "the lock server gave no answer in time to the questions before this one, so it "
-                "was not sent"
-            )
-            error.sent = False
-            raise error
+    def threads_of(self, bound: BoundLock) -> Executor:
+        return self._lane(bound).askers
 
     async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
-        asked_at = now_seconds()
+        asked_at, lane = now_seconds(), self._lane(claim.bound)
 
         def ask() -> ClaimAnswer:
-            self._raise_if_silent(asked_at)
+            lane.raise_if_silent(asked_at)
             left = claim.give_up_at - now_seconds()
             if left <= 0:
                 return Busy()
@@ -102,12 +114,12 @@ class ThreadCalls:
                     claim, join, min(timeout_seconds, max(left, MIN_REQUEST_SECONDS))
                 )
             except BackendUnavailableError:
-                self._failed_at = now_seconds()
+                lane.failed_at = now_seconds()
                 raise
-            self._answered_at = now_seconds()
+            lane.answered_at = now_seconds()
             return answer
 
-        asking = self._submit(ask)
+        asking = self._submit(ask, threads=lane.askers)
         self._asking[claim] = asking
         asking.add_done_callback(lambda _: self._asking.pop(claim, None))
         answer: ClaimAnswer = await asyncio.wrap_future(asking)
@@ -156,7 +168,9 @@ class ThreadCalls:
 
     def close(self) -> None:
         """Start no more threads. Calls that are under way end by their own time limits."""
-        self._enders.shutdown(wait=False)
+        for lane in list(self._lanes.values()):
+            lane.askers.shutdown(wait=False)
+            lane.enders.shutdown(wait=False)
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.wrap_future(self._submit(function, *arguments))
@@ -171,8 +185,10 @@ class ThreadCalls:
             failed.set_exception(BackendUnavailableError(f"no thread can be started: {error}"))
             return failed
 
-    def _end_by(self, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
-        action = self._submit(function, *arguments, threads=self._enders)
+    def _end_by(
+        self, function: Callable[..., Any], target: Claim | Hold, *arguments: Any
+    ) -> Future[Any]:
+        action = self._submit(function, target, *arguments, threads=self._lane(target.bound).enders)
         self._ending.add(action)
         action.add_done_callback(self._ending.discard)
         return action

@@ -248,7 +248,13 @@ def nodes_of_client(cluster: Any) -> tuple[list[Place], Callable[[Place], Any]]:
         for name, value in cluster.get_connection_kwargs().items()
         if not name.endswith("_connect_func")  # which is for reading from replicas
     }
-    places = [(node.host, node.port) for node in cluster.get_nodes()]
+    prepare = getattr(cluster, "user_on_connect_func", None)
+    if prepare is not None:
+        (name,) = cluster.get_connection_kwargs().keys() - settings.keys()
+        settings[name] = lambda connection: (connection.on_connect(), prepare(connection))
+    # With dynamic_startup_nodes=False, these are names that stay while addresses change.
+    nodes = (*cluster.get_nodes(), *manager.startup_nodes.values())
+    places = list(dict.fromkeys((node.host, node.port) for node in nodes))
     return places, lambda place: make(*place, **settings)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -220,6 +221,13 @@ def _find_gaps(backend: Backend) -> list[str]:
             "fails: start one"
             for node in backend.masters()
             if _has_no_replica(node)
+        ] + [
+            f"slot {int(slot)} is half moved, so its locks keep no order: if nobody moves it, run "
+            "redis-cli --cluster fix"
+            for node in backend.masters()
+            for slot in re.findall(
+                rb"\[(\d+)->-", _ask(node, PATIENCE_SECONDS, "CLUSTER", "NODES") or b""
+            )
         ]
     sentinels = _sentinels_of(backend)
     return [] if sentinels is None else _find_gaps_of_sentinels(sentinels)

@@ -11,7 +11,7 @@ was done.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
@@ -219,6 +219,9 @@ class LoopCalls(Protocol):
     ) -> None:
         """Remove the claim from the server. Call ``on_end`` in any thread, with True if it was."""
 
+    def threads_of(self, bound: BoundLock) -> Executor:
+        """Return the threads for other calls about this lock, which block."""
+
     async def drain(self, timeout_seconds: float) -> None:
         """Wait until what was asked is answered, or until the timeout."""
 
@@ -268,12 +271,24 @@ class Backend(Protocol):
         ``exact``, the lease begins now, even if it was renewed a moment ago.
         """
 
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+        """Release the first of these holds of one server, as many as fit into one exchange.
+
+        Return their number. Raises BackendError if one of them may not be released.
+        """
+        holds[0].bound.release(holds[0], timeout_seconds)
+        return 1
+
+    def server_of(self, bound: BoundLock) -> Hashable:
+        """Return which server has the lock, without I/O, if some may fail while others work."""
+        return None
+
     def forgets_at(self, target: Claim | Hold, since: float) -> float:
         """Return the local time at which the server has forgotten the target by itself.
 
         The caller knows that the last beat of the target was not later than ``since``.
         """
-        return since + target.lease_seconds
+        return since + target.lease_seconds + self.lock_delay_seconds
 
     def saw(self, name: str, token: int, now: float) -> None:
         """Record a token that a message brought.

@@ -154,8 +154,8 @@ def ask(
             raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
         answer = claim.bound.acquire(claim, join, timeout_seconds)
-        if state.outage.since is not None:
-            state.outage.answered(answer)
+        if state.outage.since:
+            state.outage.answered(answer, state.backend.server_of(claim.bound))
         return answer
     except BackendError as error:
         if record_failure(error, state, claim, may_exist=before):
@@ -287,7 +287,10 @@ def withdraw_later(state: ClientState, claim: Claim) -> None:
     """Have the background remove the claim from the server."""
     action = partial(claim.bound.withdraw, claim)
     state.heartbeat.clean_up(
-        f"the withdrawal of a claim on lock {claim.bound.name!r}", action, state.expires_at(claim)
+        f"the withdrawal of a claim on lock {claim.bound.name!r}",
+        action,
+        state.expires_at(claim),
+        claim.bound,
     )
 
 
@@ -302,7 +305,7 @@ def record_failure(
         if not error.sent:
             claim.may_exist = may_exist
         if not state.closed:
-            state.outage.began(error)
+            state.outage.began(error, state.backend.server_of(claim.bound))
     if error.lock is None:
         error.lock, error.owner = claim.bound.name, claim.id
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from fencedlock.clock import Deadline, now_seconds
 from fencedlock.core.backend import Renewed
-from fencedlock.core.claims import NOT_OURS_REASON, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock.core.claims import NOT_OURS_REASON, BoundLock, Claim, Hold, LeaseEvent, LeaseState
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 from fencedlock.runtime.client_state import ClientState
 from fencedlock.runtime.holding import (
@@ -44,11 +44,6 @@ TELL_SECONDS = 0.03
 CLEANUP_SLICE_SECONDS = 0.05
 """The longest time, in seconds, that cleanups take in one round, so that beats are sent between
 them.
-"""
-
-MAX_CLEANUPS = 1000
-"""The largest number of cleanups that are kept. If there are more, the oldest is given up, because
-its lease ends soonest.
 """
 
 RETRY_SECONDS = 0.25
@@ -157,13 +152,18 @@ class Heartbeat:
                 self.start()
 
     def clean_up(
-        self, what: str, action: Callable[[float], object], expires_at: Callable[[], float]
+        self,
+        what: str,
+        action: Callable[[float], object],
+        expires_at: Callable[[], float],
+        bound: BoundLock | None = None,
     ) -> None:
         """Repeat an action in the background until it succeeds or the lease has ended by itself.
 
         ``what`` names the action in the log. The action receives the request timeout in seconds.
         """
-        self._cleanups.add(what, action, expires_at)
+        server = None if bound is None else self._state.backend.server_of(bound)
+        self._cleanups.add(_Cleanup(what, action, expires_at), server)
         if not self._worker.running:
             self.start()
         self._mailbox.put(None)
@@ -193,11 +193,12 @@ class Heartbeat:
             self._mailbox.put(None)
             self.wait(deadline)
         else:
-            self._retry_cleanups(deadline.at)
+            self._finish_cleanups(deadline)
 
     def wait(self, deadline: Deadline) -> None:
         """Wait until the thread has ended, if it was started."""
-        self._worker.wait(deadline.left())
+        while not self._worker.wait(deadline.left()) and deadline.left():
+            pass  # the deadline has moved, because releases are answered
 
     def _expect(self, due: float) -> None:
         """Make sure that the thread runs and is awake at this local time, for a beat."""
@@ -231,7 +232,7 @@ class Heartbeat:
             try:
                 self._take_mail(self._wake_at - now_seconds())
                 if self._stop_by is not None:
-                    self._retry_cleanups(self._stop_by.at)
+                    self._finish_cleanups(self._stop_by)
                     return
                 now = now_seconds()
                 with self._mutex:
@@ -239,7 +240,7 @@ class Heartbeat:
                 due += [hold for hold in self._take_untold(now) if hold not in due]
                 self._guarded(self._renew, [hold for hold in due if isinstance(hold, Hold)])
                 self._guarded(self._beat, [claim for claim in due if isinstance(claim, Claim)])
-                self._retry_cleanups(now_seconds() + CLEANUP_SLICE_SECONDS)
+                self._retry_cleanups()
                 if not checked:
                     checked = True
                     self._warn_of_settings()
@@ -330,7 +331,7 @@ class Heartbeat:
                 self._beat_every(hold, hold.next_beat_seconds(now))
             elif isinstance(answer, Exception):
                 if isinstance(answer, BackendUnavailableError):
-                    self._state.outage.began(answer)
+                    self._state.outage.began(answer, self._state.backend.server_of(hold.bound))
                 elif hold.state is LeaseState.HELD:
                     text = "a beat for lock %r failed; trying again until its lease ends: %s"
                     logger.warning(text, hold.bound.name, answer)
@@ -394,24 +395,29 @@ class Heartbeat:
             self._state.request_seconds(lease_seconds), max(MIN_SPARE_SECONDS, least_left / 2)
         )
 
-    def _retry_cleanups(self, until: float) -> None:
-        """Try the cleanups one after another.
+    def _retry_cleanups(self) -> None:
+        """Try the cleanups that are due, for a short time, and only until a beat is due."""
+        until = now_seconds() + CLEANUP_SLICE_SECONDS
+        while self._cleanups.due <= now_seconds() < min(until, self._next_beat_at()):
+            self._cleanups.try_next(self._spare_seconds())
 
-        Stop at the local time ``until``, or when the server does not answer. Unless the thread is
-        to end, stop also when a beat is due.
-        """
-        if now_seconds() < self._cleanups.due and self._stop_by is None:
-            return
-        self._cleanups.retry(
-            until,
-            lambda now: self._stop_by is None and self._next_beat_at() <= now,
-            lambda now: min(
-                self._spare_seconds()
-                if self._stop_by is None
-                else max(MIN_SPARE_SECONDS, until - now),
-                self._state.backend.request_timeout_seconds,
-            ),
-        )
+    def _finish_cleanups(self, deadline: Deadline) -> None:
+        """Try each cleanup once more, as long as its server answers, and log what is left."""
+        left: list[_Cleanup] = []
+        for cleanups in self._cleanups.take_all():
+            while cleanups:
+                seconds = min(deadline.left() / 2, self._state.backend.request_timeout_seconds)
+                error = cleanups[0].run(max(MIN_SPARE_SECONDS, seconds))
+                if isinstance(error, BackendUnavailableError):
+                    left += cleanups
+                    break
+                cleanup = cleanups.popleft()
+                if error is not None:
+                    left.append(cleanup)
+                deadline.restart()
+        if left:
+            text = "the client is closed without %s, and %d more; their leases have to run out"
+            logger.warning(text, left[0].what, len(left) - 1)
 
 
 @dataclass(slots=True)
@@ -422,75 +428,61 @@ class _Cleanup:
     expires_at: Callable[[], float]
     """Returns the local time at which the server has forgotten by itself what is to be undone."""
 
+    def run(self, timeout_seconds: float) -> FencedLockError | None:
+        """Try it, unless it has expired. Return the error if it has to be tried again."""
+        try:
+            if now_seconds() < self.expires_at():
+                self.action(timeout_seconds)
+        except FencedLockError as error:
+            logger.debug("%s failed, trying again until its lease ends: %s", self.what, error)
+            return error
+        except Exception:
+            logger.exception("unexpected error in %s", self.what)
+        return None
+
 
 class Cleanups:
-    """The actions that are still to be done, in order. Any thread may add one, without a mutex."""
+    """The actions that are still to be done, in order, for each server by itself.
+
+    None is dropped before it has expired. Any thread may add one, without a mutex.
+    """
 
     def __init__(self) -> None:
-        self._cleanups: deque[_Cleanup] = deque()
-        self._retry_at = 0.0
+        self._by_server: dict[Hashable, deque[_Cleanup]] = {}
+        self._retry_at: dict[Hashable, float] = {}
 
     def __len__(self) -> int:
-        return len(self._cleanups)
+        return sum(map(len, list(self._by_server.values())))
 
-    def add(
-        self, what: str, action: Callable[[float], object], expires_at: Callable[[], float]
-    ) -> None:
-        """Add an action, which receives the request timeout. ``what`` names it in the log."""
-        self._cleanups.append(_Cleanup(what, action, expires_at))
-        while len(self._cleanups) > MAX_CLEANUPS:
-            try:
-                given_up = self._cleanups.popleft()
-            except IndexError:
-                break
-            logger.debug(
-                "%s is given up, because too many wait; its lease ends by itself",
-                given_up.what,
-            )
+    def add(self, cleanup: _Cleanup, server: Hashable) -> None:
+        """Add an action that asks this server."""
+        self._by_server.setdefault(server, deque()).append(cleanup)
+
+    def take_all(self) -> list[deque[_Cleanup]]:
+        """Remove all actions, and return those of each server."""
+        by_server, self._by_server = self._by_server, {}
+        return list(by_server.values())
+
+    def _times(self) -> dict[Hashable, float]:
+        servers = [server for server, cleanups in list(self._by_server.items()) if cleanups]
+        return {server: self._retry_at.get(server, 0.0) for server in servers}
 
     @property
     def due(self) -> float:
         """The local time at which the next one is to be tried, infinity if there is none."""
-        return self._retry_at if self._cleanups else float("inf")
+        return min(self._times().values(), default=float("inf"))
 
-    def retry(
-        self,
-        until: float,
-        must_stop: Callable[[float], bool],
-        timeout_seconds: Callable[[float], float],
-    ) -> None:
-        """Try one after another.
-
-        Stop at the local time ``until``, if ``must_stop`` says so at the present time, or when the
-        server does not answer. ``timeout_seconds`` returns the request timeout at the present time.
-        """
-        kept: list[_Cleanup] = []
-        while self._cleanups:
-            try:
-                cleanup = self._cleanups.popleft()
-            except IndexError:
-                break
-            now = now_seconds()
-            if now >= cleanup.expires_at():
-                continue
-            if now >= until or must_stop(now):
-                self._cleanups.appendleft(cleanup)
-                break
-            try:
-                cleanup.action(timeout_seconds(now))
-            except FencedLockError as error:
-                logger.debug(
-                    "%s failed, trying again until its lease ends: %s", cleanup.what, error
-                )
-                kept.append(cleanup)
-                if isinstance(error, BackendUnavailableError):
-                    self._retry_at = now_seconds() + RETRY_SECONDS
-                    break
-            except Exception:
-                logger.exception("unexpected error in %s", cleanup.what)
-        if kept and now_seconds() >= self._retry_at:
-            self._retry_at = now_seconds() + RETRY_SECONDS
-        self._cleanups.extend(kept)
+    def try_next(self, timeout_seconds: float) -> None:
+        """Try the one that is due first. If it fails, its server gets a pause."""
+        times = self._times()
+        server = min(times, key=times.__getitem__)
+        cleanup = self._by_server[server].popleft()
+        error = cleanup.run(timeout_seconds)
+        if error is not None:
+            if not isinstance(error, BackendUnavailableError):
+                server = "refused"  # the server works, so its other actions need not wait
+            self.add(cleanup, server)
+            self._retry_at[server] = now_seconds() + RETRY_SECONDS
 
 
 class Schedule(dict[Any, float]):

@@ -13,10 +13,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from fencedlock.clock import Deadline, now_seconds
+from fencedlock.clock import now_seconds
 from fencedlock.core.backend import DETACHED, RELEASED, NotOurs, ReleaseAnswer, Renewed
 from fencedlock.core.claims import (
-    CLOSED_REASON,
     HELD_TOO_LONG_REASON,
     KEPT,
     LOST,
@@ -35,7 +34,7 @@ from fencedlock.errors import (
 )
 from fencedlock.runtime.client_state import ClientState, HandleSettings
 from fencedlock.runtime.interrupts import Event, make_mutex
-from fencedlock.runtime.owners import Owner, TaskOwner
+from fencedlock.runtime.owners import TaskOwner
 from fencedlock.runtime.process import in_child
 from fencedlock.runtime.reporting import logger
 
@@ -155,7 +154,7 @@ def raise_unless_none(error: LockLostError | None) -> None:
 def release_in_background(state: ClientState, hold: Hold, error: BaseException | None) -> None:
     """Have the background release a hold, after a release that ended with this error."""
     forget(state, hold)
-    _release_later(state, hold)
+    release_later(state, hold)
     if isinstance(error, FencedLockError):
         text = "the release of lock %r had no answer; trying again until its lease ends: %s"
         logger.warning(text, hold.bound.name, error)
@@ -188,7 +187,7 @@ def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
     except LockLostError as error:
         forget(state, hold)
         if hold.claim.ticket.unanswered:  # an old packet may still be under way
-            _release_later(state, hold)
+            release_later(state, hold)
         elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
             # The server may not know how short the lease was, or beats without an answer have
             # renewed it.
@@ -197,7 +196,8 @@ def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
     return None
 
 
-def _release_later(state: ClientState, hold: Hold) -> None:
+def release_later(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat release the hold."""
     _clean_up(state, hold, partial(hold.bound.release, hold))
 
 
@@ -208,6 +208,7 @@ def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object])
         f"the release of lock {hold.bound.name!r}",
         action,
         lambda: max(expires_at(), hold.lasts_until, hold.closed_until),
+        hold.bound,
     )
 
 
@@ -232,7 +233,7 @@ def release_dropped(state: ClientState, hold: Hold) -> None:
         set_depth(state, hold, hold.depth - 1)
     elif end_here(hold):
         forget(state, hold)
-        _release_later(state, hold)
+        release_later(state, hold)
 
 
 def release_collected(state: ClientState, hold: Hold) -> None:
@@ -241,36 +242,7 @@ def release_collected(state: ClientState, hold: Hold) -> None:
         text = "the last handle of held lock %r was collected; it is released"
         logger.warning(text, hold.bound.name)
         forget(state, hold)
-        _release_later(state, hold)
-
-
-def release_quickly(
-    state: ClientState, hold: Hold, deadline: Deadline, closer: Owner | None, *, reachable: bool
-) -> bool:
-    """Release a hold because the client closes. False if the server does not answer.
-
-    After that, the release of other holds need not wait for the server.
-    """
-    holder = hold.acquirer or hold.owner
-    is_being_released = hold.siblings.get(hold.owner.id) is not hold
-    # If the thread that releases it also closes the client, a signal handler does that in the
-    # middle of the release, and waits for us.
-    if is_being_released and (closer is None or holder.thread is not closer.thread):
-        return reachable
-    if is_being_released or closer is None or holder is closer or not holder.alive():
-        forget(state, hold)
-    else:  # somebody still works under the lock, and has to learn that it is gone
-        report_lost(state, hold, LeaseEvent.NOT_OURS, CLOSED_REASON)
-    if reachable and now_seconds() < hold.deadline and deadline.left() > 0:
-        try:
-            hold.bound.release(
-                hold, min(state.request_seconds(hold.lease_seconds), deadline.left())
-            )
-        except FencedLockError as error:
-            text = "lock %r was not released, and its lease runs out: %s"
-            logger.warning(text, hold.bound.name, error)
-            return False
-    return reachable
+        release_later(state, hold)
 
 
 def lost_event(hold: Hold) -> Event:
@@ -334,7 +306,7 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
             hold.leave_to(LOST, state.backend.lock_delay_seconds, now_seconds())
             end = partial(hold.bound.release, hold)
         state.heartbeat.clean_up(
-            f"the end of lost lock {hold.bound.name!r}", end, state.expires_at(hold)
+            f"the end of lost lock {hold.bound.name!r}", end, state.expires_at(hold), hold.bound
         )
 
 

@@ -6,14 +6,16 @@ import atexit
 import sys
 import time
 import weakref
+from collections import defaultdict
 from functools import partial
 
-from fencedlock.clock import Deadline
-from fencedlock.core.claims import LeaseEvent
+from fencedlock.clock import Deadline, now_seconds
+from fencedlock.core.claims import CLOSED_REASON, Hold, LeaseEvent
+from fencedlock.errors import FencedLockError
 from fencedlock.runtime.acquiring import give_up
 from fencedlock.runtime.client_state import ClientState, Resource, all_states
 from fencedlock.runtime.heartbeat import Heartbeat
-from fencedlock.runtime.holding import release_quickly
+from fencedlock.runtime.holding import forget, release_later, report_lost
 from fencedlock.runtime.interrupts import wait_without_mutexes
 from fencedlock.runtime.owners import Owner, current_owner
 from fencedlock.runtime.process import become_own, in_child
@@ -146,12 +148,21 @@ class LockTable(ClientState):
     def _end(self, deadline: Deadline) -> None:
         if self._ended:
             return
-        reachable = True
+        silent = set()
         for claim in list(self.claims.values()):
-            reachable = give_up(self, claim, reachable=reachable and deadline.left() > 0)
+            server = self.backend.server_of(claim.bound)
+            if give_up(self, claim, reachable=server not in silent):
+                deadline.restart()
+            else:
+                silent.add(server)
             claim.wake()
+        by_server = defaultdict(list)
         for hold in self.heartbeat.holds():
-            reachable = release_quickly(self, hold, deadline, self._closer, reachable=reachable)
+            if self._take_away(hold):
+                by_server[self.backend.server_of(hold.bound)].append(hold)
+                deadline.restart()
+        for holds in by_server.values():
+            self._release_all(holds, deadline, 1 / (1 + len(by_server)))
         # What is left is being released by its owner just now, who needs a connection.
         while self.heartbeat.holds() and deadline.left() > 0:
             time.sleep(LOOK_SECONDS)
@@ -162,6 +173,31 @@ class LockTable(ClientState):
         self.backend.close(deadline.left())
         self.calls.close()
         self._ended = True
+
+    def _take_away(self, hold: Hold) -> bool:
+        """End a hold here, because the client closes. Return False if its owner releases it."""
+        holder, closer = hold.acquirer or hold.owner, self._closer
+        is_being_released = hold.siblings.get(hold.owner.id) is not hold
+        # If the thread that releases it also closes the client, a signal handler does that in the
+        # middle of the release, and waits for us.
+        if is_being_released and (closer is None or holder.thread is not closer.thread):
+            return False
+        if is_being_released or closer is None or holder is closer or not holder.alive():
+            forget(self, hold)
+        else:  # somebody still works under the lock, and has to learn that it is gone
+            report_lost(self, hold, LeaseEvent.NOT_OURS, CLOSED_REASON)
+        return now_seconds() < hold.deadline
+
+    def _release_all(self, holds: list[Hold], deadline: Deadline, share: float) -> None:
+        """Release the holds of one server. If it is silent, that takes this share of the time."""
+        try:
+            while holds:
+                seconds = min(self.request_seconds(holds[0].lease_seconds), share * deadline.left())
+                del holds[: self.backend.release_some(holds, seconds)]
+                deadline.restart()
+        except FencedLockError:
+            for hold in holds:
+                release_later(self, hold)  # the heartbeat tries them one by one, before it ends
 
     def _starting(self) -> None:
         """Prepare for the exit when the heartbeat starts: there may be holds to release then."""
@@ -182,7 +218,7 @@ in_child("clients", _become_children)
 
 
 CLOSE_SECONDS = 5.0
-"""How long closing a client waits for its server.
+"""How long closing a client waits for a server that does not answer.
 
 The end of the interpreter waits so long for all clients together, and for their callbacks.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Any, NamedTuple
@@ -34,21 +34,21 @@ class Outage:
     """Knows from the calls of one client whether its server answers."""
 
     def __init__(self) -> None:
-        self.since: float | None = None
-        """The local time of the first call that had no answer. None while calls are answered."""
+        self.since: dict[Hashable, float] = {}
+        """Maps each server that is away to the local time of the first call without an answer."""
 
-    def began(self, error: BackendUnavailableError) -> None:
+    def began(self, error: BackendUnavailableError, server: Hashable) -> None:
         """Record that a call had no answer."""
-        if self.since is None:
-            self.since = now_seconds()
+        if server not in self.since:
+            self.since[server] = now_seconds()
             text = "%s. Locks that are held stay so until their leases end; calls are tried again"
             logger.warning(text, str(error).rstrip("."))
 
-    def answered(self, answer: ClaimAnswer) -> None:
+    def answered(self, answer: ClaimAnswer, server: Hashable) -> None:
         """Record that a question for a lock was answered."""
         if isinstance(answer, Waiting) and answer.no_service:
             return
-        since, self.since = self.since, None
+        since = self.since.pop(server, None) or self.since.pop(None, None)
         if since is not None:
             logger.warning("the lock server answers again, after %.1f s", now_seconds() - since)
 

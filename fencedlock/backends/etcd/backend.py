@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from typing import Any, TypeVar
 
-from fencedlock.backends.etcd.connections import RANGE, STATUS, Connections
+from fencedlock.backends.etcd.connections import RANGE, STATUS, TXN, Connections
 from fencedlock.backends.etcd.inbox import Inbox
 from fencedlock.backends.etcd.leases import EtcdTicket, Lease, Leases, Places, ticket_of
 from fencedlock.backends.etcd.lock import EtcdLock
@@ -28,6 +28,8 @@ from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendError, BackendMisconfiguredError, FencedLockError
 
 _PAGE = 1000
+_RELEASES = 100
+"""The number of releases in one transaction. etcd allows 128 operations by default."""
 
 CLOSING_SECONDS = 1.0
 """How long closing waits at most for the leases to end. Later they end by themselves."""
@@ -85,6 +87,17 @@ class EtcdBackend(Backend):
             round_.answer(round_.renew_exactly if exact else round_.renew, hold) for hold in holds
         ]
 
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+        some = holds[:_RELEASES]
+        if len(some) < _RELEASES or any(
+            ticket_of(each).unanswered or each.successor for each in some
+        ):
+            return super().release_some(holds, timeout_seconds)
+        known = messages()
+        each = [known.RequestOp(request_txn=_lock_of(hold).release_request(hold)) for hold in some]
+        self.connections.call(TXN, known.TxnRequest(success=each), timeout_seconds)
+        return len(some)
+
     def lock_names(self, prefix: str) -> Iterator[str]:
         start = locks_prefix(self._namespace, prefix)
         end, last = after(start), ""
@@ -104,6 +117,8 @@ class EtcdBackend(Backend):
         lease = ticket_of(target).maybe_lease
         if lease is None:
             return since + target.lease_seconds
+        if self.lock_delay_seconds and isinstance(target, Hold):
+            return float("inf")  # nobody revokes its lease, and a restart of etcd begins it anew
         if not lease.gone and now_seconds() >= lease.deadline:
             # A renewal that is under way may still succeed, and keep the target for ever.
             return since if self.leases.give_up_if_over(lease) else float("inf")

@@ -367,14 +367,19 @@ class EtcdLock:
         is_later = messages().Compare(result=LESS, target=VALUE, key=self.keys.holder, value=value)
         return [created_at(ticket.revision, self.keys.holder), is_later]
 
+    def release_request(self, hold: Hold) -> Any:
+        """Return the transaction that ends this hold, and no later one."""
+        request = messages().TxnRequest.FromString(self._transactions.release)
+        request.compare[0].create_revision = ticket_of(hold).revision
+        return request
+
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
         if hold.successor:
             return self._leave_to_successor(hold, timeout_seconds, attempts)
         ticket = ticket_of(hold)
 
         def make(marks: list[Any]) -> Any:
-            request = messages().TxnRequest.FromString(self._transactions.release)
-            request.compare[0].create_revision = ticket.revision
+            request = self.release_request(hold)
             if marks:
                 tombstone = [*self._leave(hold.claim, ticket.number), *marks]
                 request.success.extend(tombstone)

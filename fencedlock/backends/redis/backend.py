@@ -14,7 +14,14 @@ from fencedlock.backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
 from fencedlock.backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock.backends.redis.wire import Wire
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Backend, ClaimAnswer, Listener, RenewAnswer
+from fencedlock.core.backend import (
+    RELEASED,
+    Backend,
+    ClaimAnswer,
+    Listener,
+    ReleaseAnswer,
+    RenewAnswer,
+)
 from fencedlock.core.claims import Claim, Hold, ThreadWaker
 from fencedlock.errors import BackendError, FencedLockError
 
@@ -26,14 +33,14 @@ MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
 If the clock is further off, a failover endangers fencing tokens.
 """
 
-_CHUNK = 100
+CHUNK = 100
 """The number of commands that a heartbeat sends at once.
 
 If there were more, other requests would have to wait for the server.
 """
 
 _Target = TypeVar("_Target", Hold, Claim)
-_Answer: TypeAlias = ClaimAnswer | RenewAnswer
+_Answer: TypeAlias = ClaimAnswer | RenewAnswer | ReleaseAnswer
 _Make: TypeAlias = Callable[[_Target, int], bytes]
 _Read: TypeAlias = Callable[[_Target, bytes, float], _Answer | None]
 
@@ -68,16 +75,15 @@ class RedisBackend(RedisServer, Backend):
 
         return self._ask(holds, make, self.read_renew_answer, timeout_seconds)
 
-    def renew_elsewhere(self, hold: Hold, timeout_seconds: float) -> RenewAnswer | Exception:
-        """Renew a hold whose key this node of a cluster has, and whose slot it is about to get."""
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+        def make(hold: Hold, _not_after_us: int) -> bytes:
+            return _bound(hold).pack_release(hold)
 
-        def make(hold: Hold, not_after_us: int) -> bytes:
-            return pack("ASKING") + _bound(hold).pack_renew(hold, not_after_us)
-
-        answers: list[RenewAnswer | Exception] = self._ask(
-            [hold], make, self.read_renew_answer, timeout_seconds, lines=2
-        )
-        return answers[0]
+        answers = self._ask(holds[:CHUNK], make, lambda *_: RELEASED, timeout_seconds)
+        for answer in answers:
+            if isinstance(answer, Exception):
+                raise answer
+        return len(answers)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         cursor, pattern = b"0", scan_pattern(self._namespace, prefix)
@@ -195,23 +201,21 @@ class RedisBackend(RedisServer, Backend):
         make: _Make[_Target],
         read: _Read[_Target],
         timeout_seconds: float,
-        lines: int = 1,
     ) -> list[Any]:
         """Call a script for each target, and return what ``read`` makes of the answers.
 
-        There is one exchange for each :data:`_CHUNK` of them. ``make`` packs the call for a target
+        There is one exchange for each :data:`CHUNK` of them. ``make`` packs the call for a target
         and a "not after" in µs of the server's clock. If a packet was late, the answer tells the
-        server's time, and the question is asked again. Each call is answered by so many ``lines``,
-        of which the last one counts.
+        server's time, and the question is asked again.
         """
         answers: dict[_Target, _Answer | Exception] = {}
-        for first in range(0, len(targets), _CHUNK):
-            unanswered = targets[first : first + _CHUNK]
+        for first in range(0, len(targets), CHUNK):
+            unanswered = targets[first : first + CHUNK]
             for _ in range(MAX_LATE):
                 asked_at = now_seconds()
                 not_after_us = self.server_us(asked_at + timeout_seconds)
                 pack = partial(_pack_all, make, unanswered, not_after_us)
-                talk = partial(Wire.ask_lines, count=lines * len(unanswered))
+                talk = partial(Wire.ask_lines, count=len(unanswered))
                 try:
                     replies, _ = self.connections.converse(
                         pack(), timeout_seconds, asked_at, 1, talk, pack
@@ -219,7 +223,7 @@ class RedisBackend(RedisServer, Backend):
                 except FencedLockError as error:
                     # The other targets get the same error, because each would wait as long for it.
                     return [answers.get(target, error) for target in targets]
-                for target, reply in zip(unanswered, replies[lines - 1 :: lines], strict=True):
+                for target, reply in zip(unanswered, replies, strict=True):
                     answer = self._read_or_error(read, target, reply, asked_at)
                     if answer is not None:
                         answers[target] = answer

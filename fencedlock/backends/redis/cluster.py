@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
+import copy
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
-from fencedlock.backends.redis.backend import RedisBackend
+from fencedlock.backends.redis.backend import CHUNK, RedisBackend
+from fencedlock.backends.redis.connections import Connections
 from fencedlock.backends.redis.inbox import Inbox
 from fencedlock.backends.redis.lock import Floors, RedisLock, RedisTicket
 from fencedlock.backends.redis.loop_calls import InboxLoopCalls
-from fencedlock.backends.redis.scripts import keys_of, lock_key, pack, scripts_of
-from fencedlock.backends.redis.wire import Connector
-from fencedlock.clock import now_seconds
+from fencedlock.backends.redis.scripts import bulks, keys_of, lock_key, pack, scripts_of
+from fencedlock.backends.redis.wire import Connector, Wire
+from fencedlock.clock import Deadline, now_seconds
 from fencedlock.core.backend import (
     Backend,
     BackendSettings,
+    Busy,
     ClaimAnswer,
+    Gone,
     Listener,
     LockInfo,
     ReleaseAnswer,
     RenewAnswer,
+    Waiting,
 )
-from fencedlock.core.claims import Claim, Hold, ThreadWaker
+from fencedlock.core.claims import BoundLock, Claim, Hold, ThreadWaker
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import make_mutex, raise_if_handlers
 from fencedlock.runtime.threads import ThreadPool
@@ -39,6 +45,12 @@ MAP_SECONDS = 0.5
 
 MAX_MOVES = 5
 """The number of nodes that one question may be led to, one after another."""
+
+MOVE_SECONDS = 0.25
+"""How long calls wait for a slot that is half moved. After that they go on without the queue."""
+
+POLL_SECONDS = 0.05
+"""The interval at which a claim asks for a lock whose queue can't be used."""
 
 MAX_THREADS = 16
 """The number of nodes that get beats at the same time."""
@@ -167,6 +179,10 @@ class ClusterTicket(RedisTicket):
     """Also remembers the master at which the claim waits."""
 
     node: RedisBackend | None = None
+    first_node: RedisBackend | None = None
+    """The master that has answered its first question."""
+    polls: bool = False
+    """True if it was told to wait without a place, because the slot is half moved."""
 
 
 class ClusterLock:
@@ -207,31 +223,94 @@ class ClusterLock:
 
         A claim that takes a place in the queue listens there first.
         """
-        give_up_at = now_seconds() + timeout_seconds
-        for _ in range(MAX_MOVES):
-            node = self._cluster.master_of(self.slot)
+        cluster, deadline, moves = self._cluster, Deadline(timeout_seconds), 0
+        while moves < MAX_MOVES:
+            node = cluster.master_of(self.slot, deadline)
             if waiting is not None:
-                self._cluster.listen_at(node, waiting, (give_up_at - now_seconds()) / 2)
-            left = max(0.01, give_up_at - now_seconds())
+                cluster.listen_at(node, waiting, deadline.left() / 2)
             try:
-                return ask(self.at(node), left)
+                answer = ask(self.at(node), max(0.01, deadline.left()))
             except BackendUnavailableError as error:
-                if not self._cluster.learn(error, self.slot) or now_seconds() >= give_up_at:
-                    raise
+                if not _is_half_moved(error):
+                    moves += 1
+                    if not cluster.learn(error, self.slot, deadline) or not deadline.left():
+                        raise
+                    continue
+                since = cluster.half_moved.setdefault(self.slot, now_seconds())
+                if now_seconds() >= since + MOVE_SECONDS and not cluster.min_replicas:
+                    return self._ask_hash(node, ask, deadline)
+                if deadline.left() < POLL_SECONDS:
+                    raise self._half_moved() from error
+                time.sleep(POLL_SECONDS / 5)
+            else:
+                cluster.half_moved.pop(self.slot, None)
+                return answer
         raise BackendUnavailableError("the nodes of the cluster name each other for one slot")
 
-    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
-        return self._ask(
-            lambda lock, left: lock.acquire(claim, join, left),
-            timeout_seconds,
-            waiting=claim if join else None,
+    def _ask_hash(
+        self, node: RedisBackend, ask: Callable[[RedisLock, float], _Result], deadline: Deadline
+    ) -> _Result:
+        """Ask with the lock's hash as the only key, at the one of two nodes that has it."""
+
+        def ask_at(node: RedisBackend) -> _Result:
+            lock = _HashOnly(_asking(node), self.name, (self._key,))
+            return ask(lock, max(0.01, deadline.left()))
+
+        try:
+            return ask_at(node)
+        except BackendUnavailableError as error:
+            led = _leads_to(error.__cause__)
+            if led is None:
+                raise
+        return ask_at(self._cluster.node_at(led[0]))
+
+    def _half_moved(self) -> BackendUnavailableError:
+        return BackendUnavailableError(
+            f"slot {self.slot} is half moved: if nobody moves it, run redis-cli --cluster fix"
         )
 
+    def _raise_if_queued(self, lock: RedisLock, claim: Claim) -> None:
+        """Raise an error if the claim has a place in a queue that this call can't see."""
+        if type(lock) is _HashOnly and not claim.ticket.polls and now_seconds() < claim.alive_until:
+            raise self._half_moved()
+
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+        ticket: ClusterTicket = claim.ticket
+        if ticket.polls:
+            return Gone()  # so its owner asks with a new claim
+
+        def ask(lock: RedisLock, left: float) -> ClaimAnswer:
+            self._raise_if_queued(lock, claim)
+            has_queue = type(lock) is not _HashOnly
+            answer = lock.acquire(claim, join and has_queue, left)
+            ticket.first_node = ticket.first_node or cast("RedisBackend", lock._server)
+            if join and isinstance(answer, Busy):
+                ticket.polls = True
+                return Waiting(now_seconds(), 0, now_seconds() + POLL_SECONDS, answer.owner)
+            return answer
+
+        return self._ask(ask, timeout_seconds, waiting=claim if join else None)
+
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
-        return self._ask(lambda lock, left: lock.release(hold, left, attempts), timeout_seconds)
+        first: RedisBackend | None = hold.claim.ticket.first_node
+
+        def ask(lock: RedisLock, left: float) -> ReleaseAnswer:
+            has_moved = lock._server is not first and first in self._cluster.masters()
+            if has_moved and type(lock) is not _HashOnly:
+                node = copy.copy(lock._server)
+                node.channels = "2" + node.channels[1:]  # see lua/hand_off.lua
+                node.release_arguments = bulks("0", node.channels)
+                lock = RedisLock(node, self.name, keys_of(self._key))
+            return lock.release(hold, left, attempts)
+
+        return self._ask(ask, timeout_seconds)
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
-        self._ask(lambda lock, left: lock.withdraw(claim, left), timeout_seconds)
+        def ask(lock: RedisLock, left: float) -> None:
+            self._raise_if_queued(lock, claim)
+            lock.withdraw(claim, left)
+
+        self._ask(ask, timeout_seconds)
 
     def inspect(self, timeout_seconds: float) -> LockInfo:
         return self._ask(lambda lock, left: lock.inspect(left), timeout_seconds)
@@ -260,6 +339,9 @@ class ClusterBackend(Backend):
         memory_seconds = scripts_of(settings.token_memory_seconds).memory_seconds
         self.max_lease_seconds: float = memory_seconds - self.lock_delay_seconds
         self._masters: dict[Place, RedisBackend] = {}
+        self.min_replicas: int = settings.min_replicas
+        self.half_moved: dict[int, float] = {}
+        """Maps each slot whose keys are at two nodes to the local time when that was first seen."""
         self._map: list[_Slots] = []
         self._refresh_from = 0.0
         """The local time from which the nodes may be asked again who has which slots."""
@@ -285,21 +367,31 @@ class ClusterBackend(Backend):
             node.tell_switch(self._on_switch, self._wake_by)
         return node
 
-    def master_of(self, slot: int) -> RedisBackend:
-        """Return the master that has this slot. Raises BackendUnavailableError if none is known."""
-        if not self._map:
-            self.refresh()
+    def node_at(self, place: Place) -> RedisBackend:
+        """Return the backend of a node."""
         with self._mutex:
-            for each in self._map:
-                if each.first <= slot <= each.last:
-                    return self._node(each.master)
-        self.refresh()
-        raise BackendUnavailableError(f"no node of the cluster serves slot {slot}")
+            return self._node(place)
+
+    def master_of(self, slot: int, deadline: Deadline | None = None) -> RedisBackend:
+        """Return the master that has this slot. Raises BackendUnavailableError if none is known."""
+        place = self._master_place(slot)
+        if place is None:
+            self.refresh(deadline)
+            place = self._master_place(slot)
+        if place is None:
+            raise BackendUnavailableError(f"no node of the cluster serves slot {slot}")
+        return self.node_at(place)
+
+    def server_of(self, bound: BoundLock) -> Place | None:
+        assert isinstance(bound, ClusterLock)
+        return self._master_place(bound.slot)
 
     def _master_place(self, slot: int) -> Place | None:
         with self._mutex:
-            places = (each.master for each in self._map if each.first <= slot <= each.last)
-            return next(places, None)
+            for each in self._map:
+                if each.first <= slot <= each.last:
+                    return each.master
+        return None
 
     def masters(self) -> list[RedisBackend]:
         """Return all masters. Raises BackendUnavailableError if none is known."""
@@ -308,7 +400,9 @@ class ClusterBackend(Backend):
         with self._mutex:
             return [self._node(place) for place in dict.fromkeys(each.master for each in self._map)]
 
-    def learn(self, error: BackendUnavailableError, slot: int) -> bool:
+    def learn(
+        self, error: BackendUnavailableError, slot: int, deadline: Deadline | None = None
+    ) -> bool:
         """Learn from a node's error where the slot is. Return True if it is worth to ask there."""
         led = _leads_to(error.__cause__)
         if led is None:
@@ -323,10 +417,10 @@ class ClusterBackend(Backend):
             return False  # the slot is on its way, and some of the lock's keys are on either side
         with self._mutex:
             self._map.insert(0, _Slots(slot, slot, place))
-        self.refresh()
+        self.refresh(deadline)
         return True
 
-    def refresh(self) -> None:
+    def refresh(self, deadline: Deadline | None = None) -> None:
         """Ask the nodes who has which slots, unless that was done a moment ago.
 
         Raises BackendUnavailableError if nothing is known and no node answers.
@@ -339,14 +433,16 @@ class ClusterBackend(Backend):
             known = dict.fromkeys((*(each.master for each in self._map), *self._nodes.first))
             places = sorted(known, key=lambda place: place in self._doubted)
             asked = [(place, self._node(place)) for place in places]
+        deadline = deadline or Deadline(max(MAP_SECONDS, self.request_timeout_seconds))
+        # A silent node must leave time for the others, and for the call that needs the answer.
+        each_seconds = min(MAP_SECONDS, max(0.01, deadline.left() / 3))
         try:
             if self._map:
-                self._ask_for_slots(asked, MAP_SECONDS, MAP_SECONDS)
+                self._ask_for_slots(asked, each_seconds, each_seconds)
                 return
-            max_seconds = max(MAP_SECONDS, self.request_timeout_seconds)
-            error = self._ask_for_slots(asked, MAP_SECONDS, max_seconds)
-            if error is not None:  # perhaps the cluster is slow
-                error = self._ask_for_slots(asked, max_seconds, max_seconds)
+            error = self._ask_for_slots(asked, each_seconds, deadline.left())
+            if error is not None and deadline.left():  # perhaps the cluster is slow
+                error = self._ask_for_slots(asked, deadline.left(), deadline.left())
             if error is not None:
                 raise error
         finally:
@@ -475,11 +571,15 @@ class ClusterBackend(Backend):
         led = _leads_to(answer.__cause__) if isinstance(answer, Exception) else None
         if led is None:
             return answer
-        place, _ = led
-        with self._mutex:
-            node = self._node(place)
+        node = self.node_at(led[0])
         _bound(hold).at(node)
-        return node.renew_elsewhere(hold, timeout_seconds)
+        return _asking(node).renew([hold], timeout_seconds)[0]
+
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+        node, some = self.master_of(_bound(holds[0]).slot), holds[:CHUNK]
+        for hold in some:
+            _bound(hold).at(node)
+        return node.release_some(some, timeout_seconds)
 
     def saw(self, name: str, token: int, now: float) -> None:
         self.master_of(ClusterLock(self, name).slot).saw(name, token, now)
@@ -487,7 +587,7 @@ class ClusterBackend(Backend):
     def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> InboxLoopCalls:
         inboxes = self._inboxes[client_id] = _Inboxes(client_id)
         forget = partial(self._inboxes.pop, client_id, None)
-        return InboxLoopCalls(self, threads, loop, inboxes, forget)
+        return _ClusterCalls(self, threads, loop, inboxes, forget)
 
     def inherit(self, parent: Backend) -> None:
         assert isinstance(parent, ClusterBackend)
@@ -552,6 +652,62 @@ class ClusterBackend(Backend):
     def forget_connections(self) -> None:
         for node in list(self._masters.values()):
             node.forget_connections()
+
+
+class _ClusterCalls(InboxLoopCalls):
+    """Learns which master has a lock before it chooses the threads that ask for it."""
+
+    _backend: ClusterBackend
+
+    async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+        if self._backend.server_of(claim.bound) is None:
+            slot, deadline = _bound(claim).slot, Deadline(timeout_seconds)
+            await self._in_thread(self._backend.master_of, slot, deadline)
+        return await super()._acquire(claim, join, timeout_seconds)
+
+
+class _HashOnly(RedisLock):
+    """A lock without its queue and its tombstones."""
+
+
+class _Asking:
+    """Connections that say ASKING before a call, so that a node serves a slot that it imports."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connections, name)
+
+    def converse(
+        self,
+        packed: bytes,
+        seconds: float,
+        now: float,
+        attempts: int = 1,
+        talk: Any = None,
+        *_: Any,
+    ) -> tuple[Any, int]:
+        both = partial(Wire.ask_lines, count=2)
+        replies, sent = self._connections.converse(
+            pack("ASKING") + packed, seconds, now, attempts, both
+        )
+        return (replies[1] if talk is None else replies[1:]), sent
+
+    def ask(self, packed: bytes, timeout_seconds: float) -> Any:
+        return self._connections.ask(packed, timeout_seconds, first=pack("ASKING"))
+
+
+def _asking(node: RedisBackend) -> RedisBackend:
+    """Return the node for one call with one key, in a slot that is half moved."""
+    made = copy.copy(node)
+    made.scripts = scripts_of(node.scripts.memory_seconds, keys=1)
+    made.connections = cast("Connections", _Asking(node.connections))
+    return made
+
+
+def _is_half_moved(error: BaseException) -> bool:
+    return type(error.__cause__).__name__ in ("AskError", "TryAgainError")
 
 
 def _bound(target: Claim | Hold) -> ClusterLock:

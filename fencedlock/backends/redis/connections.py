@@ -87,9 +87,21 @@ class Connections:
         self.on_switch: Callable[[], object] = _do_nothing
         """Called when the server turns out to be no longer the master."""
 
-    def ask(self, packed: bytes, timeout_seconds: float) -> Any:
-        """Send one packed command, and return its reply of any form. Raises BackendError."""
-        reply = self.converse(packed, timeout_seconds, now_seconds(), 1, self._ask)[0]
+    def ask(self, packed: bytes, timeout_seconds: float, first: bytes = b"") -> Any:
+        """Send one packed command, and return its reply of any form. Raises BackendError.
+
+        The command ``first`` is sent before it, on the same connection.
+        """
+
+        def talk(wire: Wire, packed: bytes) -> Any:
+            try:
+                if first:
+                    wire.ask(first)
+                return wire.ask(packed)
+            except self._connector.exceptions.ResponseError as error:
+                return error  # the connection stays in use
+
+        reply = self.converse(packed, timeout_seconds, now_seconds(), 1, talk)[0]
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
         return reply
@@ -139,16 +151,6 @@ class Connections:
         elif self._waiting or self._closed:
             self._attend()
         return reply
-
-    def _ask(self, wire: Wire, packed: bytes) -> Any:
-        """Do what :meth:`Wire.ask` does, but return an error that the server answered.
-
-        The connection stays in use after such an error.
-        """
-        try:
-            return wire.ask(packed)
-        except self._connector.exceptions.ResponseError as error:
-            return error
 
     def converse(  # noqa: C901, PLR0912 - spelt out, because each call runs it
         self,

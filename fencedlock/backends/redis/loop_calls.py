@@ -38,7 +38,7 @@ from fencedlock.core.backend import (
     SleepOn,
     Waiting,
 )
-from fencedlock.core.claims import Claim, Hold
+from fencedlock.core.claims import BoundLock, Claim, Hold
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import raised_by_handler
 
@@ -167,6 +167,9 @@ class RedisLoopCalls:
 
         packed = _lock_of(claim).pack_withdraw(claim)
         self._begin(packed, timeout_seconds, on_reply)
+
+    def threads_of(self, bound: BoundLock) -> Executor:  # noqa: ARG002
+        return self._threads
 
     async def drain(self, timeout_seconds: float) -> None:
         until = now_seconds() + timeout_seconds

@@ -36,9 +36,7 @@ class Script:
     It is called by its SHA-1. If the server has not loaded it, :func:`with_text` repeats the call.
     """
 
-    def __init__(
-        self, name: str, arguments: int, constants: Mapping[str, int], keys: int = KEYS
-    ) -> None:
+    def __init__(self, name: str, arguments: int, constants: Mapping[str, int], keys: int) -> None:
         self.text: str = re.sub(r"@(\w+)@", lambda match: str(constants[match[1]]), _read(name))
         self._keys = keys
         self._arguments = arguments
@@ -112,29 +110,29 @@ class Scripts:
     This is the least time for which the server remembers a lock's last token.
     """
 
-    def __init__(self, token_memory_seconds: float) -> None:
+    def __init__(self, token_memory_seconds: float, keys: int) -> None:
         self.memory_seconds: float = token_memory_seconds
         period_us = math.ceil(token_memory_seconds / 7 * 1e6)  # see lua/keys.lua
         constants = {"period_us": period_us, "memory_ms": math.ceil(8 * period_us / 1000)}
-        self.acquire: Script = Script("acquire", 6, constants)
+        self.acquire: Script = Script("acquire", 6, constants, keys)
         self.renew: Script = Script("renew", 6, constants, keys=1)
-        self.leave: Script = Script("release", 6, constants)
+        self.leave: Script = Script("release", 6, constants, keys)
         """Releases a hold that has a successor."""
-        self.release: Script = Script("release", 4, constants)
+        self.release: Script = Script("release", 4, constants, keys)
         self.lift: Script = Script("lift", 3, constants, keys=1)
-        self.withdraw: Script = Script("withdraw", 4, constants)
-        self.force_release: Script = Script("force_release", 2, constants)
-        self.inspect: Script = Script("inspect", 0, constants)
-        self.raise_floor: Script = Script("raise_floor", 1, constants)
+        self.withdraw: Script = Script("withdraw", 4, constants, keys)
+        self.force_release: Script = Script("force_release", 2, constants, keys)
+        self.inspect: Script = Script("inspect", 0, constants, keys)
+        self.raise_floor: Script = Script("raise_floor", 1, constants, keys)
         self.list: Script = Script("list", 3, constants, keys=0)
 
 
 _shared_scripts = lru_cache(maxsize=32)(Scripts)
 
 
-def scripts_of(token_memory_seconds: float | None = None) -> Scripts:
+def scripts_of(token_memory_seconds: float | None = None, keys: int = KEYS) -> Scripts:
     """Return the scripts for this setting. All clients of this process with it share them."""
-    return _shared_scripts(token_memory_seconds or TOKEN_MEMORY_SECONDS)
+    return _shared_scripts(token_memory_seconds or TOKEN_MEMORY_SECONDS, keys)
 
 
 _NEEDS_ENCODING = re.compile(r"[%{}\x00-\x1f\x7f-\x9f]")

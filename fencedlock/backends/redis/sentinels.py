@@ -62,6 +62,7 @@ class Sentinels:
             )
         self.service_name: str = pool.service_name
         self._clients = [_quick(each, package) for each in pool.sentinel_manager.sentinels]
+        self._forced_host = getattr(pool.sentinel_manager, "_force_master_ip", None)
         self._master: _Master | None = None
         self._anew_since: float | None = None
         """The local time since which most sentinels agree on an epoch that is too low."""
@@ -85,7 +86,8 @@ class Sentinels:
         knows the service.
         """
         self._watcher.start()
-        return self._ask_all(min(timeout_seconds, ASK_SECONDS)).address
+        host, port = self._ask_all(min(timeout_seconds, ASK_SECONDS)).address
+        return self._forced_host or host, port
 
     def close(self) -> None:
         """Listen no more."""

@@ -9,7 +9,6 @@ import pytest
 
 import fencedlock
 from fencedlock.errors import BackendUnavailableError
-from fencedlock.runtime.heartbeat import MAX_CLEANUPS
 from tests.conftest import Connect, NewProxy, eventually
 from tests.proxy import LOSE
 from tests.servers import RedisServer
@@ -17,21 +16,6 @@ from tests.servers import RedisServer
 
 def _never() -> float:
     return float("inf")
-
-
-def _fail(_timeout_seconds: float) -> None:
-    raise BackendUnavailableError("away")
-
-
-def test_so_many_are_kept_and_no_more(client: fencedlock.Client) -> None:
-    heartbeat = client._table.heartbeat
-    for _ in range(MAX_CLEANUPS + 200):
-        heartbeat.clean_up("a test", _fail, _never)
-        assert len(heartbeat._cleanups) <= MAX_CLEANUPS
-    done = threading.Event()
-    heartbeat._cleanups._cleanups.clear()
-    heartbeat.clean_up("a test", lambda _: done.set(), _never)
-    assert done.wait(20)
 
 
 def test_what_has_expired_is_not_sent(client: fencedlock.Client) -> None:
@@ -64,7 +48,7 @@ def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) 
 
     lock = client.RLock(name, ttl=0.6)
     lock.acquire()
-    for _ in range(MAX_CLEANUPS):
+    for _ in range(1000):
         client._table.heartbeat.clean_up("a test", cleanup, _never)
     until = time.monotonic() + 2.5
     while time.monotonic() < until:
@@ -73,7 +57,7 @@ def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) 
     assert undone >= (5 if server_is == "away" else 30), "cleanups starve"
     assert client._table.heartbeat._cleanups
     lock.release()
-    client._table.heartbeat._cleanups._cleanups.clear()
+    client._table.heartbeat._cleanups.take_all()
 
 
 def test_a_lock_is_kept_while_what_many_tries_left_is_undone(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import Any
 
 import pytest
@@ -18,6 +18,7 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock import ConfigurationError
 from fencedlock.cli import main
+from fencedlock.cli.doctor import examine
 from fencedlock.errors import BackendUnavailableError
 from tests.conftest import (
     Connect,
@@ -30,6 +31,7 @@ from tests.servers import (
     ClusterServer,
     RedisServer,
     free_port,
+    id_in_cluster,
     moving_slot,
     replicate_in_cluster,
 )
@@ -324,3 +326,88 @@ def test_a_cluster_that_is_away(connect: Connect) -> None:
 def test_a_cluster_has_no_databases(url: str, connect: Callable[..., Any]) -> None:
     with pytest.raises(ConfigurationError, match="a cluster has none but 0"):
         connect(url)
+
+
+@pytest.mark.parametrize("keys_have_moved", [False, True])
+def test_locks_work_in_a_slot_that_stays_half_moved(
+    keys_have_moved: bool, cluster: ClusterServer, connect: Connect, contender: NewContender
+) -> None:
+    client, source = connect(cluster.url), master_of_slot(cluster)
+    lock, other = client.FairLock("x"), contender("task", connect(cluster.url))
+    lock.acquire()
+    token = lock.token
+    with ExitStack() as stack:
+        if keys_have_moved:
+            stack.enter_context(moving_away(cluster))
+        else:
+            target = next(node for node in cluster.nodes if node is not source)
+            raw = stack.enter_context(source.node_client())
+            raw.execute_command("CLUSTER", "SETSLOT", SLOT, "MIGRATING", id_in_cluster(target))
+        assert not other.ask("acquire", "x", False)
+        assert not other.ask("acquire", "x", timeout=0.5)
+        other.tell("acquire", "x")
+        lock.renew()
+        assert client.inspect("x").token == int(token)
+        lock.release()
+        assert other.answer()
+        assert other.ask("token", "x") > token
+        assert any(f"slot {SLOT} is half moved" in text for _, text in examine(client))
+    assert not lock.acquire(False)
+
+
+def test_waiters_keep_their_order_when_the_slot_moves(
+    cluster: ClusterServer, connect: Connect, contender: NewContender
+) -> None:
+    client = connect(cluster.url)
+    first, second = contender("process", client), contender("thread", client)
+    with client.FairLock("x"):
+        queue_up(client, "x", first, second)
+        first.freeze()
+        with moving_away(cluster):
+            pass
+    holder = client.inspect("x").holder
+    first.thaw()
+    assert f"/{first.pid}/" in str(holder)
+    for waiter in (first, second):
+        assert waiter.answer()
+        waiter.ask("release", "x")
+
+
+def test_a_frozen_master_holds_up_neither_tasks_nor_closing_at_the_others(
+    cluster: ClusterServer, connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    for node in cluster.nodes:
+        with node.node_client() as raw:
+            raw.config_set("cluster-node-timeout", 600_000)
+    names = [f"n{number}" for number in range(90)]
+    silent = [name for name in names if key_slot(name.encode()) < 16384 // 3]
+    living = [name for name in names if name not in silent]
+    leaving, coming = connect(cluster.url), connect(cluster.url, ttl=600, socket_timeout=100)
+    locks = [leaving.RLock(name) for name in (*silent, *living)]
+    for lock in locks:
+        lock.acquire()
+    cluster.freeze()
+    leaving.close()
+    assert f"and {len(silent) - 1} more" in caplog.text
+
+    async def visit(name: str) -> None:
+        async with fencedlock.asyncio.Lock(name, client=coming).within(0):
+            pass
+
+    async def main() -> None:
+        stuck = asyncio.gather(*map(visit, silent), return_exceptions=True)
+        await asyncio.wait_for(asyncio.gather(*map(visit, living)), 30)
+        cluster.thaw()
+        await stuck
+
+    asyncio.run(main())
+
+
+def test_a_ready_client_prepares_our_connections_too(
+    cluster: ClusterServer, connect: Connect
+) -> None:
+    prepared: list[object] = []
+    with cluster.client(redis_connect_func=prepared.append) as ready:
+        prepared.clear()
+        connect(ready).ping()
+        assert len(prepared) >= len(cluster.nodes)

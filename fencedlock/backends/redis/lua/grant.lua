@@ -104,7 +104,7 @@ end
 -- the queue, or that has used grant or free, calls this at its end.
 local function settle(was)
   local more
-  if not was.changed and was.more == 'a' or call('EXISTS', waiters, withdrawn) > 0
+  if not queue or not was.changed and was.more == 'a' or call('EXISTS', waiters, withdrawn) > 0
     or was.changed and (was.abandoned == '1' or was.ahead_us > 0) then
     more = 'a'
   elseif call('EXISTS', queue) == 1 then

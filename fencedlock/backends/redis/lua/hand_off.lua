@@ -4,7 +4,8 @@
 -- A claim's id begins with its client's id and a slash. The client's inbox is the channel
 -- <inbox prefix><client id>.
 -- channels: 'alone inbox_prefix' in one string. alone is 0 if other servers pass messages on to those
--- who listen there (in a cluster), else 1.
+-- who listen there (in a cluster), else 1. It is 2 if the lock's slot has moved here during the hold,
+-- so that its waiters still listen at another node.
 local MAX_PLACES = 10000 -- one hand-off looks at no more places, so that loops are bounded
 local MAX_LOOKED_AT = 100 -- places, where one waiter is looked for that can be reached
 
@@ -40,6 +41,9 @@ end
 -- hear of a grant that was given to somebody else.
 -- In a cluster, the lock's slot may have moved here. So the waiter is asked to look.
 local function listens(channels, claim)
+  if string.sub(channels, 1, 1) == '2' then
+    return true
+  end
   local counts = redis.pcall('PUBSUB', 'NUMSUB', string.sub(channels, 3) .. string.match(claim, '^[^/]*'))
   if counts[2] == 0 and string.sub(channels, 1, 1) == '0' then
     ask_to_look(channels, claim)

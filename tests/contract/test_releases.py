@@ -1,0 +1,77 @@
+"""No release is dropped, however many there are, and however long the server is away."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+import pytest
+
+import fencedlock.asyncio
+from fencedlock.clock import now_seconds
+from fencedlock.runtime import lifecycle
+from tests.conftest import Connect, eventually, is_free
+from tests.proxy import LOSE
+from tests.servers import LockServer
+
+
+@pytest.mark.slow
+def test_many_releases_in_an_outage(
+    backend: LockServer, client: fencedlock.Client, connect: Connect, proxy: Any, name: str
+) -> None:
+    wire = proxy(backend)
+    remote = connect(wire.url, ttl=600, socket_timeout=2)
+    locks = [fencedlock.asyncio.Lock(f"{name}/{number}", client=remote) for number in range(1100)]
+
+    async def take() -> None:
+        for lock in locks:
+            await lock.acquire()
+
+    asyncio.run(take())
+    wire.rule = lambda request: LOSE
+    for lock in locks:
+        lock.release()
+    wire.rule = lambda request: None
+    eventually(lambda: not remote._table.heartbeat._cleanups)
+    eventually(lambda: not list(client.locks(name)))
+
+
+def test_closing_goes_on_while_releases_are_answered(
+    backend: LockServer,
+    client: fencedlock.Client,
+    connect: Connect,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    leaving = connect(backend.url)
+    locks = [leaving.RLock(f"{name}/{number}") for number in range(301)]
+    for lock in locks:
+        lock.acquire()
+    release_some, delays = leaving._table.backend.release_some, [0.7] * 4
+
+    def slowly(*arguments: Any) -> int:
+        time.sleep(delays.pop() if delays else 0)
+        return release_some(*arguments)
+
+    monkeypatch.setattr(lifecycle, "CLOSE_SECONDS", 2.0)
+    monkeypatch.setattr(leaving._table.backend, "release_some", slowly)
+    leaving.close()
+    assert not list(client.locks(name))
+    first = client.RLock(locks[0].name)
+    with first:
+        assert not first.abandoned
+
+
+@pytest.mark.not_on_quorum
+def test_a_release_ends_the_lock_delay_after_an_outage_longer_than_the_lease(
+    backend: LockServer, client: fencedlock.Client, connect: Connect, proxy: Any, name: str
+) -> None:
+    wire = proxy(backend)
+    lock = connect(wire.url, ttl=2, lock_delay=600).RLock(name)
+    with lock:
+        wire.rule = lambda request: LOSE
+    back_at = now_seconds() + 2.5
+    eventually(lambda: now_seconds() > back_at)
+    wire.rule = lambda request: None
+    eventually(lambda: is_free(client, name), 20)
