@@ -14,7 +14,7 @@ from fencedlock.backends.urls import without_password
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import BackendFactory, LockInfo
 from fencedlock.core.checks import checked_name
-from fencedlock.errors import ConfigurationError
+from fencedlock.errors import BackendError, ConfigurationError
 from fencedlock.locks import FairLock as _FairLock
 from fencedlock.locks import Lock as _Lock
 from fencedlock.locks import RLock as _RLock
@@ -197,7 +197,13 @@ class Client:
                 if name in seen:
                     continue
                 seen.add(name)
-                info = self.inspect(name)
+                try:
+                    info = self.inspect(name)
+                except (BackendError, ConfigurationError) as error:
+                    if self.closed or type(error) not in (BackendError, ConfigurationError):
+                        raise
+                    logger.warning("ignored a key of the namespace that is no lock: %s", error)
+                    continue
                 if info.locked or info.waiters:
                     yield info
                 become_own()

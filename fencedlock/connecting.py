@@ -99,7 +99,7 @@ def connect(target: Any, **settings: Unpack[Settings]) -> Client:
     - ``on_at_risk``: is called as ``on_at_risk(lock, remaining)`` when a beat for a held lock was
       not answered. ``remaining`` is the number of seconds until the lease ends. Begin no new work.
     - ``on_safe``: is called as ``on_safe(lock)`` when beats are answered again after that.
-      These three are called on a thread of their own, one after another.
+      These three are called on background threads, those of one lock one after another.
     - ``socket_timeout``: for how many seconds one request waits for its answer, 5 by default. A
       request about a short lease waits at most 0.3 of that lease.
     - ``token_memory``: for how many seconds at least a Redis server remembers the last token of a

@@ -171,7 +171,6 @@ class LockTable(ClientState):
             session.close_from_outside(min(SESSION_SECONDS, deadline.left()))
         self.heartbeat.stop(deadline)
         self.backend.close(deadline.left())
-        self.calls.close()
         self._ended = True
 
     def _take_away(self, hold: Hold) -> bool:

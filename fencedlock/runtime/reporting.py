@@ -6,12 +6,11 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future
-from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from fencedlock.clock import Deadline, now_seconds
 from fencedlock.core.backend import ClaimAnswer, LockInfo, Waiting
-from fencedlock.core.claims import Claim
+from fencedlock.core.claims import Claim, Hold
 from fencedlock.core.waiting import SLOW_SECONDS
 from fencedlock.errors import BackendUnavailableError, ConfigurationError, FencedLockError
 from fencedlock.runtime.threads import Worker
@@ -104,45 +103,53 @@ class _ThisThread(threading.local):
 callback_thread: _ThisThread = _ThisThread()
 
 
+MAX_CALLBACK_THREADS = 64
+
+
 class Calls:
-    """A queue of calls of such functions, in order, and the thread that makes them."""
+    """Makes the calls of such functions: those of one lock in order, and others beside them."""
 
     def __init__(self) -> None:
-        self._queue: SimpleQueue[tuple[str, str, Callable[[], object]] | None] = SimpleQueue()
-        self._worker = Worker(self._run, "fencedlock-callbacks")
+        self._mutex = Hold.changing  # callers of add() have it, so there is no second one to order
+        self._by_lock: dict[str, list[tuple[str, Callable[[], object]]]] = {}
+        """The calls that have not begun, by the name of their lock."""
+        self._busy: dict[Worker, str | None] = {}
+        """Maps each thread to the name of the lock whose calls it makes."""
 
     def add(self, kind: str, name: str, what: str, call: Callable[[], object]) -> None:
-        """Have the call made on the thread.
+        """Have the call made on a thread.
 
         If no thread can be started, the log tells ``what`` has happened to the lock of this name.
         """
-        self._queue.put((kind, name, call))
+        worker: Worker = Worker(lambda: self._run(worker), "fencedlock-callbacks")
         try:
-            self._worker.start()
+            with self._mutex:
+                self._by_lock.setdefault(name, []).append((kind, call))
+                if name not in self._busy.values() and len(self._busy) < MAX_CALLBACK_THREADS:
+                    worker.start()
+                    self._busy.setdefault(worker)
         except RuntimeError as error:
-            logger.error(  # noqa: TRY400 - a traceback would not help here
-                "%s of lock %r was not called, because no thread can be started (%s); %s",
-                kind,
-                name,
-                error,
-                what,
-            )
-
-    def close(self) -> None:
-        """End the thread after it has made all calls in the queue."""
-        self._queue.put(None)
+            text = "%s of lock %r was not called, because no thread can be started (%s); %s"
+            logger.error(text, kind, name, error, what)  # noqa: TRY400 - a traceback tells nothing
 
     def wait(self, deadline: Deadline) -> None:
-        """Wait until the thread has ended, if it was started."""
-        self._worker.wait(deadline.left())
+        """Wait until all calls have been made."""
+        for worker in list(self._busy):
+            worker.wait(deadline.left())
 
-    def _run(self) -> None:
+    def _run(self, worker: Worker) -> None:
         callback_thread.makes_calls = True
-        while (item := self._queue.get()) is not None:
-            kind, name, call = item
-            try:
-                call()
-            except BaseException:  # sys.exit() must not end the calls for other locks
-                logger.exception("%s of lock %r failed", kind, name)
-            # Otherwise the lock would stay alive until the next call.
-            item = call = None  # type: ignore[assignment]
+        while True:
+            with self._mutex:
+                self._busy[worker] = None
+                busy = set(self._busy.values())
+                name = next((each for each in self._by_lock if each not in busy), None)
+                if name is None:
+                    del self._busy[worker]
+                    return
+                self._busy[worker], calls = name, self._by_lock.pop(name)
+            for kind, call in calls:
+                try:
+                    call()
+                except BaseException:  # sys.exit() must not end the other calls
+                    logger.exception("%s of lock %r failed", kind, name)

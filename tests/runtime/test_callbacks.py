@@ -7,6 +7,7 @@ import asyncio
 import gc
 import logging
 import threading
+from functools import partial
 from typing import Any
 
 import pytest
@@ -21,33 +22,20 @@ from tests.conftest import Connect, NewRedis, eventually
 from tests.servers import RedisServer
 
 
-def test_callbacks_of_one_client_come_in_order_on_one_thread(
-    server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
-) -> None:
-    told: list[tuple[str, int]] = []
-    go = threading.Event()
+def test_a_slow_callback_delays_only_those_of_its_own_lock() -> None:
+    calls, go, told = Calls(), threading.Event(), list[str]()
 
-    def on_lost(lock: fencedlock.RLock, reason: str) -> None:
-        go.wait(20)
-        told.append((lock.name, threading.get_ident()))
-        if len(told) == 3:
-            raise RuntimeError("a callback that fails")
+    def fail_slowly() -> None:
+        go.wait(100)
+        raise RuntimeError("a callback that fails")
 
-    mine = connect(server.url, ttl=10, on_lost=on_lost)
-    locks = [mine.RLock(f"{name}/{number}") for number in range(6)]
-    for lock in locks:
-        lock.acquire()
-    for lock in locks:
-        assert client.force_release(lock.name) is not None
-        with pytest.raises(fencedlock.LockLostError):
-            lock.renew()  # the server's answer shows the loss
+    calls.add("on_at_risk", "slow", "", fail_slowly)
+    for name in ("slow", *map(str, range(200))):
+        calls.add("on_lost", name, "", partial(told.append, name))
+    eventually(lambda: len(told) >= 200)
+    assert "slow" not in told
     go.set()
-    eventually(lambda: len(told) == len(locks))
-    assert [each for each, _ in told] == [lock.name for lock in locks]
-    assert len({thread for _, thread in told}) == 1
-    for lock in locks:
-        with pytest.raises(fencedlock.LockLostError):
-            lock.release()
+    eventually(lambda: told[-1] == "slow")
 
 
 def test_a_loss_is_logged_where_no_thread_can_be_started(
@@ -66,7 +54,6 @@ def test_a_loss_is_logged_where_no_thread_can_be_started(
         calls.add("on_lost", name, "somebody else has it", told.set)
     assert name in caplog.text
     assert "somebody else has it" in caplog.text
-    calls.close()
 
 
 @pytest.mark.parametrize("closes", ["before", "beside", "after"])

@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
 from fencedlock.backends.etcd.grpc_process import (
@@ -176,6 +177,7 @@ class Connections:
         self._gate = Gate()
         self._streams: dict[Any, int] = {}
         """Maps each open stream to its endpoint."""
+        self._proxies: set[int] = set()
         self._forks = 0
         forkables.add(self)
         raise_if_patched_too_late()
@@ -232,10 +234,7 @@ class Connections:
             asked_at = now_seconds()
             give_up_at = asked_at + seconds
             before = self._answer(index, RANGE, probe, seconds)
-            # The method takes a stream. A stream of one request has one answer, so the method is
-            # called like any other. This avoids the threads that gRPC starts for streams, which an
-            # interrupt could leave half started.
-            lasts = self._answer(index, LEASE_KEEP_ALIVE, request, _rest(give_up_at)).TTL
+            lasts = self._renewed_seconds(index, request, give_up_at)
             found = None
             if lasts:
                 try:
@@ -246,6 +245,29 @@ class Connections:
 
         renewal: Renewal = self._try_all(attempt, timeout_seconds, 1)[0]
         return renewal
+
+    def _renewed_seconds(self, index: int, request: Any, give_up_at: float) -> int:
+        """Send a LeaseKeepAliveRequest, and return the new term. Raises gRPC's errors.
+
+        The method takes a stream. It is called like any other if possible, because gRPC starts a
+        thread for a stream. But etcd's grpc-proxy cancels a stream whose requests have ended.
+        """
+        if index not in self._proxies:
+            try:
+                return int(self._answer(index, LEASE_KEEP_ALIVE, request, _rest(give_up_at)).TTL)
+            except self._grpc.RpcError as error:
+                if error.details() != "context canceled":
+                    raise
+                self._proxies.add(index)
+        requests: SimpleQueue[bytes | None] = SimpleQueue()
+        requests.put(request.SerializeToString())
+        with self._mutex:
+            call = self._channel(index).stream_stream(LEASE_KEEP_ALIVE.path)
+        try:
+            replies = call(iter(requests.get, None), _rest(give_up_at), self._metadata())
+            return int(LEASE_KEEP_ALIVE.response.FromString(next(replies, b"")).TTL)
+        finally:
+            requests.put(None)
 
     def read_with_leases(
         self, look: Any, leases_of: Callable[[Any], Iterable[int]], timeout_seconds: float
@@ -447,7 +469,9 @@ class Connections:
     @staticmethod
     def _token_expired(error: Any) -> bool:
         details = error.details() or ""
-        return "invalid auth token" in details or "revision of auth store is old" in details
+        return bool(
+            re.search("invalid auth token|revision (of auth store|in header) is old", details)
+        )
 
     # --- errors
 

@@ -38,8 +38,8 @@ class _Watch:
 
     __slots__ = ("id", "keys", "queue")
 
-    def __init__(self, watch_id: int, keys: LockKeys) -> None:
-        self.id: int = watch_id
+    def __init__(self, keys: LockKeys) -> None:
+        self.id: int = 0
         self.keys: LockKeys = keys
         self.queue: LockQueue = LockQueue()
 
@@ -63,7 +63,7 @@ class Inbox:
         self._mutex = make_mutex()
         self._watches: dict[bytes, _Watch] = {}
         self._by_id: dict[int, _Watch] = {}
-        self._last_id = 0
+        self._ids = itertools.count()
         self._due: dict[bytes, float] = {}
         self._requests: SimpleQueue[Any] | None = None
         """The requests that the open stream sends; None while no stream is open."""
@@ -99,10 +99,7 @@ class Inbox:
         with self._mutex:
             watch = self._watches.get(keys.queue)
             if watch is None:
-                self._last_id += 1
-                watch = self._watches[keys.queue] = self._by_id[self._last_id] = _Watch(
-                    self._last_id, keys
-                )
+                watch = self._watches[keys.queue] = _Watch(keys)
                 self._send(self._create_request(watch))
             watch.queue.wait(claim_id)
             watch.queue.heard_of_hold(held_since)
@@ -200,8 +197,10 @@ class Inbox:
         if self._requests is not None:
             self._requests.put(request)
 
-    @staticmethod
-    def _create_request(watch: _Watch) -> Any:
+    def _create_request(self, watch: _Watch) -> Any:
+        # etcd's grpc-proxy ignores our ids, and counts the watches of each stream from 0. So do we.
+        watch.id = next(self._ids)
+        self._by_id[watch.id] = watch
         known = messages()
         create = known.WatchCreateRequest(
             key=watch.keys.holder, range_end=watch.keys.left_end, watch_id=watch.id
@@ -237,6 +236,7 @@ class Inbox:
     def _read_until_cut(self) -> None:
         requests: SimpleQueue[Any] = SimpleQueue()
         with self._mutex:
+            self._by_id, self._ids = {}, itertools.count()
             for watch in self._watches.values():
                 requests.put(self._create_request(watch))
             self._requests = requests

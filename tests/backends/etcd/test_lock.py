@@ -6,7 +6,9 @@ import contextlib
 import os
 import threading
 import time
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,10 +19,11 @@ from fencedlock.backends.etcd.leases import ticket_of
 from fencedlock.backends.etcd.lock import EtcdLock
 from fencedlock.backends.etcd.messages import lock_keys, messages
 from fencedlock.clock import now_seconds
-from tests.conftest import Connect, NewContender, NewEtcd, eventually
+from tests.conftest import Connect, NewContender, NewEtcd, eventually, queue_up
 from tests.contenders import visit
-from tests.etcd_servers import EtcdServer
+from tests.etcd_servers import EtcdServer, find_etcd
 from tests.proxy import HOLD
+from tests.servers import free_port, start_server
 
 M = messages()
 
@@ -554,3 +557,41 @@ def test_nobody_is_passed_over_between_two_streams_of_events(
         again.set()
     waiter.join(60)
     assert not waiter.is_alive()
+
+
+def test_foreign_keys_hide_no_lock(etcd_server: EtcdServer, connect: Connect) -> None:
+    client = connect(etcd_server.url, namespace="foreign")
+    for key in ("/holder", "/queue/1", "a/holder"):
+        etcd_server.ctl("put", f"foreign/locks/{key}", "nonsense")
+    with client.RLock("x"):
+        assert [info.name for info in client.locks()] == ["x"]
+
+
+@pytest.mark.parametrize("words", ["revision of auth store is old", "revision in header is old"])
+def test_a_login_is_old_in_the_words_of_each_version(words: str) -> None:
+    assert calls.Connections._token_expired(SimpleNamespace(details=lambda: f"auth: {words}"))
+
+
+def test_behind_a_grpc_proxy(
+    etcd_server: EtcdServer, connect: Connect, contender: NewContender, tmp_path: Path, name: str
+) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    command = [find_etcd(etcd_server.kind), "grpc-proxy", "start", f"--data-dir={tmp_path}"]
+    command += [f"--endpoints={etcd_server.endpoint}", f"--listen-addr={address}"]
+    with start_server(command, tmp_path / "log") as process:
+        try:
+            client = connect(f"etcd://{address}")
+            backend: Any = client._table.backend
+            other = contender("thread", client)
+            for lock in (client.FairLock(f"{name}/{number}") for number in range(2)):
+                with lock:
+                    lock.renew()
+                    queue_up(client, lock.name, other)
+                    eventually(
+                        partial(backend.inbox.follows, backend.bind_lock(lock.name).keys), 20
+                    )
+                assert other.answer(20)
+                other.ask("release", lock.name)
+            client.close()
+        finally:
+            process.kill()
