@@ -48,6 +48,7 @@ from fencedlock.runtime.holding import (
     tell_safe,
 )
 from fencedlock.runtime.owners import Owner, new_claim_id
+from fencedlock.runtime.takeover import holder_has_ended, take_over
 
 _NEVER = float("inf")
 
@@ -63,7 +64,7 @@ async def acquire(
     """
     state = settings.state
     state.raise_if_closed()
-    patient = timeout_seconds > 0
+    patient, ended = timeout_seconds > 0, ""
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     while True:
         session = session_of(state)
@@ -111,7 +112,10 @@ async def acquire(
             _give_up(session, claim)
             raise
         if grant is None and (detached or not claim.spent or now_seconds() >= deadline):
-            return False
+            if claim.rival == ended or not holder_has_ended(state, claim):
+                return False
+            await session.in_thread(claim.bound, take_over, state, claim.bound)
+            ended, patient = claim.rival, False
         # The client was closed, or the grant lapsed on its way. In the second case, ask anew.
         raise_if_client_closed(state, claim.bound.name)
 
@@ -145,6 +149,7 @@ async def _ask_and_sleep(
             raise_if_held_by_thread_of_loop(resource)
         except WouldDeadlockError:
             return False  # the task is told by _wait
+        state.heartbeat.watch_soon()
         wakeup.end(future, min(claim.first_beat_at, claim.recheck_at, deadline) - now_seconds())
         return True
 
@@ -196,6 +201,8 @@ async def _wait(
         raise_if_held_by_thread_of_loop(resource)
     claim.wakeup = wakeup = TaskWakeup(session)
     state.claims[claim.id] = claim
+    if claim.patient:
+        state.heartbeat.watch_soon()
     steps = wait_for_grant(
         claim,
         outcome,

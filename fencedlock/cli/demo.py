@@ -114,7 +114,7 @@ def _tell_story(workers: _Workers) -> bool:
     next_token = workers.pause(killed)
     _say(f"Process {workers.kill(killed)} holds the lock, and is killed.")
     workers.wait_for_updates(after=next_token)
-    _say("Its lease has ended, and the others go on.")
+    _say("The others take the lock over, and go on.")
 
     workers.stop(others)
     os.kill(pid, signal.SIGCONT)

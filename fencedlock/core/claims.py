@@ -209,6 +209,8 @@ class Claim:
     """
     recheck_at: float = 0.0
     """The local time at which the lease of the present holder ends unless it is renewed."""
+    rival: str = ""
+    """The id of the claim that held the lock when the server last told that."""
     detached: str = ""
     """The name on the server of the detached hold that is asked for. Empty if the lock is."""
     notification: tuple[int, bool] | None = None
@@ -268,6 +270,7 @@ class Claim:
         A notification that came before this answer is taken into account now.
         """
         asked_at, issued, self.recheck_at = answer.asked_at, answer.issued, answer.recheck_at
+        self.rival = answer.owner or self.rival
         if self.issued is None or issued > self.issued:
             self.issued = issued
         self.alive_until = max(self.alive_until, asked_at + self.span_seconds * COUNTED_SHARE)

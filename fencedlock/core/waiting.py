@@ -130,7 +130,7 @@ def wait_for_grant(  # noqa: C901, PLR0912, PLR0915 - one branch for each outcom
             claim.granted(outcome)
             return claim.grant
         elif isinstance(outcome, Busy):
-            failing_since = None
+            failing_since, claim.rival = None, outcome.owner
             claim.may_exist = claim.ticket.unanswered or claim.issued is not None
             if not claim.patient or now_seconds() >= deadline:
                 return None

@@ -51,6 +51,7 @@ from fencedlock.runtime.owners import (
 )
 from fencedlock.runtime.process import CopiedProcessError, become_own, own
 from fencedlock.runtime.reporting import callback_thread, log_long_wait
+from fencedlock.runtime.takeover import holder_has_ended, take_over
 
 WITHDRAW_SECONDS = 0.25
 """How long a caller that gives up waits for the withdrawal. It goes on in the background then."""
@@ -77,7 +78,7 @@ _NEVER = float("inf")
 _RELEASED = LeaseState.RELEASED
 
 
-def acquire(
+def acquire(  # noqa: C901 - one loop with all ways out
     settings: HandleSettings,
     owner: Owner,
     timeout_seconds: float,
@@ -94,7 +95,7 @@ def acquire(
         raise_if_ended(state, settings.resource.name, None)
     elif state.closed:
         state.raise_if_closed()
-    patient = timeout_seconds > 0
+    patient, ended = timeout_seconds > 0, ""
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     if cancel is not None:
         cancel.raise_if_cancelled(settings.resource.name)
@@ -133,7 +134,10 @@ def acquire(
             give_up(state, claim, reachable=not isinstance(error, BackendUnavailableError))
             raise
         if grant is None and (detached or not claim.spent or now_seconds() >= deadline):
-            return False
+            if claim.rival == ended or not holder_has_ended(state, claim):
+                return False
+            take_over(state, claim.bound)
+            ended, patient = claim.rival, False
         # The client was closed, or the grant lapsed on its way. In the second case, ask anew.
         raise_if_ended(state, settings.resource.name, cancel)
 
@@ -216,6 +220,8 @@ def _wait(
         return None
     if claim.patient and settings.resource.holds and not claim.detached:
         raise_if_deadlocked(settings.resource, claim.owner)
+    if claim.patient:
+        settings.state.heartbeat.watch_soon()
     return ThreadWait(settings.state, claim, deadline, cancel).for_grant(outcome)
 
 

@@ -83,6 +83,8 @@ class ClientState:
             partial(_call, weakref.WeakMethod(self._switched)),
             partial(_call, weakref.WeakMethod(self.maintain_by)),
         )
+        self.takes_over: bool = "_" in self.client_id and not self.backend.lock_delay_seconds
+        """True if the client frees the locks of processes that it sees have ended."""
         self.claims: dict[str, Claim] = {}
         """The claims by their ids that a message may come for."""
         self.calls: Calls = Calls()

@@ -7,6 +7,7 @@ the abandoning of lost holds.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Hashable
 from contextlib import suppress
@@ -29,6 +30,7 @@ from fencedlock.runtime.holding import (
     report_owner_ended,
 )
 from fencedlock.runtime.owners import Dropped
+from fencedlock.runtime.takeover import LOOK_SECONDS, Watch
 from fencedlock.runtime.threads import Worker, interpreter_ends
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -80,6 +82,8 @@ class Heartbeat:
         self._untold: dict[Hold, float] = {}
         """The holds whose depth the server may have to learn, with the local time for that."""
         self._cleanups = Cleanups()
+        self._watch = Watch(state)
+        self._watch_at = float("inf")
         self._wake_at = float("inf")
         self._mailbox: SimpleQueue[list[Hold] | Deadline | Dropped | None] = SimpleQueue()
         self.dropped: Callable[[Dropped], None] = self._mailbox.put
@@ -136,6 +140,12 @@ class Heartbeat:
     def holds(self) -> list[Hold]:
         """Return all holds that get beats. The caller has the mutex of the client, or is alone."""
         return [target for target in self._schedules.targets() if isinstance(target, Hold)]
+
+    def watch_soon(self) -> None:
+        """Look soon whether the holders still live for which claims wait."""
+        if self._watch_at == math.inf and self._state.takes_over:
+            self._watch_at = at = now_seconds() + LOOK_SECONDS
+            self.wake_by(at)
 
     def wake_by(self, at: float) -> None:
         """Be awake at this local time, because the backend has something to do."""
@@ -247,6 +257,10 @@ class Heartbeat:
                 for session in list(self._state.sessions.values()):
                     session.close_if_ended()
                 maintain_at = self._state.backend.maintain(now_seconds())
+                if now >= self._watch_at:
+                    self._watch_at = float("inf")  # first, because a claim may begin to wait now
+                    look_at = self._watch.look(now_seconds(), self._spare_seconds)
+                    self._watch_at = min(look_at, self._watch_at)
             except BaseException:
                 # Signal handlers do not run in this thread, so even SystemExit is not meant for it.
                 logger.exception("unexpected error in the heartbeat, which goes on")
@@ -282,7 +296,7 @@ class Heartbeat:
     def _next_due(self, maintain_at: float | None, planned_at: float) -> float:
         """Return the local time at which the thread has to wake."""
         untold_at = min(list(self._untold.values()), default=float("inf"))
-        due = min(self._schedules.next_due(), self._cleanups.due, untold_at)
+        due = min(self._schedules.next_due(), self._cleanups.due, untold_at, self._watch_at)
         if maintain_at is not None:
             due = min(due, maintain_at)
         if planned_at > now_seconds():

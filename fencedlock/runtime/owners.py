@@ -20,6 +20,7 @@ from typing import Any
 from fencedlock.core.claims import Hold
 from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.process import in_child
+from fencedlock.runtime.takeover import identity
 
 MAX_TASK_NAME = 40
 """The number of characters of a task's name that others are told."""
@@ -251,11 +252,11 @@ def acting_for(owner: Owner) -> Iterator[None]:
 
 
 def new_client_id() -> str:
-    """Return a new client id: 64 random bits in hexadecimal.
+    """Return a new client id: 64 random bits in hexadecimal, and the identity of the process.
 
     The ids of the claims of the client begin with it.
     """
-    return secrets.token_hex(8)
+    return secrets.token_hex(8) + identity()
 
 
 def new_claim_id(client_id: str, owner_id: int) -> str:

@@ -147,8 +147,9 @@ class EtcdLock:
             return self._granted(
                 claim, ticket, state.holder.create_revision, state.floors, abandoned=abandoned
             )
+        claim.rival = "" if state.holder is None else claim_of_holder(state.holder.value)
         if not join:
-            return Busy()
+            return Busy(claim.rival)
         line, joined = answer.responses[1].response_range, answer.responses[2].response_txn
         if joined.succeeded:
             ticket.place, ticket.since = answer.header.revision, now_seconds()

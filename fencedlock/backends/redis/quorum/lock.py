@@ -203,12 +203,12 @@ class QuorumLock:
                 standing = ballot.standing(now)
                 again_at = ballot.doubtful_until(now) or self._settle(claim, standing, results, now)
             if join:
-                return Waiting(asked_at, 0, again_at)
+                return Waiting(asked_at, 0, again_at, ballot.rival)
             # Other claims may be about to end, like one that was released a moment ago.
             if ballot.is_outvoted(now) or again_at >= give_up_at:
                 break
             time.sleep(max(0.0, min(again_at - now, SPLIT_SECONDS)))
-        return Busy()
+        return Busy(ballot.rival)
 
     def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[Any]:
         """Ask all servers that have not granted the lock to this claim."""

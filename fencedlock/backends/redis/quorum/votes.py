@@ -164,6 +164,12 @@ class Ballot:
         return key_of(self.votes[0].claim.id)
 
     @property
+    def rival(self) -> str:
+        """The other claim that the most servers have named. Empty if none has."""
+        named = [id_of_whole(vote.rival) for vote in self.votes if vote.rival]
+        return max(named, key=named.count, default="")
+
+    @property
     def majority(self) -> int:
         """The number of servers that decide."""
         return len(self.votes) // 2 + 1

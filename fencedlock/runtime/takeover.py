@@ -1,0 +1,167 @@
+"""Frees the lock of a process on this host that has ended, without waiting for its lease.
+
+The id of each claim names its process. A waiter asks the server once who is before it, and from
+then on only looks whether these processes still exist. Decision 17 has the reasons.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from fencedlock.clock import Deadline
+from fencedlock.core.claims import BoundLock, Claim
+from fencedlock.errors import FencedLockError
+from fencedlock.runtime.interrupts import raise_if_handlers
+from fencedlock.runtime.reporting import logger
+
+if TYPE_CHECKING:
+    from fencedlock.runtime.client_state import ClientState
+
+LOOK_SECONDS = 0.05
+"""The interval at which the processes before a waiting claim are looked at."""
+
+ASK_SECONDS = 0.5
+"""How long the server has to say who holds a lock, and to free it."""
+
+
+def holder_has_ended(state: ClientState, claim: Claim) -> bool:
+    """Return True if the server has told the claim of a holder whose process has ended."""
+    holder = neighbour_of(claim.rival, state.client_id)
+    return holder is not None and state.takes_over and holder.has_ended()
+
+
+def take_over(
+    state: ClientState, bound: BoundLock, timeout_seconds: float = ASK_SECONDS
+) -> set[Neighbour] | None:
+    """Free the lock if the process of its holder has ended.
+
+    Return the processes that may hold it now or later, or None if the server does not answer.
+    """
+    try:
+        info = bound.inspect(timeout_seconds)
+        holder = neighbour_of(info.owner or "", state.client_id)
+        found = {neighbour_of(waiter.owner, state.client_id) for waiter in info.waiters}
+        if holder is None or info.token is None or not holder.has_ended():
+            found.add(holder)
+        elif bound.force_release(info.token, timeout_seconds):
+            text = "lock %r was taken from %s, token %d, because that process has ended"
+            logger.warning(text, bound.name, info.holder, info.token)
+    except FencedLockError:
+        return None
+    return {each for each in found if each is not None}
+
+
+class Watch:
+    """Looks after the oldest waiting claim of each lock of a client. The heartbeat calls it."""
+
+    def __init__(self, state: ClientState) -> None:
+        self._state = state
+        self._before: dict[Claim, set[Neighbour] | None] = {}
+        """The processes that may get the lock before a claim. None until the server was asked."""
+        self._pause_until: dict[object, float] = {}
+
+    def look(self, now: float, spare_seconds: Callable[[], float]) -> float:
+        """Free what has to be freed. Return the local time of the next call, or infinity."""
+        state, known, turn = self._state, self._before, Deadline(LOOK_SECONDS)
+        claims = list(state.claims.values())
+        oldest = {claim.bound: claim for claim in reversed(claims) if claim.issued is not None}
+        self._before = {claim: known.get(claim) for claim in oldest.values()}
+        ended = {each for each in set().union(*filter(None, known.values())) if each.has_ended()}
+        for claim, before in self._before.items():
+            # Most waits are over before their second look, and cost no question.
+            is_due = claim in known if before is None else before & ended
+            server = state.backend.server_of(claim.bound)
+            may_ask = turn.left() and now >= self._pause_until.get(server, 0.0)
+            if may_ask and (is_due or holder_has_ended(state, claim)):
+                claim.rival = ""
+                found = take_over(state, claim.bound, min(ASK_SECONDS, spare_seconds() / 2))
+                self._before[claim] = None if found is None else found - ended
+                if found is None:
+                    self._pause_until[server] = now + 4 * ASK_SECONDS
+        return now + LOOK_SECONDS * max(1, len(claims) / 500) if claims else float("inf")
+
+
+def identity() -> str:
+    """Return by what other processes of this host can see that this one has ended.
+
+    It is ``_place_pid_start``, or empty if the system does not tell that. Only Linux does.
+    """
+    try:
+        return f"_{_place()}_{os.getpid()}_{int(_status(os.getpid())[_START])}"
+    except (OSError, LookupError, ValueError) as error:
+        raise_if_handlers(error)
+        return ""
+
+
+def neighbour_of(claim_id: str, client_id: str) -> Neighbour | None:
+    """Return the process of a claim, if it is another one than the client's, in the same place."""
+    theirs, ours = _IDENTITY.match(claim_id), _IDENTITY.match(client_id)
+    if theirs is None or ours is None or theirs[1] != ours[1] or theirs.groups() == ours.groups():
+        return None
+    return Neighbour(theirs[1], int(theirs[2]), int(theirs[3]))
+
+
+class Neighbour(NamedTuple):
+    """A process whose id means the same to it and to us."""
+
+    place: str
+    pid: int
+    start: int
+    """When it began, in ticks since the boot. A later process may get the same id."""
+
+    def has_ended(self) -> bool:
+        """Return True only if that is certain."""
+        try:
+            # The place is read again, because this machine may be a resumed copy by now.
+            return not self._exists() and _place() == self.place
+        except (OSError, LookupError, ValueError) as error:
+            raise_if_handlers(error)
+            return False
+
+    def _exists(self) -> bool:
+        try:
+            with suppress(PermissionError):
+                os.kill(self.pid, 0)  # /proc may hide the processes of other users
+        except ProcessLookupError:
+            return False
+        status = _status(self.pid)
+        is_zombie = status[_STATE] == b"Z" and int(status[_THREADS]) <= 1
+        return int(status[_START]) == self.start and not is_zombie
+
+
+_IDENTITY = re.compile(r"[0-9a-f]+_([0-9a-f]+)_(\d{1,9})_(\d+)")
+_STATE, _THREADS, _START = 0, 17, 19
+"""Fields of ``/proc/PID/stat`` after the name of the program: see proc(5)."""
+
+
+def _read(path: str) -> bytes:
+    descriptor = os.open(path, os.O_RDONLY)  # a file object would warn after an interrupt
+    try:
+        return os.read(descriptor, 1 << 18)
+    finally:
+        os.close(descriptor)
+
+
+def _status(pid: int) -> list[bytes]:
+    return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+
+
+def _place() -> str:
+    """Return a digest of the host, its boot, and the namespaces of process ids and of time."""
+    if int(Path("/proc/self").readlink().name) != os.getpid():
+        raise LookupError("/proc is that of another namespace")
+    time_namespace = Path("/proc/self/ns/time")
+    parts = (
+        os.uname().nodename,
+        _read("/proc/sys/kernel/random/boot_id"),
+        _read("/proc/stat").partition(b"btime")[2].split()[0],
+        Path("/proc/self/ns/pid").stat().st_ino,
+        time_namespace.exists() and time_namespace.stat().st_ino,
+    )
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]

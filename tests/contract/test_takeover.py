@@ -1,0 +1,93 @@
+"""A process that has ended on this host keeps no lock. The leases here outlast the tests."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+import fencedlock
+from fencedlock.runtime import takeover
+from tests.conftest import Connect, NewContender, eventually, queue_up
+from tests.contenders import Contender
+from tests.servers import LockServer
+
+pytestmark = pytest.mark.skipif(not takeover.identity(), reason="only Linux has a /proc")
+
+
+@pytest.fixture
+def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
+    return connect(backend.url, ttl=600)
+
+
+def test_a_try_takes_over(
+    client: fencedlock.Client, contender: NewContender, other: Contender, name: str
+) -> None:
+    doomed = contender("process", client)
+    assert doomed.ask("acquire", name)
+    token = doomed.ask("token", name)
+    doomed.freeze()
+    assert not other.ask("acquire", name, False)
+    doomed.kill()
+    assert other.ask("acquire", name, False)
+    assert other.ask("abandoned", name)
+    assert other.ask("token", name) > token
+
+
+def test_a_waiter_takes_over_from_one_that_waited_before_it(
+    client: fencedlock.Client, contender: NewContender, other: Contender, name: str
+) -> None:
+    doomed = contender("process", client)
+    with client.FairLock(name):
+        queue_up(client, name, doomed, other)
+    assert doomed.answer()
+    doomed.ask("renew", name)
+    doomed.kill()
+    assert other.answer()
+    assert other.ask("abandoned", name)
+
+
+@pytest.mark.not_on_quorum
+def test_a_detached_hold_outlives_its_process(
+    client: fencedlock.Client, contender: NewContender, name: str
+) -> None:
+    doomed = contender("process", client)
+    doomed.ask("acquire", name)
+    secret = doomed.ask("detach", name)
+    doomed.kill()
+    assert not client.RLock(name).acquire(timeout=1)
+    client.attach(secret, name).release()
+
+
+HOLD = """
+import fencedlock, os, sys
+lock = fencedlock.connect(sys.argv[1], ttl=600).RLock(sys.argv[2])
+os._exit(not lock.acquire())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("proc", [[], ["--mount-proc"]])
+def test_a_process_of_another_namespace_keeps_its_lease(
+    proc: list[str], backend: LockServer, client: fencedlock.Client, name: str
+) -> None:
+    unshare = ["env", "unshare", "--map-root-user", "--pid", "--fork", *proc]
+    if subprocess.run([*unshare, "true"], capture_output=True).returncode:
+        pytest.skip("this user can't make a namespace of process ids")
+    subprocess.run([*unshare, sys.executable, "-c", HOLD, backend.url, name], check=True)
+    assert not client.RLock(name).acquire(timeout=1)
+    assert client.force_release(name)
+
+
+def test_a_zombie_and_an_earlier_process_with_the_same_id_have_ended() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        start = int(takeover._status(process.pid)[takeover._START])
+        neighbour = takeover.Neighbour(takeover._place(), process.pid, start)
+        assert not neighbour.has_ended()
+        assert neighbour._replace(start=start - 1).has_ended()
+        os.kill(process.pid, signal.SIGKILL)
+        eventually(neighbour.has_ended)
+        assert not neighbour._replace(place="0").has_ended()
