@@ -3,8 +3,11 @@
 They have the semantics of Python's ``threading`` module.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from fencedlock.client import Client
-from fencedlock.connecting import configure, connect
+from fencedlock.connecting import configure, connect, default_client
 from fencedlock.core.backend import LockInfo, Waiter
 from fencedlock.decorators import assert_held, exclusive, requires
 from fencedlock.locks import FairLock, Lock, RLock
@@ -51,6 +54,17 @@ __all__ = [
     "assert_held",
     "configure",
     "connect",
+    "default_client",
     "exclusive",
     "requires",
 ]
+
+if TYPE_CHECKING:
+    from fencedlock import asyncio as asyncio
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import ``fencedlock.asyncio`` when it is first used."""
+        if name == "asyncio":
+            return import_module("fencedlock.asyncio")
+        raise AttributeError(f"module 'fencedlock' has no attribute {name!r}")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import secrets
+import signal
+import sys
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict, Unpack
@@ -17,6 +19,7 @@ from fencedlock.core.checks import (
     MIN_TTL_SECONDS,
     checked_namespace,
     checked_seconds,
+    refuse_unknown,
 )
 from fencedlock.errors import ConfigurationError
 from fencedlock.handle import find_default_client_by
@@ -64,12 +67,13 @@ class Settings(TypedDict, total=False):
     quarantine: float | None
 
 
-def connect(target: Any, **settings: Unpack[Settings]) -> Client:
+def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     """Return a client of the lock server at ``target``.
 
     ``target`` is a URL, or a ready ``redis.Redis``, ``valkey.Valkey`` or ``etcd3.client()`` object,
     or a list of ready Redis clients, which makes a quorum.
-    The URLs are:
+    Without it, the URL is that of the variable ``FENCEDLOCK_URL``, and variables such as
+    ``FENCEDLOCK_TTL`` give the settings that are not given otherwise. The URLs are:
 
     - ``redis://host:6379/0``
     - ``rediss://host:6379/0`` (TLS); the certificate must be trusted, and be the host's
@@ -126,7 +130,22 @@ def connect(target: Any, **settings: Unpack[Settings]) -> Client:
     The client connects when it is first used. Raises ConfigurationError, before any I/O, if the
     target or a setting is wrong. No error shows a password.
     """
-    return _connect(target, settings)
+    refuse_unknown("connect", settings, Settings.__annotations__, {})
+    if target is not None:
+        return _connect(target, settings)
+    url = os.environ.get(URL_VARIABLE)
+    if not url:
+        raise ConfigurationError(
+            "no lock server is configured: call fencedlock.configure('redis://host:6379/0'), "
+            f"or set the environment variable {URL_VARIABLE}, or pass client= to the lock. For "
+            "one host, 'embedded://' starts a local server"
+        )
+    try:
+        return _connect(url, settings, environment=os.environ)
+    except ConfigurationError as error:
+        raise ConfigurationError(
+            f"in the environment ({URL_VARIABLE} and the settings beside it): {error}"
+        ) from None
 
 
 def _connect(
@@ -140,8 +159,6 @@ def _connect(
 
     ``environment`` is passed if the URL comes from there. Then it may have the settings too.
     """
-    for name in given.keys() - Settings.__annotations__.keys():
-        raise TypeError(f"connect() got an unexpected keyword argument {name!r}")
     callbacks = Callbacks(*(given.get(name) for name in Callbacks._fields)).checked()
     address = parsed(target) if isinstance(target, str) else None
     settings = {}
@@ -202,14 +219,26 @@ def connect_again(url: str, settings: dict[str, Any], origin: str) -> Client:
         return client
 
 
-def configure(target: Any, **settings: Unpack[Settings]) -> Client:
+def configure(
+    target: Any = None, *, exit_on_sigterm: bool = False, **settings: Unpack[Settings]
+) -> Client:
     """Make the default client of this process, and return it.
 
     Locks that are made without ``client=`` use it. The arguments and errors are those of
-    :func:`connect`. Call it before the first lock is made, because locks that exist keep their
-    client.
+    :func:`connect`. Locks may be made before, but one that was used keeps its client.
+
+    With ``exit_on_sigterm``, SIGTERM raises SystemExit in the main thread, so that the program ends
+    as after Ctrl-C and releases its locks. A handler that the program has installed stays. Raises
+    ConfigurationError if this is asked for outside of the main thread.
     """
-    return _become_default(connect(target, **settings))
+    refuse_unknown("configure", settings, [*Settings.__annotations__, "exit_on_sigterm"], {})
+    client = connect(target, **settings)
+    if exit_on_sigterm and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        try:
+            signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+        except ValueError:
+            raise ConfigurationError("pass exit_on_sigterm in the main thread") from None
+    return _become_default(client)
 
 
 def _become_default(client: Client) -> Client:
@@ -222,30 +251,13 @@ def _become_default(client: Client) -> Client:
 def default_client() -> Client:
     """Return the client of :func:`configure`, or else make one from ``FENCEDLOCK_URL``.
 
-    With that environment variable, ``FENCEDLOCK_TTL``, ``FENCEDLOCK_NAMESPACE``,
-    ``FENCEDLOCK_OUTAGE_TIMEOUT``, ``FENCEDLOCK_SOCKET_TIMEOUT`` and ``FENCEDLOCK_TOKEN_MEMORY`` are
-    used for settings that the URL does not have.
-
     Raises ConfigurationError if neither is there. There is no default server, because a forgotten
     setting must not turn one lock for all hosts into one lock on each host.
     """
     with _mutex:
         if _default is not None and not _default.closed:
             return _default
-        url = os.environ.get(URL_VARIABLE)
-        if not url:
-            raise ConfigurationError(
-                "no lock server is configured: call fencedlock.configure('redis://host:6379/0'), "
-                f"or set the environment variable {URL_VARIABLE}, or pass client= to the lock. For "
-                "one host, 'embedded://' starts a local server"
-            )
-        try:
-            client = _connect(url, {}, environment=os.environ)
-        except ConfigurationError as error:
-            raise ConfigurationError(
-                f"in the environment ({URL_VARIABLE} and the settings beside it): {error}"
-            ) from None
-        return _become_default(client)
+        return _become_default(connect())
 
 
 find_default_client_by(default_client)

@@ -4,8 +4,19 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeGuard, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeGuard,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from fencedlock.clock import now_seconds
 from fencedlock.core.checks import checked_keep
@@ -27,6 +38,38 @@ _R = TypeVar("_R")
 _BUSY = ("wait", "skip", "raise")
 
 
+class Options(TypedDict, total=False):
+    """The other arguments of :func:`exclusive`."""
+
+    timeout: float | None
+    at_least: float
+    client: Client | None
+    ttl: float | None
+    max_hold: float | None
+
+
+class Skipping(Protocol):
+    """A decorator after which a function may return None."""
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap,unused-ignore]
+        self, function: Callable[_P, Coroutine[Any, Any, _R]], /
+    ) -> Callable[_P, Coroutine[Any, Any, _R | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[_P, _R], /) -> Callable[_P, _R | None]: ...
+
+
+@overload
+def exclusive(name: str, *, busy: Literal["skip"], **options: Unpack[Options]) -> Skipping: ...
+
+
+@overload
+def exclusive(
+    name: str, *, busy: Literal["wait", "raise"] = "wait", **options: Unpack[Options]
+) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]: ...
+
+
 def exclusive(
     name: str,
     *,
@@ -36,7 +79,7 @@ def exclusive(
     client: Client | None = None,
     ttl: float | None = None,
     max_hold: float | None = None,
-) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
+) -> Any:
     """Return a decorator for functions of which one call runs at a time, across all hosts.
 
     Each call holds the :class:`FairLock` of this name, for a coroutine function that of

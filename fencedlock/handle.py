@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
 import threading
+import time
 import warnings
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Self, cast
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.checks import checked_keep, checked_max_hold, checked_ttl
+from fencedlock.core.checks import (
+    MIN_TTL_SECONDS,
+    checked_keep,
+    checked_max_hold,
+    checked_name,
+    checked_ttl,
+    refuse_unknown,
+)
 from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent, LeaseState
-from fencedlock.errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
+from fencedlock.errors import AcquireTimeoutError, BackendError, ConfigurationError, NotOwnedError
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import raise_if_lost, report_lost
 from fencedlock.runtime.owners import HandleOwner, Owner, current_owner
@@ -44,6 +53,57 @@ OTHER_WORK = (
 )
 
 
+_P = ParamSpec("_P")
+
+_WAIT = "to limit a wait, use acquire(timeout=...) or 'with lock.within(seconds):'"
+_HOLD = "to limit how long the lock is held, use max_hold="
+_ADVICE = {
+    "timeout": f"{_WAIT}; {_HOLD}",
+    "blocking_timeout": _WAIT,
+    "blocking": _WAIT,
+    "expire": _HOLD,
+}
+"""What to use for the arguments that the locks of other libraries have."""
+
+INSPECT_SECONDS = 0.25
+"""How long the server has to say who holds a lock that was not free in time."""
+
+CROWD = 50
+"""From this number of waiters on, that answer is used for a second, because it lists them all."""
+
+
+def _explaining_arguments(init: Callable[_P, None]) -> Callable[_P, None]:
+    """Have a wrong call of a lock's class say what to write instead."""
+    known = ("name", *(init.__kwdefaults__ or ()))
+
+    @functools.wraps(init)
+    def check_and_init(*args: _P.args, **kwargs: _P.kwargs) -> None:
+        cls = type(args[0]).__name__
+        if len(args) + ("name" in kwargs) != 2:
+            raise TypeError(
+                f"{cls}() takes the name by which processes share the lock, and keywords: "
+                f"{cls}('orders/42', client=...)"
+            )
+        refuse_unknown(cls, kwargs, known, _ADVICE)
+        init(*args, **kwargs)
+
+    return check_and_init
+
+
+class _AtFirstUse:
+    """An attribute that needs the default client, which may be configured after a lock is made."""
+
+    def __set_name__(self, _cls: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, handle: Handle | None, _cls: type) -> Any:
+        if handle is None:
+            return self
+        become_own()
+        handle._bind(_find_default_client())
+        return getattr(handle, self._name)
+
+
 class Handle:
     """A named lock as its owner sees it: its settings, and what is known of the present hold."""
 
@@ -51,10 +111,15 @@ class Handle:
     _package: ClassVar[str] = "fencedlock"
     """The package from which users import the class."""
 
+    _client: Client = cast("Client", _AtFirstUse())
+    _settings: HandleSettings = cast("HandleSettings", _AtFirstUse())
+    _is_bound = False
+
     def _owner(self) -> Owner:
         """Return the owner that acquires and releases at this moment."""
         raise NotImplementedError
 
+    @_explaining_arguments
     def __init__(
         self,
         name: str,
@@ -71,17 +136,24 @@ class Handle:
                 f"client must be what fencedlock.connect() returns, and not a "
                 f"{type(client).__name__}"
             )
-        self._client = _find_default_client() if client is None else client
+        self._name = checked_name(name)
         self._ttl = None if ttl is None else checked_ttl(ttl)
         self._callbacks = Callbacks(on_lost, on_at_risk, on_safe).checked()
-        table = self._client._table
+        self._max_hold = checked_max_hold(max_hold, self._ttl or MIN_TTL_SECONDS)
+        if client is not None:
+            self._bind(client)
+        self._prepare()
+
+    def _bind(self, client: Client) -> None:
+        """Use this client from now on."""
+        table = client._table
         lease_seconds = self._ttl or table.ttl
         table.raise_if_forgotten(lease_seconds)
-        self._max_hold = checked_max_hold(max_hold, lease_seconds)
-        self._settings: HandleSettings = HandleSettings(
-            self, table.resource(name), lease_seconds, self._max_hold, self._fair
-        )
-        self._prepare()
+        max_hold = checked_max_hold(self._max_hold, lease_seconds)
+        made = HandleSettings(self, table.resource(self._name), lease_seconds, max_hold, self._fair)
+        with Hold.changing:  # several threads may use the lock for the first time
+            if not self._is_bound:
+                self._client, self._settings, self._is_bound = client, made, True
 
     def _prepare(self) -> None:
         """Make what a class of locks needs besides. Called once, at the end of the construction."""
@@ -96,11 +168,29 @@ class Handle:
 
         return call
 
-    def _not_in_time(self, timeout: float) -> AcquireTimeoutError:
-        """Return the error of a statement that could not acquire the lock in time."""
-        return AcquireTimeoutError(
-            f"lock {self.name!r} was not free within {timeout:g} s", lock=self.name
+    def _not_in_time(self, timeout: float, words: str = "") -> AcquireTimeoutError:
+        """Return the error of a statement that could not acquire the lock. Asks who holds it."""
+        words = words or f"lock {self.name!r} was not free within {timeout:g} s"
+        resource = self._settings.resource
+        until, info = resource.crowded
+        if now_seconds() >= until:
+            try:
+                info = resource.bound.inspect(INSPECT_SECONDS)
+            except BackendError:
+                info = None
+            if info is None or len(info.waiters) >= CROWD:
+                resource.crowded = now_seconds() + 1, info
+        if info is None or info.held_since is None:
+            return AcquireTimeoutError(words, lock=self.name)
+        since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(info.held_since))
+        error = AcquireTimeoutError(
+            f"{words}: {info.holder} (host/process/thread) holds {self.name!r} since {since}, and "
+            f"{len(info.waiters)} more wait",
+            lock=self.name,
         )
+        error.holder, error.held_since = info.holder, info.held_since
+        error.waiters = len(info.waiters)
+        return error
 
     def _checked_keep(self, keep: float) -> float:
         """Return the seconds of a release's ``keep``. Raises ConfigurationError."""
@@ -139,7 +229,7 @@ class Handle:
     @property
     def name(self) -> str:
         """The name of the lock."""
-        return self._settings.resource.name
+        return self._name
 
     def owned(self) -> bool:
         """Return True if the caller holds the lock: this thread or task, or of a Lock this handle.
@@ -188,7 +278,7 @@ class Handle:
         raise_if_lost(self._settings.state, self._held())
 
     def __repr__(self) -> str:
-        hold = self._held_here()
+        hold = self._held_here() if self._is_bound else None
         cls = type(self)
         state, owner, count = (
             ("unlocked", 0, 0) if hold is None else ("locked", hold.claim_id, hold.depth)
@@ -332,9 +422,10 @@ class SelfOwned(Handle):
         return True
 
     def __del__(self) -> None:
-        settings, owner = getattr(self, "_settings", None), getattr(self, "_handle_owner", None)
-        if settings is None or owner is None or not own[0]:
+        owner = getattr(self, "_handle_owner", None)
+        if owner is None or not self._is_bound or not own[0]:
             return
+        settings = self._settings
         hold = settings.resource.holds.get(owner.id)
         if hold is not None and hold.wants_beats():
             settings.state.heartbeat.collect([hold])

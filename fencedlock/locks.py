@@ -26,10 +26,12 @@ from fencedlock.runtime.holding import (
     detach,
     lost_error,
     lost_event,
+    raise_unless_none,
     release,
     release_nested,
     renew,
     set_depth,
+    unless_checked,
 )
 from fencedlock.runtime.owners import Dropped, Owner, current_owner
 from fencedlock.runtime.process import become_own, own
@@ -203,7 +205,8 @@ class NamedLock(WithStatement, Handle):
                     return  # the present hold is none of this statement's
                 if self._is_others(entered):
                     hold = entered
-                    raise lost_error(entered)
+                    raise_unless_none(unless_checked(entered, lost_error(entered)))
+                    return
             self.release()
         except BaseException as ours:
             if depth < 0 or (hold is not None and self._hold() is hold and hold.depth == depth):
@@ -360,16 +363,16 @@ class RLock(NamedLock):
     It behaves like ``threading.RLock``.
 
     ``name`` says what the lock protects, for example ``"orders/42"``. ``client`` is the client of
-    the server on which the lock is kept. Without it, the lock uses the default client of
-    :func:`fencedlock.configure` or of the environment variable ``FENCEDLOCK_URL``. ``ttl`` is the
-    length of the lease in seconds, which is how long others wait after this process has died.
-    Without it, the ``ttl`` of the client applies. While the process lives, a background thread
-    renews the lease. If the lease is lost nevertheless, ``on_lost(lock, reason)`` is called on a
-    separate thread. ``on_at_risk(lock, remaining)`` is called there when the server does not answer
-    a beat, and the lease will end after ``remaining`` seconds if it answers none. Then begin no new
-    work until ``on_safe(lock)`` is called. Each call of ``on_at_risk`` is followed by one of
-    ``on_safe``, also if the lock is released, or of ``on_lost``. Callbacks that are not given are
-    those of the client.
+    the server on which the lock is kept. Without it, the lock uses, from its first use on, the
+    default client of :func:`fencedlock.configure` or of the environment variable
+    ``FENCEDLOCK_URL``. ``ttl`` is the length of the lease in seconds, which is how long others wait
+    after this process has died. Without it, the ``ttl`` of the client applies. While the process
+    lives, a background thread renews the lease. If the lease is lost nevertheless, ``on_lost(lock,
+    reason)`` is called on a separate thread. ``on_at_risk(lock, remaining)`` is called there when
+    the server does not answer a beat, and the lease will end after ``remaining`` seconds if it
+    answers none. Then begin no new work until ``on_safe(lock)`` is called. Each call of
+    ``on_at_risk`` is followed by one of ``on_safe``, also if the lock is released, or of
+    ``on_lost``. Callbacks that are not given are those of the client.
 
     ``max_hold`` is the longest time, in seconds, for which the background thread renews a hold. A
     thread that hangs then loses the lock, and ``on_lost`` says why. If it is as long as the ttl,

@@ -47,19 +47,27 @@ class _MultiLockBase(Generic[_Handle]):
                     f"a MultiLock consists of locks of {self._kind._package}, and not of "
                     f"{lock!r}{hint}"
                 )
-        for resource, count in Counter(lock._settings.resource for lock in self.locks).items():
-            if count > 1:
-                raise ConfigurationError(f"a MultiLock has lock {resource.name!r} {count} times")
-        self._in_order = sorted(self.locks, key=_place)
+        # Only equal names need their clients, which may not be configured yet.
+        names = Counter(lock.name for lock in self.locks)
+
+        def place(lock: Handle) -> tuple[str, str]:
+            return lock.name, lock._client.realm if names[lock.name] > 1 else ""
+
+        self._in_order = sorted(self.locks, key=place)
         """The locks in the order in which everybody acquires them."""
         for one, other in itertools.pairwise(self._in_order):
-            if _place(one) == _place(other):
+            if place(one) == place(other):
+                if one._client is other._client:
+                    count = names[one.name]
+                    raise ConfigurationError(f"a MultiLock has lock {one.name!r} {count} times")
                 raise ConfigurationError(
                     f"there are two locks {one.name!r} of clients that look the same, and nothing "
                     "tells everybody which one to acquire first: take one client, name the locks "
                     "differently, or connect with URLs"
                 )
         self._timeout = FOR_EVER
+        self._busy = self._in_order[0]
+        """The lock that was last found busy."""
 
     def _held_before(self) -> list[tuple[Hold | None, int]]:
         """Return what the caller holds of each lock now, with its depth.
@@ -108,9 +116,8 @@ class _MultiLockBase(Generic[_Handle]):
 
     def _not_in_time(self) -> AcquireTimeoutError:
         names = ", ".join(repr(lock.name) for lock in self.locks)
-        return AcquireTimeoutError(
-            f"the locks {names} were not all free within {self._timeout:g} s"
-        )
+        words = f"the locks {names} were not all free within {self._timeout:g} s"
+        return self._busy._not_in_time(self._timeout, words)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.locks,), {"_timeout": self._timeout}
@@ -118,10 +125,6 @@ class _MultiLockBase(Generic[_Handle]):
     def __repr__(self) -> str:
         names = ", ".join(repr(lock.name) for lock in self.locks)
         return f"<{self._kind._package}.MultiLock of {names}>"
-
-
-def _place(lock: Handle) -> tuple[str, str]:
-    return lock.name, lock._client.realm
 
 
 def raise_first(errors: list[FencedLockError]) -> None:
@@ -228,6 +231,7 @@ class MultiLock(_MultiLockBase[NamedLock]):
             for lock in self._in_order:
                 left = -1.0 if deadline == FOR_EVER else max(0.0, deadline - now_seconds())
                 if not lock.acquire(timeout=left, cancel=cancel):
+                    self._busy = lock
                     return False
             for lock in self._in_order:
                 lock.ensure_held()

@@ -74,6 +74,8 @@ class LockLostError(FencedLockError, RuntimeError):
     token at a fence may conflict with the writes of the other one. What was committed together with
     such a check is done, and must not be repeated.
 
+    A release logs this, and does not raise it, if a fence of this process has accepted the token.
+
     The owner has to release a lost lock before it can acquire it anew.
     """
 
@@ -108,8 +110,16 @@ class AcquireCancelledError(FencedLockError):
 class AcquireTimeoutError(FencedLockError, TimeoutError):
     """The lock was not free in time.
 
-    :meth:`RLock.within` and :func:`exclusive` raise it, where ``acquire`` returns False.
+    :meth:`RLock.within` and :func:`exclusive` raise it, where ``acquire`` returns False. Its
+    attributes are None if the lock is free by now, or if the server did not tell them in time.
     """
+
+    holder: str | None = None
+    """The host, process id and native thread id of the holder."""
+    held_since: float | None = None
+    """When its hold began, in seconds since 1970."""
+    waiters: int | None = None
+    """The number of others that wait."""
 
 
 class WouldDeadlockError(FencedLockError, RuntimeError):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import subprocess
+import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -29,7 +31,7 @@ def no_default(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 class TestDefault:
     def test_there_is_no_silent_one(self) -> None:
         with pytest.raises(fencedlock.ConfigurationError, match="FENCEDLOCK_URL") as caught:
-            fencedlock.RLock("x")
+            fencedlock.RLock("x").acquire()
         assert isinstance(caught.value, ValueError)
 
     def test_configure(self, server: RedisServer, name: str) -> None:
@@ -37,6 +39,24 @@ class TestDefault:
         with fencedlock.RLock(name) as token, fencedlock.FairLock(name) as same:
             assert token == same
             assert client.inspect(name).token == int(token)
+
+    @pytest.mark.parametrize("url", ["", "redis://127.0.0.1:1"])
+    def test_locks_may_be_made_before(
+        self, url: str, server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("FENCEDLOCK_URL", url)
+        both = fencedlock.MultiLock([fencedlock.RLock(name), fencedlock.Lock(f"{name}/other")])
+        assert "unlocked" in repr(both.locks)
+        client = fencedlock.configure(server.url)
+        assert fencedlock.default_client() is client
+        with both:
+            assert client.RLock(name).owned()
+
+    def test_connect_without_a_target(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setenv("FENCEDLOCK_URL", "redis://host")
+        monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")
+        with fencedlock.connect(ttl=7) as client:
+            assert (client.realm, client._table.ttl) == ("redis://host shop", 7)
 
     def test_the_environment(
         self, server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch
@@ -175,3 +195,30 @@ def test_decorators_without_a_name() -> None:
     for decorator in (fencedlock.exclusive, fencedlock.requires):
         with pytest.raises(fencedlock.ConfigurationError, match="needs the name of a lock"):
             decorator(print)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("call", "words"),
+    [
+        (fencedlock.RLock, r"RLock\(\) takes the name"),
+        (lambda: fencedlock.Lock("x", timeout=5), "within.*max_hold"),  # type: ignore[call-arg]
+        (lambda: fencedlock.configure(tll=5), "configure.*mean ttl="),  # type: ignore[call-arg]
+    ],
+)
+def test_a_wrong_call_says_what_to_write(call: Callable[[], object], words: str) -> None:
+    with pytest.raises(TypeError, match=words):
+        call()
+
+
+ENDED = """
+import fencedlock, signal, sys
+assert fencedlock.asyncio.Lock
+fencedlock.configure(sys.argv[1], exit_on_sigterm=True)
+with fencedlock.RLock(sys.argv[2]):
+    signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_sigterm_may_release(server: RedisServer, client: fencedlock.Client, name: str) -> None:
+    assert subprocess.run([sys.executable, "-c", ENDED, server.url, name]).returncode == 143
+    assert not client.inspect(name).locked

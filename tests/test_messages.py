@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import ctypes
 import logging
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import fencedlock
+from fencedlock.clock import now_seconds
 from fencedlock.core import waiting
+from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.runtime import acquiring
-from tests.conftest import Connect, NewServer, eventually
+from tests.conftest import Connect, NewContender, NewServer, eventually, queue_up
 from tests.servers import LockServer
 
 
@@ -74,6 +79,7 @@ def test_a_long_wait_names_the_holder(
     assert f"/{waiter.native_id} " in record.getMessage()
     assert repr(name) in record.getMessage()
     assert str(holder) in record.getMessage()
+    assert f"has got lock {name!r} after" in caplog.text
 
 
 def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
@@ -173,3 +179,63 @@ def test_no_line_of_the_log_repeats_the_name_of_its_logger() -> None:
             path.read_text(),
         ):
             assert not call[1].startswith("fencedlock: "), f"{path.name}: {call[1]}"
+
+
+def test_a_timeout_names_the_holder(
+    client: fencedlock.Client, contender: NewContender, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fencedlock.handle.INSPECT_SECONDS", 60)
+    calls: list[Callable[[], object]] = [
+        client.Lock(name).within(0).__enter__,
+        fencedlock.MultiLock([client.Lock(name), client.Lock(f"a{name}")]).within(0).__enter__,
+        lambda: asyncio.run(fencedlock.asyncio.Lock(name, client=client).within(0).__aenter__()),
+    ]
+    with client.Lock(name):
+        queue_up(client, name, contender("thread", client))
+        info = client.inspect(name)
+        for call in calls:
+            with pytest.raises(
+                fencedlock.AcquireTimeoutError, match=f"{info.holder}.*1 more"
+            ) as caught:
+                call()
+            error = caught.value
+            assert (error.holder, error.held_since, error.waiters) == (
+                info.holder,
+                info.held_since,
+                1,
+            )
+
+
+def test_a_process_that_stood_still_says_so(
+    client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    lock, heartbeat = client.RLock(name, ttl=2), client._table.heartbeat
+    with pytest.raises(fencedlock.LockLostError), lock:
+        eventually(lambda: 0.3 < heartbeat._sleeps_until - now_seconds() < 1)
+        ctypes.PyDLL(None).sleep(3)  # keeps the GIL
+    eventually(lambda: "this process stood still for" in caplog.text)
+
+
+@pytest.mark.parametrize("knows", [False, True])
+def test_a_loss_after_a_check_is_logged_and_not_raised(
+    knows: bool, client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    lock = client.RLock(name)
+
+    def check_and_lose(token: fencedlock.FencingToken) -> None:
+        with MonotonicFence().guard(token):
+            client.force_release(name)
+        if knows:
+            with pytest.raises(fencedlock.LockLostError):
+                lock.renew()
+
+    async def in_a_task() -> None:
+        async with fencedlock.asyncio.RLock(name, client=client) as token:
+            check_and_lose(token)
+
+    with lock, lock as token:
+        check_and_lose(token)
+    asyncio.run(in_a_task())
+    assert caplog.text.count("after a check of this token stands: do not repeat it") == 2
+    with pytest.raises(fencedlock.LockLostError), lock:
+        client.force_release(name)

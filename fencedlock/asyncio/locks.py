@@ -19,7 +19,7 @@ from fencedlock.core.claims import Hold, LeaseState
 from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
 from fencedlock.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
 from fencedlock.multi import _MultiLockBase, raise_first
-from fencedlock.runtime.holding import acquire_nested, lost_error, lost_event, renew
+from fencedlock.runtime.holding import acquire_nested, lost_error, lost_event, renew, unless_checked
 from fencedlock.runtime.interrupts import Event
 from fencedlock.runtime.owners import Owner, acting_for, current_owner
 from fencedlock.runtime.process import become_own, own
@@ -91,7 +91,7 @@ class TaskLock(Handle):
             if entered.is_detached:
                 return Release.ended(None)  # the present hold is none of this statement's
             if self._is_others(entered):
-                return Release.ended(lost_error(entered))
+                return Release.ended(unless_checked(entered, lost_error(entered)))
         return self.release()
 
     def _forget_entered(self) -> Hold | None:
@@ -465,7 +465,7 @@ class Within(_Statement):
 
     async def _begin(self) -> None:
         if not await self._lock.acquire(timeout=self._timeout):
-            raise self._lock._not_in_time(self._timeout)
+            raise await self._lock._in_thread(self._lock._not_in_time, self._timeout)
 
 
 class Attaching(_Statement):
@@ -619,6 +619,7 @@ class MultiLock(_MultiLockBase[TaskLock]):
             for lock in self._in_order:
                 left = -1.0 if deadline == FOR_EVER else max(0.0, deadline - now_seconds())
                 if not await lock.acquire(timeout=left):
+                    self._busy = lock
                     return False
             for lock in self._in_order:
                 lock.ensure_held()
@@ -653,7 +654,7 @@ class MultiLock(_MultiLockBase[TaskLock]):
 
     async def __aenter__(self) -> tuple[FencingToken, ...]:
         if not await self.acquire(timeout=-1 if self._timeout == FOR_EVER else self._timeout):
-            raise self._not_in_time()
+            raise await self._busy._in_thread(self._not_in_time)
         for lock in self._in_order:
             lock._entered()
         return self.tokens

@@ -46,8 +46,10 @@ from fencedlock.runtime.holding import (
     release_in_background,
     release_lost,
     tell_safe,
+    unless_checked,
 )
 from fencedlock.runtime.owners import Owner, new_claim_id
+from fencedlock.runtime.reporting import log_end_of_wait
 from fencedlock.runtime.takeover import holder_has_ended, take_over
 
 _NEVER = float("inf")
@@ -263,6 +265,7 @@ def _give_up(session: Session, claim: Claim) -> asyncio.Future[None] | None:
         claim.closed = True
         state.claims.pop(claim.id, None)
     session.discard(claim)
+    log_end_of_wait(claim, "has stopped waiting for")
     if not claim.may_exist:
         return None
     if session.closed or session.loop.is_closed():
@@ -338,7 +341,7 @@ def release(
     if hold.state is not _HELD or now_seconds() >= hold.deadline:
         lost = release_lost(state, hold)
         if lost is not None:
-            return Release.ended(lost)
+            return Release.ended(unless_checked(hold, lost))
     if not end_here(hold, keep_seconds):
         return Release.ended(None)  # whoever closes the client has it, and releases it
     if session is None:
@@ -367,7 +370,7 @@ def _answered(
             return
         # Until now, whoever closes the client has waited for this hold.
         state.heartbeat.discard(hold)
-        error = error_of_answer(state, hold, answer)
+        error = unless_checked(hold, error_of_answer(state, hold, answer))
         if error is None and hold.told_at_risk:
             tell_safe(state, hold)
     finally:

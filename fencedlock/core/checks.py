@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Iterable, Mapping
 from urllib.parse import quote
 
 from fencedlock.errors import ConfigurationError
@@ -102,3 +103,16 @@ def checked_keep(keep: float, setting: str = "keep") -> float:
     Raises ConfigurationError if it is no number of seconds.
     """
     return checked_seconds(setting, keep, 0.0, MAX_TTL_SECONDS)
+
+
+def refuse_unknown(
+    called: str, given: Iterable[str], known: Collection[str], advice: Mapping[str, str]
+) -> None:
+    """Raise TypeError for a keyword argument that is not known, and say what may be meant."""
+    for name in given:
+        if name not in known:
+            import difflib
+
+            similar = difflib.get_close_matches(name, known, 1)
+            hint = f"did you mean {similar[0]}=?" if similar else f"it takes {', '.join(known)}"
+            raise TypeError(f"{called}() has no argument {name!r}: {advice.get(name, hint)}")

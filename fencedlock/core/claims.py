@@ -209,6 +209,8 @@ class Claim:
     """
     recheck_at: float = 0.0
     """The local time at which the lease of the present holder ends unless it is renewed."""
+    logged_at: float = 0.0
+    """The local time at which the log told that the claim waits for long, or 0."""
     rival: str = ""
     """The id of the claim that held the lock when the server last told that."""
     detached: str = ""
@@ -333,6 +335,8 @@ class Hold:
     """The schedule of the heartbeat in which the hold stands."""
     state: LeaseState = LeaseState.HELD
     reason: str = ""
+    checked: bool = False
+    """True once a fence has accepted the token."""
     told_at_risk: bool = False
     """True if ``on_at_risk`` was called, and neither ``on_safe`` nor ``on_lost`` since."""
     lasts_until: float = 0.0

@@ -21,6 +21,7 @@ One rule holds for all of them: **check first, read after**, in one transaction.
 from __future__ import annotations
 
 from fencedlock.errors import ConfigurationError, StaleTokenError
+from fencedlock.runtime.client_state import holds_named
 from fencedlock.token import FencingToken
 
 MAX_RESOURCE_BYTES = 2600
@@ -112,3 +113,10 @@ def other_lock(token: FencingToken, resource: str, lock_name: str) -> Configurat
     )
     error.lock, error.token = token.lock, token
     return error
+
+
+def accepted(token: FencingToken) -> None:
+    """Note that a store has accepted the token, so that its release does not raise after a loss."""
+    for _, hold in holds_named(token.lock):
+        if hold.token == token.value:
+            hold.checked = True

@@ -13,7 +13,7 @@ from fencedlock.backends.etcd.lock import EtcdLock
 from fencedlock.client import Client
 from fencedlock.core.backend import BackendSettings
 from fencedlock.errors import BackendError, ConfigurationError, StaleTokenError
-from fencedlock.fencing import checked_resource
+from fencedlock.fencing import accepted, checked_resource
 from fencedlock.token import FencingToken
 
 
@@ -95,6 +95,7 @@ class EtcdFence:
         answer = self._bind(token.lock).cluster.connections.call(TXN, request, self._timeout)
         if not answer.succeeded:
             raise self.stale(token)
+        accepted(token)
         return int(answer.header.revision)
 
     def stale(self, token: FencingToken) -> StaleTokenError:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from fencedlock.errors import WouldDeadlockError
-from fencedlock.fencing import checked_resource, other_lock, stale_token
+from fencedlock.fencing import accepted, checked_resource, other_lock, stale_token
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.owners import Owner, current_owner
 from fencedlock.token import FencingToken
@@ -76,6 +76,7 @@ class MonotonicFence:
                 guard.inside = caller, object()
                 _entered.set((*entered, guard.inside))
                 self.check(token, name)
+                accepted(token)
                 yield
             finally:
                 guard.inside = inside

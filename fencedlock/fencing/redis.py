@@ -11,7 +11,7 @@ from typing import Any
 from fencedlock.backends.redis.scripts import lock_key
 from fencedlock.core.checks import checked_namespace
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing import checked_resource, other_lock, stale_token
+from fencedlock.fencing import accepted, checked_resource, other_lock, stale_token
 from fencedlock.token import FencingToken
 
 LIFE_SECONDS = 7 * 24 * 3600.0
@@ -237,11 +237,11 @@ class FencedScript:
         operands = [1 + len(keys), key.encode(), *keys, *self._fence.arguments(token), *args]
         try:
             try:
-                return execute("EVALSHA", self._sha, *operands)
+                reply = execute("EVALSHA", self._sha, *operands)
             except Exception as error:
                 if type(error).__name__ != "NoScriptError":
                     raise
-                return execute("EVAL", self._text, *operands)
+                reply = execute("EVAL", self._text, *operands)
         except Exception as error:
             kind, _, rest = str(error).partition(" ")
             if kind == "FENCEDLOCKSTALE":
@@ -262,6 +262,8 @@ class FencedScript:
                     f"name them '{tag}:…', or pass resource="
                 ) from error
             raise
+        accepted(token)
+        return reply
 
 
 @functools.lru_cache(maxsize=256)

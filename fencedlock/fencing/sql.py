@@ -15,7 +15,7 @@ from enum import Enum, auto
 from typing import Any, ClassVar, NamedTuple, Protocol, overload
 
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing import NO_TRANSACTION, checked_resource, other_lock, stale_token
+from fencedlock.fencing import NO_TRANSACTION, accepted, checked_resource, other_lock, stale_token
 from fencedlock.token import FencingToken
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")
@@ -217,7 +217,7 @@ class SQLFence(ABC):
         """
         resource = checked_resource(token, resource)
         driver = self.driver_of(connection)
-        return self._run(driver, self.steps(driver, self.check_steps(token, resource)))
+        return self._run(driver, self.steps(driver, token, resource))
 
     # --- for the fences of the databases
 
@@ -233,14 +233,15 @@ class SQLFence(ABC):
         """Raise ConfigurationError if no transaction is open, where the driver can't tell."""
         yield from ()
 
-    def steps(self, driver: Driver, steps: Steps) -> Steps:
+    def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
         """Take the steps of a check; raise ConfigurationError if no transaction is open then."""
-        yield from steps
+        yield from self.check_steps(token, resource)
         open_now = driver.in_transaction()
         if open_now is None:
             yield from self.probe_steps()
         elif not open_now:
             raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_words))
+        accepted(token)
 
     def refused(self, token: FencingToken, resource: str, stored: Any, lock_name: Any) -> Exception:
         """Return the error to raise when the resource's row did not take the token."""

@@ -236,7 +236,7 @@ class SQLAlchemyFence:
                 "token in the outermost transaction"
             )
         driver = SQLAlchemyDriver(connection, fence)
-        fence.run(driver, fence.steps(driver, fence.check_steps(token, resource)))
+        fence.run(driver, fence.steps(driver, token, resource))
 
     def _create(self, connection: Connection) -> None:
         fence = self._fence_for(connection.dialect)

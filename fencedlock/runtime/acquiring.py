@@ -50,7 +50,7 @@ from fencedlock.runtime.owners import (
     this_thread,
 )
 from fencedlock.runtime.process import CopiedProcessError, become_own, own
-from fencedlock.runtime.reporting import callback_thread, log_long_wait
+from fencedlock.runtime.reporting import callback_thread, log_end_of_wait, log_long_wait
 from fencedlock.runtime.takeover import holder_has_ended, take_over
 
 WITHDRAW_SECONDS = 0.25
@@ -202,6 +202,8 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
         return False
     if claim.wakeup is not None:  # it has waited, so the heartbeat may know it
         state.heartbeat.discard(claim)
+        if claim.logged_at:
+            log_end_of_wait(claim, "has got")
     settings.latest = hold
     return True
 
@@ -274,6 +276,7 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
             claim.closed = True
             state.claims.pop(claim.id, None)
         state.heartbeat.discard(claim)
+        log_end_of_wait(claim, "has stopped waiting for")
         if not claim.may_exist:
             return reachable
         if reachable:
@@ -469,6 +472,7 @@ def tell_who_holds(state: ClientState, claim: Claim, deadline: float) -> None:
             if now < resource.slow_until:
                 return
             resource.slow_until = now + SLOW_SECONDS
+    claim.logged_at = now
     info: LockInfo | FencedLockError
     try:
         info = claim.bound.inspect(state.seconds_to_ask(claim, deadline))

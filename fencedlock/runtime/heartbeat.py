@@ -39,6 +39,8 @@ MAX_RETRY_SECONDS = 1.0
 MIN_SPARE_SECONDS = 0.02
 MAX_SLEEP_SECONDS = 3600.0
 
+STANDSTILL_SECONDS = 1.0
+
 TELL_SECONDS = 0.03
 """The time after which the server learns of a new depth. A nested call that ends sooner saves that.
 """
@@ -82,6 +84,7 @@ class Heartbeat:
         self._untold: dict[Hold, float] = {}
         """The holds whose depth the server may have to learn, with the local time for that."""
         self._cleanups = Cleanups()
+        self._sleeps_until = math.inf
         self._watch = Watch(state)
         self._watch_at = float("inf")
         self._wake_at = float("inf")
@@ -140,6 +143,17 @@ class Heartbeat:
     def holds(self) -> list[Hold]:
         """Return all holds that get beats. The caller has the mutex of the client, or is alone."""
         return [target for target in self._schedules.targets() if isinstance(target, Hold)]
+
+    def log_standstill(self) -> None:
+        """Log once if the thread should have woken long ago, which means that nothing ran."""
+        until, self._sleeps_until = self._sleeps_until, math.inf
+        seconds = now_seconds() - until
+        if seconds > STANDSTILL_SECONDS:
+            logger.warning(
+                "this process stood still for %.0f s or more, and renewed no lease meanwhile. "
+                "Likely causes: SIGSTOP, a suspended or overloaded machine, C code that kept the GIL",
+                seconds,
+            )
 
     def watch_soon(self) -> None:
         """Look soon whether the holders still live for which claims wait."""
@@ -306,8 +320,13 @@ class Heartbeat:
         return due
 
     def _take_mail(self, timeout_seconds: float) -> None:
+        seconds = min(MAX_SLEEP_SECONDS, max(0.0, timeout_seconds))
+        self._sleeps_until = now_seconds() + seconds
         try:
-            mail = self._mailbox.get(timeout=min(MAX_SLEEP_SECONDS, max(0.0, timeout_seconds)))
+            try:
+                mail = self._mailbox.get(timeout=seconds)
+            finally:
+                self.log_standstill()
             while True:
                 if isinstance(mail, Deadline):
                     self._close_client(mail)

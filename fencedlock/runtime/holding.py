@@ -53,11 +53,11 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
     """
     state = settings.state
     if hold.state is not _HELD or now_seconds() >= hold.deadline:
-        raise_unless_none(release_lost(state, hold))
+        raise_unless_none(unless_checked(hold, release_lost(state, hold)))
     try:
         claim = hold.claim
         if not end_here(hold, keep_seconds):
-            return  # whoever closes the client has it, and releases it
+            return  # it was lost, or whoever closes the client has it, and releases it
         seconds = (
             settings.request_seconds
             if hold.lease_seconds == settings.lease_seconds
@@ -72,7 +72,7 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
             raise
         return
     if answer is not RELEASED:
-        raise_unless_none(error_of_answer(state, hold, answer))
+        raise_unless_none(unless_checked(hold, error_of_answer(state, hold, answer)))
     if hold.told_at_risk:
         tell_safe(state, hold)
 
@@ -139,6 +139,17 @@ def detached_by(secret: str) -> str:
     if not isinstance(secret, str):
         raise TypeError(f"the secret of a detached lock is a str, not {type(secret).__name__}")
     return DETACHED + hashlib.sha256(secret.encode(errors="surrogatepass")).hexdigest()
+
+
+def unless_checked(hold: Hold, error: LockLostError | None) -> LockLostError | None:
+    """Return the error of a release. If a fence has accepted the token, only log it.
+
+    An error would look as if the work had failed, and a retry would do it twice.
+    """
+    if error is None or not hold.checked:
+        return error
+    logger.warning("%s", error)
+    return None
 
 
 def raise_unless_none(error: LockLostError | None) -> None:
@@ -277,7 +288,8 @@ def lost_error(hold: Hold) -> LockLostError:
     reason, likely, causes = hold.reason.partition(". Likely causes")
     return LockLostError(
         f"lock {hold.bound.name!r} was lost while held (token {hold.token}): {reason}. Review "
-        f"writes that did not check the token{likely}{causes}",
+        "writes that did not check the token; what was committed after a check of this token "
+        f"stands: do not repeat it{likely}{causes}",
         lock=hold.bound.name,
         token=hold.fencing_token,
         owner=hold.claim_id,
@@ -365,6 +377,7 @@ def _callback(state: ClientState, hold: Hold, kind: str) -> Callable[..., object
 
 def report_deadline_passed(state: ClientState, hold: Hold, now: float) -> None:
     """Record that the deadline of the lease has passed, which makes the hold lost."""
+    state.heartbeat.log_standstill()
     too_long = now > hold.renew_until
     reason = HELD_TOO_LONG_REASON if too_long else "its lease ended before a beat was answered"
     report_lost(state, hold, LeaseEvent.DEADLINE_PASSED, reason)
@@ -407,7 +420,8 @@ def release_nested(state: ClientState, hold: Hold) -> None:
     """
     depth = hold.depth - 1
     try:
-        raise_if_lost(state, hold)
+        if not hold.checked:
+            raise_if_lost(state, hold)
         set_depth(state, hold, depth)
     except BaseException:
         hold.change_depth(depth)

@@ -29,6 +29,15 @@ def log_long_wait(claim: Claim, info: LockInfo | FencedLockError) -> None:
     logger.warning(text, claim.owner.holder, claim.bound.name, SLOW_SECONDS, held)
 
 
+def log_end_of_wait(claim: Claim, outcome: str) -> None:
+    """Log how a wait has ended, if the log has told of it."""
+    logged_at, claim.logged_at = claim.logged_at, 0.0
+    if logged_at:
+        seconds = SLOW_SECONDS + now_seconds() - logged_at
+        text = "%s (host/process/thread) %s lock %r after %.0f s"
+        logger.warning(text, claim.owner.holder, outcome, claim.bound.name, seconds)
+
+
 class Outage:
     """Knows from the calls of one client whether its server answers."""
 

@@ -117,7 +117,7 @@ class DjangoFence:
             else native(self.table)
         )
         driver = DjangoDriver(connection)
-        fence.run(driver, fence.steps(driver, fence.check_steps(token, name)))
+        fence.run(driver, fence.steps(driver, token, name))
 
     @staticmethod
     def _connection(using: str | BaseDatabaseWrapper) -> BaseDatabaseWrapper:
