@@ -187,7 +187,7 @@ def test_none_is_the_same_as_no_setting() -> None:
 
 def test_an_unknown_argument_is_a_type_error() -> None:
     for make in (fencedlock.connect, fencedlock.configure):
-        with pytest.raises(TypeError, match="unexpected keyword argument 'tll'"):
+        with pytest.raises(TypeError, match="has no argument 'tll'"):
             make("redis://localhost", tll=3)  # type: ignore[call-arg]
 
 

@@ -147,7 +147,7 @@ def test_a_forced_release_is_logged_on_both_sides(
 ) -> None:
     operator = connect(server.url)
     with (
-        pytest.raises(fencedlock.LockLostError, match="somebody called force_release"),
+        pytest.raises(fencedlock.LockLostError, match="Likely causes: force_release"),
         client.RLock(name) as token,
     ):
         operator.force_release(name)

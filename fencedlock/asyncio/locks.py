@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import threading
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from types import TracebackType
@@ -142,11 +143,6 @@ class TaskLock(Handle):
 
     def _raise_if_whole_task(self, method: Callable[..., object]) -> None:
         """Raise ConfigurationError if the task that would own the lock ends with this method."""
-        if asyncio._get_running_loop() is None:
-            raise ConfigurationError(
-                "the locks of fencedlock.asyncio need a loop of asyncio: under trio or Twisted, "
-                "acquire a fencedlock.Lock in a thread"
-            )
         task = asyncio.current_task()
         code = getattr(task and task.get_coro(), "cr_code", None)
         if self._owner().kind == "task" and code in (method.__code__, asyncio.wait_for.__code__):
@@ -259,10 +255,20 @@ class TaskLock(Handle):
             return call_here
 
         def call(*arguments: object) -> None:
-            if call_soon(loop, _call_in_loop, self, callback, arguments):
-                return
-            if inspect.iscoroutinefunction(callback):
-                raise RuntimeError("the event loop of the holder was closed")
+            turn, begun = threading.Lock(), Event()
+
+            def call_in_loop() -> None:
+                if turn.acquire(blocking=False):
+                    begun.set()
+                    _call_in_loop(self, callback, arguments)
+
+            if call_soon(loop, call_in_loop):
+                # A loop often ends with the task whose end this tells of.
+                while loop.is_running() and not begun.wait(0.05):
+                    pass
+                may_go_on = hold.owner.alive() and not loop.is_closed()
+                if may_go_on or not turn.acquire(blocking=False):
+                    return
             call_here(*arguments)
 
         return call

@@ -151,7 +151,7 @@ class Heartbeat:
         if seconds > STANDSTILL_SECONDS:
             logger.warning(
                 "this process stood still for %.0f s or more, and renewed no lease meanwhile. "
-                "Likely causes: SIGSTOP, a suspended or overloaded machine, C code that kept the GIL",
+                "Likely causes: SIGSTOP, a suspended or overloaded host, C code that kept the GIL",
                 seconds,
             )
 

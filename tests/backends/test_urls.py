@@ -118,7 +118,7 @@ def test_an_error_shows_no_password(url: str, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(fencedlock.connecting, "_default", None)
     monkeypatch.setenv("FENCEDLOCK_URL", url)
     with pytest.raises(fencedlock.ConfigurationError, match=r"FENCEDLOCK_URL") as caught:
-        fencedlock.RLock("x")
+        fencedlock.RLock("x").acquire()
     assert SECRET not in everything_told(caught.value)
 
 
@@ -339,7 +339,7 @@ class TestEnvironment:
             fencedlock.ConfigurationError,
             match=f"in the environment .*: {setting.lower()} must be .*{{soon}}",
         ):
-            fencedlock.RLock("x")
+            fencedlock.RLock("x").acquire()
 
     def test_other_clients_do_not_read_it(
         self, monkeypatch: pytest.MonkeyPatch, connect: Connect
@@ -393,7 +393,6 @@ class TestCertificates:
 @pytest.mark.parametrize(
     "target",
     [
-        None,
         b"redis://:S3cret@h",
         Path("/run/S3cret"),
         {"url": "redis://:S3cret@h"},

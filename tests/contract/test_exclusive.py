@@ -30,7 +30,8 @@ def made(shape: str, body: Callable[..., Any], name: str, **options: Any) -> Cal
         def function(number: int = 0) -> Any:
             return body(number)
 
-        return exclusive(name, **options)(function)
+        decorated: Callable[..., Any] = exclusive(name, **options)(function)
+        return decorated
 
     async def coroutine(number: int = 0) -> Any:
         return body(number)

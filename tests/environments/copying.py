@@ -506,17 +506,17 @@ class _notifications:  # noqa: N801 - a context manager
         self.heard: list[str] = []
 
     def __enter__(self) -> list[str]:
-        notification = self._table.notification
+        notification = self._table.notify
 
         def hear(claim_id: str, token: int, abandoned: bool) -> None:
             self.heard.append(claim_id)
             notification(claim_id, token, abandoned)
 
-        self._table.notification = hear
+        self._table.notify = hear
         return self.heard
 
     def __exit__(self, *_: object) -> None:
-        del self._table.notification
+        del self._table.notify
 
 
 # --- a copy that is made in a signal handler, in the middle of acquire

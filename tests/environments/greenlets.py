@@ -267,7 +267,7 @@ def _events_of(client: fencedlock.Client) -> Iterator[list[str]]:
     table: Any = client._table
     bound_class: Any = type(table.backend.bind_lock("x"))
     events: list[str] = []
-    notification, acquire = table.notification, bound_class.acquire
+    notification, acquire = table.notify, bound_class.acquire
 
     def hear(*arguments: Any) -> None:
         events.append("notification")
@@ -278,11 +278,11 @@ def _events_of(client: fencedlock.Client) -> Iterator[list[str]]:
             events.append("asked")
         return acquire(bound, claim, *arguments)
 
-    table.notification, bound_class.acquire = hear, ask
+    table.notify, bound_class.acquire = hear, ask
     try:
         yield events
     finally:
-        del table.notification
+        del table.notify
         bound_class.acquire = acquire
 
 

@@ -52,7 +52,10 @@ def test_a_thread_that_ends_while_holding_loses_the_lock_after_its_lease(
     assert lock.locked()
     with client.FairLock(name):
         assert lock.abandoned is True
-    eventually(lambda: lost == [(name, "its thread ended without a release")])
+    reason = (
+        "its thread ended without a release (a Lock belongs to its handle, and outlives a thread)"
+    )
+    eventually(lambda: lost == [(name, reason)])
     assert server.leftovers(name) == set()
 
 

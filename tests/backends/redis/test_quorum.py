@@ -824,7 +824,7 @@ def test_a_message_of_a_server_that_may_have_forgotten_holds_makes_the_claim_ask
 ) -> None:
     told: list[str] = []
     listener: Any = SimpleNamespace(
-        notification=lambda *_: told.append("granted"),
+        notify=lambda *_: told.append("granted"),
         look_again=lambda _: told.append("ask"),
         maintain_by=None,
         reconnected=lambda: None,

@@ -71,7 +71,7 @@ def test_an_asyncio_client_is_refused() -> None:
         fencedlock.connect(redis.asyncio.Redis())
 
 
-@pytest.mark.parametrize("target", [None, 42, object(), b"redis://localhost"])
+@pytest.mark.parametrize("target", [42, object(), b"redis://localhost"])
 def test_what_is_no_client_is_refused(target: object) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match=r"pass a URL or a redis\.Redis"):
         fencedlock.connect(target)

@@ -40,6 +40,6 @@ if #KEYS == 1 then
     if key then
       return redis.call(command, key, ...)
     end
-    return command == 'TIME' and redis.call('TIME') or (command == 'ZRANGE' or command == 'ZPOPMIN') and {} or 0
+    return command == 'TIME' and redis.call(command) or (command == 'ZRANGE' or command == 'ZPOPMIN') and {} or 0
   end
 end
