@@ -32,7 +32,6 @@ from fencedlock.runtime.acquiring import (
     withdraw_later,
 )
 from fencedlock.runtime.client_state import (
-    MIN_REQUEST_SECONDS,
     ClientState,
     HandleSettings,
     Resource,
@@ -175,7 +174,7 @@ async def _ask(
         if join and not session.listening:
             began_at = now_seconds()
             await session.listen(min(timeout_seconds, LISTENING_SECONDS))
-            timeout_seconds = max(MIN_REQUEST_SECONDS, began_at + timeout_seconds - now_seconds())
+            timeout_seconds = state.seconds_to_ask(claim, began_at + timeout_seconds)
         # Whoever closes the client has set this before, and then looks for claims.
         state.claims[claim.id] = claim
         raise_if_client_closed(state, claim.bound.name)

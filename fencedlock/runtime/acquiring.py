@@ -33,7 +33,6 @@ from fencedlock.errors import (
     WouldDeadlockError,
 )
 from fencedlock.runtime.client_state import (
-    MIN_REQUEST_SECONDS,
     ClientState,
     HandleSettings,
     Resource,
@@ -151,7 +150,7 @@ def ask(
         if join and not state.listening:
             began_at = now_seconds()
             state.listen(min(timeout_seconds, LISTENING_SECONDS))
-            timeout_seconds = max(MIN_REQUEST_SECONDS, began_at + timeout_seconds - now_seconds())
+            timeout_seconds = state.seconds_to_ask(claim, began_at + timeout_seconds)
         # Whoever closes the client has set this before, and then looks for claims.
         state.claims[claim.id] = claim
         if state.closed:

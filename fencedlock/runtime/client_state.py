@@ -29,11 +29,14 @@ REQUEST_SHARE_OF_LEASE = 0.3
 So a failed request leaves time for another one.
 """
 
-MIN_REQUEST_SECONDS = 0.1
-"""The shortest time that a request of a waiting caller may take, however short the timeout is.
+MIN_REQUEST_SECONDS = 0.5
+"""The time that a request of a waiting caller may take, however short the timeout is.
 
-So ``acquire(timeout=1e-6)`` takes a free lock.
+So ``acquire(timeout=0.01)`` takes a free lock, and takes no busy machine for a server that is away.
 """
+
+MIN_OUTAGE_REQUEST_SECONDS = 0.1
+"""The same while a server is known to be away."""
 
 
 class ClientState:
@@ -134,10 +137,8 @@ class ClientState:
 
     def seconds_to_ask(self, claim: Claim, deadline: float) -> float:
         """Return how long a request of a claim may wait whose caller gives up at ``deadline``."""
-        return min(
-            self.request_seconds(claim.lease_seconds),
-            max(MIN_REQUEST_SECONDS, deadline - now_seconds()),
-        )
+        least = MIN_OUTAGE_REQUEST_SECONDS if self.outage.since else MIN_REQUEST_SECONDS
+        return min(self.request_seconds(claim.lease_seconds), max(least, deadline - now_seconds()))
 
     def expires_at(self, target: Claim | Hold) -> Callable[[], float]:
         """Return a function that tells when the server has forgotten the target by itself."""

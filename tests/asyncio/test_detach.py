@@ -162,7 +162,7 @@ def test_a_server_that_is_away_is_asked_again(
     new_server: Callable[[], Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = new_server()
-    client = connect(server.url, ttl=30, socket_timeout=0.2)
+    client = connect(server.url, ttl=30, socket_timeout=0.5)
 
     async def main() -> None:
         lock, other = Lock(name, client=client), Lock(name, client=client)

@@ -142,7 +142,7 @@ def test_a_nested_acquire_that_is_not_answered_tells_of_the_risk(
 ) -> None:
     server, watch = new_server(), Watch()
     # The first beat is due in 20 s.
-    lock = connect(server.url, ttl=60, socket_timeout=0.2, **watch.callbacks).RLock(name)
+    lock = connect(server.url, ttl=60, socket_timeout=0.5, **watch.callbacks).RLock(name)
     with lock:
         time.sleep(0.1)  # on etcd, a beat follows the grant
         server.freeze()

@@ -514,7 +514,7 @@ class TestPackets:
         assert not client.inspect(name).locked
         assert not lost
 
-    HASTY: ClassVar = {"ttl": 1, "socket_timeout": 0.5, "outage_timeout": 0.1}
+    HASTY: ClassVar = {"ttl": 2, "socket_timeout": 0.5, "outage_timeout": 0.1}
 
     @staticmethod
     def attach_in_vain(
@@ -598,7 +598,7 @@ def test_the_server_is_away_for_a_moment(
     new_server: Callable[[], Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = new_server()
-    client, other = (connect(server.url, ttl=30, socket_timeout=0.2) for _ in range(2))
+    client, other = (connect(server.url, ttl=30, socket_timeout=0.5) for _ in range(2))
     lock = client.RLock(name)
     lock.acquire()
     token, secret = lock.token, lock.detach(ttl=60)
@@ -619,11 +619,11 @@ def test_the_server_stays_away(
     new_server: Callable[[], Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = new_server()
-    client = connect(server.url, ttl=30, socket_timeout=0.2)
+    client = connect(server.url, ttl=30, socket_timeout=0.5)
     lock = client.RLock(name)
     lock.acquire()
     secret = lock.detach(ttl=60)
-    other = connect(server.url, ttl=30, socket_timeout=0.2, outage_timeout=0.5)
+    other = connect(server.url, ttl=30, socket_timeout=0.5, outage_timeout=0.5)
     server.freeze()
     for _ in range(2):
         with pytest.raises(fencedlock.BackendUnavailableError):

@@ -220,7 +220,7 @@ def test_it_is_kept_later_if_the_server_does_not_answer(
     new_server: Callable[[], Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = new_server()
-    client, looking = connect(server.url, ttl=30, socket_timeout=0.2), connect(server.url, ttl=30)
+    client, looking = connect(server.url, ttl=30, socket_timeout=0.5), connect(server.url, ttl=30)
     lock = client.RLock(name)
     lock.acquire()
     server.freeze()

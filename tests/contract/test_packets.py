@@ -21,7 +21,7 @@ from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 from tests.servers import LockServer
 
 TTL_SECONDS = 3
-REQUEST_SECONDS = 0.25
+REQUEST_SECONDS = 0.5
 
 
 @pytest.fixture

@@ -215,7 +215,7 @@ class TestDownWhileHolding:
         name: str,
     ) -> None:
         wire = proxy(server)
-        lock = connect(wire.url, ttl=10, socket_timeout=0.2).RLock(name)
+        lock = connect(wire.url, ttl=10, socket_timeout=0.5).RLock(name)
         with caplog.at_level(logging.WARNING, "fencedlock"):
             with lock:
                 wire.rule = lambda request: LOSE
@@ -374,7 +374,7 @@ def test_a_lease_that_was_made_shorter_without_an_answer_is_undone_for_as_long_a
     name: str,
 ) -> None:
     wire = proxy(server)
-    lock = connect(wire.url, ttl=30, socket_timeout=0.1).RLock(name)
+    lock = connect(wire.url, ttl=30, socket_timeout=0.5).RLock(name)
     lock.acquire()
     wire.rule = lambda request: LOSE
     with pytest.raises(fencedlock.BackendUnavailableError):

@@ -39,7 +39,7 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 def test_a_shorter_lease_whose_answer_was_lost_does_not_outlive_the_longer_one_after_it(
     wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
-    lock = connect(wire.url, ttl=12, socket_timeout=0.3).RLock(name)
+    lock = connect(wire.url, ttl=12, socket_timeout=0.5).RLock(name)
     with lock:
         wire.rule = lambda request: LOSE_REPLY if wire.is_call(request, "renew") else None
         with pytest.raises(fencedlock.BackendUnavailableError):
@@ -67,7 +67,7 @@ def test_a_manual_renewal_is_asked_again_while_a_member_has_no_leader(
 def test_a_waiter_whose_place_had_no_answer_is_served(
     wire: EtcdProxy, client: fencedlock.Client, connect: Connect, contender: NewContender, name: str
 ) -> None:
-    remote = connect(wire.url, ttl=5, socket_timeout=0.3)
+    remote = connect(wire.url, ttl=5, socket_timeout=0.5)
     with remote.RLock("warm up"):
         remote._table.listen(5)
     waiter = contender("thread", remote)
@@ -87,7 +87,7 @@ def test_a_waiter_whose_place_had_no_answer_is_served(
 def test_a_late_packet_finds_its_claim_buried_though_the_hold_has_moved_to_another_lease(
     wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
-    remote = connect(wire.url, ttl=6, socket_timeout=0.3)
+    remote = connect(wire.url, ttl=6, socket_timeout=0.5)
     with remote.RLock(f"{name}/other"):  # keeps the lease of six seconds alive
         wire.rule = lambda request: (
             HOLD

@@ -64,7 +64,7 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
     server: RedisServer, connect: Connect, proxy: NewProxy, name: str
 ) -> None:
     wire = proxy(server)
-    client = connect(wire.url, ttl=1, socket_timeout=0.1)
+    client = connect(wire.url, ttl=2, socket_timeout=0.5)
     with client.RLock(name):
         pass
     wire.rule = lambda request: LOSE if wire.is_operation(request) else None
@@ -94,7 +94,7 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
 
 
 def _try_often(lock: fencedlock.RLock) -> None:
-    for _ in range(8):
+    for _ in range(3):
         with pytest.raises(fencedlock.BackendUnavailableError):
             lock.acquire(False)
 
@@ -103,7 +103,7 @@ def test_a_cleanup_frees_no_newer_hold(
     server: RedisServer, client: fencedlock.Client, connect: Connect, proxy: NewProxy, name: str
 ) -> None:
     wire = proxy(server)
-    lock = connect(wire.url, ttl=30, socket_timeout=0.1).FairLock(name)
+    lock = connect(wire.url, ttl=30, socket_timeout=0.5).FairLock(name)
     lock.acquire()
     wire.rule = lambda request: LOSE if wire.is_operation(request) else None
     lock.release()  # the background tries this again

@@ -182,7 +182,7 @@ def test_a_claim_that_was_named_by_a_notification_is_not_used_to_wait_again(
     """
     server, evil = forger
     wire = proxy(server)
-    holding, waiting = connect(server.url, ttl=10), connect(wire.url, ttl=10, socket_timeout=0.25)
+    holding, waiting = connect(server.url, ttl=10), connect(wire.url, ttl=10, socket_timeout=0.5)
     waiter = contender("thread", waiting)
     waiter.ask("make", "job", "FairLock", ttl=0.5)
     with holding.FairLock("job"):

@@ -239,7 +239,7 @@ def test_a_hand_over_whose_answer_is_lost_is_a_release(
     name: str,
 ) -> None:
     wire = proxy(server)
-    lock = connect(wire.url, ttl=30, socket_timeout=0.25).FairLock(name)
+    lock = connect(wire.url, ttl=30, socket_timeout=0.5).FairLock(name)
     lock.acquire()
     token = int(lock.token)
     calls = iter((LOSE_REPLY,))
