@@ -112,3 +112,29 @@ def test_its_code_runs(
             (100 if page == "sqlite" else 70,)
         ]
         connection.close()
+
+
+def test_the_readme_runs(
+    database_server: Callable[[str], DatabaseServer], short_folder: Path
+) -> None:
+    database = database_server("postgresql").new_database("shop")
+    fill(Psycopg(database))
+    blocks = re.findall(
+        r"```python\n(.*?)```", (FOLDER.parents[1] / "README.md").read_text("utf-8"), re.DOTALL
+    )
+    code = "\n".join([*blocks, "import asyncio; asyncio.run(pay())"])
+    environment = {
+        "PGHOST": database["host"],
+        "PGUSER": database["user"],
+        "XDG_RUNTIME_DIR": str(short_folder),
+    }
+    said = subprocess.check_output([sys.executable, "-c", code], env=os.environ | environment)
+    assert said.count(b"mine, with token") == 2
+
+
+@pytest.mark.slow
+def test_the_page_on_tests_runs(tmp_path: Path, short_folder: Path) -> None:
+    (tmp_path / "test_page.py").write_text(code_of(FOLDER.parent / "testing.rst"))
+    environment = os.environ | {"XDG_RUNTIME_DIR": str(short_folder)}
+    said = subprocess.check_output([sys.executable, "-m", "pytest"], cwd=tmp_path, env=environment)
+    assert b"2 passed" in said
