@@ -150,6 +150,9 @@ def test_a_ready_client_of_the_master_is_watched_too(
         connect(sentinel.slave_for(service.name))
     with pytest.raises(ConfigurationError, match="master_for"):
         connect(sentinel)
+    forced = redis.sentinel.Sentinel(hosts, force_master_ip="127.0.0.2")
+    with pytest.raises(fencedlock.BackendUnavailableError, match=r"127\.0\.0\.2"):
+        connect(forced.master_for(service.name)).ping()
 
 
 def test_a_service_that_the_sentinels_do_not_know(
