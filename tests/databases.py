@@ -119,14 +119,14 @@ def _postgresql_programs() -> Path:
 class MariaDBServer(DatabaseServer):
     """MariaDB from the system's packages."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *options: str, user: str | None = None) -> None:
         super().__init__(folder)
         install, server = shutil.which("mariadb-install-db"), shutil.which("mariadbd")
         if install is None or server is None:
             pytest.skip(
                 "the system has no mariadbd: install its package mariadb-server to test with it"
             )
-        user = getpass.getuser()
+        user = user or getpass.getuser()
         made = [
             install,
             "--no-defaults",
@@ -144,13 +144,15 @@ class MariaDBServer(DatabaseServer):
             f"--user={user}",
             f"--socket={self.socket}",
             "--skip-networking",
+            "--performance-schema",
+            "--performance-schema-instrument=wait/lock/metadata/sql/mdl=ON",
         ]
         quick = [
             "--innodb-flush-log-at-trx-commit=0",
             "--innodb-buffer-pool-size=16M",
             "--innodb-log-file-size=8M",
         ]
-        self._process = start_server([*command, *quick], folder / "log")
+        self._process = start_server([*command, *quick, *options], folder / "log", cwd=folder)
         while not self._answers():
             if self._process.poll() is not None:
                 raise RuntimeError(

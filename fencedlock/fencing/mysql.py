@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import inspect
+import re
+import weakref
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, ClassVar
 
-from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps
+from fencedlock.errors import ConfigurationError
+from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps, parts_of
 from fencedlock.token import FencingToken
 
 IN_TRANSACTION = 1
@@ -50,6 +56,9 @@ class MySQLConnectorDriver(PyMySQLDriver):
     def in_transaction(self) -> bool | None:
         return bool(self.connection.in_transaction)
 
+    def raw(self) -> Any:
+        return getattr(self.connection, "_cnx", self.connection)  # a pool lends a wrapper
+
     def cursor(self) -> Any:
         return self.connection.cursor(buffered=True, raw=False, dictionary=False)
 
@@ -62,6 +71,9 @@ class MySQLFence(SQLFence):
     REPEATABLE READ transaction fixes what the transaction sees. If that read comes before the
     check, or if the transaction is begun by ``START TRANSACTION WITH CONSISTENT SNAPSHOT``, updates
     get lost. Only MariaDB with ``innodb_snapshot_isolation`` reports that.
+
+    A deadlock rolls back the whole transaction, with its check. After that, the connection raises
+    ConfigurationError for each statement and for ``commit()``, until a rollback or another check.
 
     A statement that commits by itself, as DDL and ``begin()`` do, ends the protection by the check.
     When the first check of a new resource is rolled back, transactions that wait for it may get a
@@ -102,10 +114,13 @@ class MySQLFence(SQLFence):
         # same row. The count of affected rows does not tell whether the token was taken, so the row
         # is read back under its lock.
         names = {"resource": resource.encode().hex(), "lock": token.lock.encode().hex()}
+        # Galera lets only changed rows collide, and an equal token is no change. So the statement
+        # names the row twice: it makes the token negative, and then positive again.
+        row = "(UNHEX(:resource), -1 - :token, UNHEX(:lock))"
         yield Statement(
-            f"INSERT INTO {self._table} (resource, token, lock_name) VALUES (UNHEX(:resource), "
-            ":token, UNHEX(:lock)) ON DUPLICATE KEY UPDATE token = IF(lock_name IS NULL OR "
-            "lock_name = UNHEX(:lock), GREATEST(token, :token), token), lock_name = "
+            f"INSERT INTO {self._table} (resource, token, lock_name) VALUES {row}, {row} "
+            "ON DUPLICATE KEY UPDATE token = -1 - IF(token >= 0 AND (lock_name IS NULL OR "
+            "lock_name = UNHEX(:lock)), GREATEST(token, :token), token), lock_name = "
             "COALESCE(lock_name, UNHEX(:lock))",
             {**names, "token": int(token)},
         )
@@ -121,6 +136,28 @@ class MySQLFence(SQLFence):
         if lock_name != token.lock or int(stored) != int(token):
             raise self.refused(token, resource, stored, lock_name)
 
+    def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
+        _Guard.end(driver.raw())  # the transaction may begin anew with this check
+        yield from super().steps(driver, token, resource)
+        _Guard(driver.raw(), token)
+
+    def early_read_steps(self) -> Generator[Statement, Any, str | None]:
+        (found,) = yield Statement(
+            "SELECT GROUP_CONCAT(DISTINCT object_name) FROM performance_schema.metadata_locks JOIN "
+            "performance_schema.threads ON thread_id = owner_thread_id WHERE object_type = 'TABLE' "
+            "AND processlist_id = CONNECTION_ID()",
+            {},
+            Gives.ROW,
+        )
+        if found is None:  # it does not even list the tables of this statement
+            raise ConfigurationError(
+                "strict=True needs performance_schema.metadata_locks, which this server does not "
+                "fill: start it with --performance-schema and "
+                "--performance-schema-instrument=wait/lock/metadata/sql/mdl=ON"
+            )
+        tables = set(found.split(",")) - {"metadata_locks", "threads"}
+        return None if parts_of(self.table)[-1] in tables else ", ".join(sorted(tables))
+
     def probe_steps(self) -> Steps:
         """Make and release a savepoint, which fails if no transaction is open.
 
@@ -131,3 +168,89 @@ class MySQLFence(SQLFence):
 
     def code_of(self, error: Exception) -> Any:
         return error.args[0] if error.args else None
+
+
+_UNDOING = {1020, 1205, 1206, 1213, 2006, 2013}
+"""The errors that may roll back the whole transaction: a conflict with the snapshot, a timeout
+(with ``innodb_rollback_on_timeout``), a full lock table, a deadlock, and a lost connection.
+"""
+
+# The methods of connections, by the names of PyMySQL, aiomysql, mysqlclient and mysql-connector.
+_ENDING = ("commit", "rollback", "begin", "reset_session")
+_ASKING = ("query", "store_result", "cmd_query", "cmd_query_iter", "cmd_stmt_execute", "get_rows")
+_CONTROL = re.compile(
+    r"\s*(rollback(?:\s+work)?\s+to|rollback|commit|begin(?!\s+not)|start\s+transaction)\b"
+)
+
+
+class _Guard:
+    """Refuses statements after the server has rolled a check back, as PostgreSQL does by itself.
+
+    The drivers have no hooks. So it wraps methods of this one connection until its transaction
+    ends.
+    """
+
+    def __init__(self, connection: Any, token: FencingToken) -> None:
+        self._connection: Callable[[], Any] = weakref.ref(connection)
+        self._token = token
+        self._undone_by = ""
+        own = getattr(connection, "__dict__", None)  # a driver in C has none
+        for name in (*_ENDING, *_ASKING, "connect"):
+            method = getattr(type(connection), name, None)
+            if own is not None and method is not None:
+                call = self._await if inspect.iscoroutinefunction(method) else self._call
+                own.setdefault(name, _Guarded(call, name, method))
+
+    @staticmethod
+    def end(connection: Any) -> None:
+        """Give a connection its own methods back."""
+        for name, value in list(getattr(connection, "__dict__", {}).items()):
+            if isinstance(value, _Guarded):
+                delattr(connection, name)
+
+    def _call(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if name == "commit" and self._undone_by:
+            self._connection().rollback()
+        with self._guarding(name, args):
+            return method(self._connection(), *args, **kwargs)
+
+    async def _await(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if name == "commit" and self._undone_by:
+            await self._connection().rollback()
+        with self._guarding(name, args):
+            return await method(self._connection(), *args, **kwargs)
+
+    @contextmanager
+    def _guarding(self, name: str, args: tuple[Any, ...]) -> Iterator[None]:
+        sql = args[0] if args else ""
+        text = sql[:40].decode("latin-1") if isinstance(sql, bytes | bytearray) else str(sql)[:40]
+        control = _CONTROL.match(text.lower())
+        words = control[1].split() if control else [name]
+        if self._undone_by and words[0] in ("commit", *_ASKING):
+            raise ConfigurationError(
+                f"the check of token {self._token} was undone by {self._undone_by}: roll back, and "
+                "run the whole transaction again, beginning with its check",
+                lock=self._token.lock,
+                token=self._token,
+            )
+        if name == "connect" or words[-1] == "to":
+            # These may ask more. A savepoint can be returned to only if its transaction lives.
+            undone_by, self._undone_by = self._undone_by, ""
+            try:
+                yield
+                undone_by = "a reconnection" if name == "connect" else ""
+            finally:
+                self._undone_by = undone_by
+            return
+        if words[0] in (*_ENDING, "start"):
+            self.end(self._connection())
+        try:
+            yield
+        except Exception as error:
+            if error.args and isinstance(error.args[0], int) and error.args[0] in _UNDOING:
+                self._undone_by = f"error {error.args[0]}"
+            raise
+
+
+class _Guarded(partial[Any]):
+    """A method of a connection that a guard has wrapped."""

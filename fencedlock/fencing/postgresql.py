@@ -5,7 +5,7 @@ It can also make triggers that refuse changes of a table without a check.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Generator, Mapping
 from importlib import resources
 from typing import Any, ClassVar, overload
 
@@ -39,7 +39,7 @@ class PsycopgDriver(Driver):
 
         # The rows are plain tuples, whatever kind the connection's own cursors give.
         with Cursor(self.connection, row_factory=tuple_row) as cursor:
-            cursor.execute(sql, parameters)
+            cursor.execute(sql, parameters, prepare=False)  # a pooler would lose the statement
             return cursor.fetchone() if gives is Gives.ROW else None
 
 
@@ -54,7 +54,7 @@ class AsyncPsycopgDriver(PsycopgDriver):
         from psycopg.rows import tuple_row
 
         async with AsyncCursor(self.connection, row_factory=tuple_row) as cursor:
-            await cursor.execute(sql, parameters)
+            await cursor.execute(sql, parameters, prepare=False)
             return await cursor.fetchone() if gives is Gives.ROW else None
 
 
@@ -83,7 +83,9 @@ class AsyncpgDriver(Driver):
 
     async def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
         if gives is Gives.ROW:
-            return await self.connection.fetchrow(sql, *(parameters or ()))
+            # A pooler would leave a statement with a name to the next client.
+            statement = await self.connection.prepare(sql, name="")
+            return await statement.fetchrow(*(parameters or ()))
         return await self.connection.execute(sql, *(parameters or ()))
 
 
@@ -150,6 +152,17 @@ class PostgreSQLFence(SQLFence):
                 Gives.ROW,
             )
             raise self.refused(token, resource, *(found or (None, None))[:2])
+
+    def early_read_steps(self) -> Generator[Statement, Any, str | None]:
+        tables, has_checked = yield Statement(
+            "SELECT string_agg(DISTINCT CAST(relname AS text), ', '), "
+            f"bool_or(relation = to_regclass('{self._table}') AND mode = 'RowExclusiveLock') "
+            "FROM pg_locks JOIN pg_class ON pg_class.oid = relation WHERE pid = pg_backend_pid() "
+            "AND relation >= 16384 AND relkind IN ('r', 'p', 'm', 'f')",  # not those of the system
+            {},
+            Gives.ROW,
+        )
+        return None if has_checked else tables
 
     def code_of(self, error: Exception) -> Any:
         return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)

@@ -126,6 +126,10 @@ class Driver(ABC):
         The result must be awaited if ``is_async``.
         """
 
+    def raw(self) -> Any:
+        """Return the driver's own connection, also if a framework has wrapped it."""
+        return self.connection
+
     def origin(self, error: Exception) -> Exception:
         """Return the driver's own error if a framework has wrapped it, or else the error itself."""
         return error
@@ -158,6 +162,10 @@ class SQLFence(ABC):
 
     ``table`` is the name of the table. It may include the schema, as in ``"app.fences"``. Raises
     ConfigurationError if it can't be the name of a table.
+
+    ``strict`` is for tests. With it, the first check of a transaction raises ConfigurationError if
+    the transaction has used a table before. That costs a query. SQLite needs none: it refuses each
+    write after a read that is out of date.
     """
 
     drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {}
@@ -166,7 +174,8 @@ class SQLFence(ABC):
     mistakes: ClassVar[Mapping[Any, Mistake]] = {}
     """The mistakes, by the database's code for them."""
 
-    def __init__(self, table: str = "fences") -> None:
+    def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
+        self.strict: bool = strict
         self.table: str = table
         self._table: str = self._quoted(table)
 
@@ -229,12 +238,22 @@ class SQLFence(ABC):
         """Make the table."""
         yield Statement(self.ddl())
 
+    def early_read_steps(self) -> Generator[Statement, Any, str | None]:
+        """Return the tables that the transaction has used, unless it has made a check already."""
+        yield from ()
+        return None
+
     def probe_steps(self) -> Steps:
         """Raise ConfigurationError if no transaction is open, where the driver can't tell."""
         yield from ()
 
     def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
         """Take the steps of a check; raise ConfigurationError if no transaction is open then."""
+        if self.strict and (tables := (yield from self.early_read_steps())):
+            raise ConfigurationError(
+                f"this transaction has used {tables} before the check, so what it has read may be "
+                "out of date: check the token first"
+            )
         yield from self.check_steps(token, resource)
         open_now = driver.in_transaction()
         if open_now is None:
@@ -366,7 +385,9 @@ class PortableFence(SQLFence):
     SQLAlchemy or Django make the table, because they know the types of their databases.
     """
 
-    def __init__(self, table: str, quoted: Callable[[str], str]) -> None:
+    def __init__(self, table: str, quoted: Callable[[str], str], *, strict: bool = False) -> None:
+        if strict:
+            raise ConfigurationError("strict=True needs PostgreSQL, MySQL or SQLite: leave it out")
         self._quote_part = quoted
         super().__init__(table)
 

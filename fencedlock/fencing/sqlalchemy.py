@@ -63,7 +63,7 @@ class SQLAlchemyDriver(Driver):
         self._fence = fence
 
     def in_transaction(self) -> bool | None:
-        raw = self.connection.connection.driver_connection
+        raw = self.raw()
         try:
             return self._fence.driver_of(raw).in_transaction()
         except TypeError:  # the fence does not know the driver
@@ -93,6 +93,9 @@ class SQLAlchemyDriver(Driver):
             return result.first()
         return result.rowcount if gives is Gives.COUNT else None
 
+    def raw(self) -> Any:
+        return self.connection.connection.driver_connection
+
     def origin(self, error: Exception) -> Exception:
         return (
             error.orig
@@ -114,6 +117,8 @@ class SQLAlchemyFence:
     an ``AsyncSession`` an object that was loaded before the check must be refreshed before it is
     used, so load objects after the check.
 
+    For ``strict``, see :class:`~fencedlock.fencing.sql.SQLFence`.
+
     Raises ConfigurationError if ``table`` can't be the name of a table.
     """
 
@@ -125,7 +130,8 @@ class SQLAlchemyFence:
     }
     """The fences of the databases that have one of their own, by the name of the dialect."""
 
-    def __init__(self, table: str = "fences") -> None:
+    def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
+        self.strict: bool = strict
         self.table: str = table
         parts_of(table)  # raises for an invalid name
 
@@ -248,9 +254,9 @@ class SQLAlchemyFence:
     def _fence_for(self, dialect: Dialect) -> SQLFence:
         native = self.dialects.get(dialect.name)
         return (
-            PortableFence(self.table, dialect.identifier_preparer.quote)
+            PortableFence(self.table, dialect.identifier_preparer.quote, strict=self.strict)
             if native is None
-            else native(self.table)
+            else native(self.table, strict=self.strict)
         )
 
     def _portable_table(self) -> Table:

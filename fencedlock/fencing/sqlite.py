@@ -70,8 +70,8 @@ class SQLiteFence(SQLFence):
         "attempt to write a readonly database": Mistake.READ_ONLY,
     }
 
-    def __init__(self, table: str = "fences") -> None:
-        super().__init__(table)
+    def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
+        super().__init__(table, strict=strict)
         if sqlite3.sqlite_version_info < MIN_VERSION:
             raise ConfigurationError(
                 "SQLiteFence needs SQLite 3.37 or newer, and this Python has "

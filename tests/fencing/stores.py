@@ -567,7 +567,10 @@ STORES: dict[str, type[Store]] = {
     **{
         f"sqlalchemy-async-{suffix}": store
         for suffix, store in _kinds(
-            AsyncSQLAlchemy, postgresql=("postgresql", "asyncpg"), sqlite=("sqlite", "aiosqlite")
+            AsyncSQLAlchemy,
+            postgresql=("postgresql", "asyncpg"),
+            sqlite=("sqlite", "aiosqlite"),
+            mysql=("mysql", "aiomysql"),
         ).items()
     },
     **{

@@ -43,6 +43,9 @@ class DjangoDriver(Driver):
                 return cursor.fetchone()
             return cursor.rowcount if gives is Gives.COUNT else None
 
+    def raw(self) -> Any:
+        return self.connection.connection
+
     def origin(self, error: Exception) -> Exception:
         return error.__cause__ if isinstance(error.__cause__, Exception) else error
 
@@ -57,6 +60,8 @@ class DjangoFence:
 
     The argument ``using`` is the alias of a database, or its connection.
 
+    For ``strict``, see :class:`~fencedlock.fencing.sql.SQLFence`.
+
     Raises ConfigurationError if ``table`` can't be the name of a table, or if it names a schema.
     """
 
@@ -67,7 +72,8 @@ class DjangoFence:
     }
     """The fences of the databases that have one of their own, by the vendor."""
 
-    def __init__(self, table: str = "fences") -> None:
+    def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
+        self.strict: bool = strict
         self.table: str = table
         if len(parts_of(table)) > 1:
             raise ConfigurationError(
@@ -112,9 +118,9 @@ class DjangoFence:
         connection = self._connection(using)
         native = self.dialects.get(connection.vendor)
         fence = (
-            PortableFence(self.table, connection.ops.quote_name)
+            PortableFence(self.table, connection.ops.quote_name, strict=self.strict)
             if native is None
-            else native(self.table)
+            else native(self.table, strict=self.strict)
         )
         driver = DjangoDriver(connection)
         fence.run(driver, fence.steps(driver, token, name))
