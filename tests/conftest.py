@@ -17,7 +17,7 @@ import redis
 
 import fencedlock
 from tests.contenders import Contender
-from tests.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from tests.databases import DATABASE_SERVERS, DatabaseServer
 from tests.etcd_servers import EtcdServer, any_etcd, find_etcd
 from tests.proxy import Proxy
 from tests.servers import (
@@ -179,9 +179,7 @@ def database_server(
         if kind not in _database_servers:
             folder = short_folder / kind
             folder.mkdir(exist_ok=True)
-            _database_servers[kind] = (
-                PostgreSQLServer(folder) if kind == "postgresql" else MariaDBServer(folder)
-            )
+            _database_servers[kind] = DATABASE_SERVERS[kind](folder)
         return _database_servers[kind]
 
     return give

@@ -5,6 +5,7 @@ the test session.
 from __future__ import annotations
 
 import getpass
+import json
 import os
 import pwd
 import shutil
@@ -12,12 +13,14 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.servers import LOGS, files_of_package, start_server, system_program
+from tests.servers import LOGS, files_of_package, free_port, start_server, system_program
 
 
 class DatabaseServer:
@@ -177,3 +180,94 @@ class MariaDBServer(DatabaseServer):
     def stop(self) -> None:
         self._process.kill()
         self._process.wait()
+
+
+class _TCPServer(DatabaseServer):
+    """A server from conda-forge, on a port."""
+
+    def _start(self, program: str, package: str, *arguments: str) -> None:
+        found = shutil.which(program) or pytest.skip(
+            f"there is no {program} in PATH: install {package} from conda-forge to test with it"
+        )
+        self._process = start_server([found, *arguments], self.folder / "log", cwd=self.folder)
+
+    def _wait_until(self, works: Callable[[], object]) -> None:
+        while self._process.poll() is None:
+            with suppress(Exception):
+                if works():
+                    return
+            time.sleep(0.1)
+        raise RuntimeError(f"it does not start: {(self.folder / 'log').read_text()[-2000:]}")
+
+    def stop(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+class MongoServer(_TCPServer):
+    """A replica set of one MongoDB."""
+
+    def __init__(self, folder: Path) -> None:
+        import pymongo
+
+        super().__init__(folder)
+        self.port = free_port()
+        self._start(
+            *("mongod", "mongodb", f"--dbpath={folder}", f"--port={self.port}", "--replSet=one"),
+            *("--nounixsocket", "--quiet", "--setParameter=transactionLifetimeLimitSeconds=10"),
+        )
+        with pymongo.MongoClient[Any]("127.0.0.1", self.port, directConnection=True) as client:
+            self._wait_until(lambda: client.admin.command("replSetInitiate"))
+            self._wait_until(lambda: client.admin.command("hello")["isWritablePrimary"])
+
+    def new_database(self, name: str | None = None) -> dict[str, str]:
+        return {"port": str(self.port), "name": name or self._next_name()}
+
+
+class S3Server(_TCPServer):
+    """SeaweedFS. Its databases are prefixes in the bucket "shop"."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        parts = ("master", "volume", "filer", "s3")
+        ports = {f"{part}.port{kind}": free_port() for part in parts for kind in ("", ".grpc")}
+        self.port = ports["s3.port"]
+        user = {"name": "test", "credentials": [{"accessKey": "test", "secretKey": "test"}]}
+        (folder / "users").write_text(json.dumps({"identities": [{**user, "actions": ["Admin"]}]}))
+        self._start(
+            *(
+                "weed",
+                "seaweedfs",
+                "server",
+                f"-dir={folder}",
+                "-ip=127.0.0.1",
+                "-ip.bind=127.0.0.1",
+                "-s3",
+            ),
+            *("-s3.config=users", "-s3.port.iceberg=0", "-volume.max=30", "-master.peers=none"),
+            *(f"-{name}={port}" for name, port in ports.items()),
+        )
+        with closing(s3_client(self.port)) as client:
+            self._wait_until(client.list_buckets)
+            client.create_bucket(Bucket="shop")
+            self._wait_until(lambda: client.put_object(Bucket="shop", Key="ready", Body=b"yes"))
+
+    def new_database(self, name: str | None = None) -> dict[str, str]:
+        return {"port": str(self.port), "name": f"{name or self._next_name()}/"}
+
+
+def s3_client(port: int | str, attempts: int = 2) -> Any:
+    import boto3
+    from botocore.config import Config
+
+    config = Config(retries={"total_max_attempts": attempts}, proxies={})
+    session = boto3.Session("test", "test", region_name="us-east-1")
+    return session.client("s3", endpoint_url=f"http://127.0.0.1:{port}", config=config)
+
+
+DATABASE_SERVERS: dict[str, type[DatabaseServer]] = {
+    "postgresql": PostgreSQLServer,
+    "mysql": MariaDBServer,
+    "mongodb": MongoServer,
+    "s3": S3Server,
+}

@@ -30,8 +30,9 @@ Rule = Callable[[bytes], str | bytes | None]
 
 
 class Proxy:
-    def __init__(self, port: int) -> None:
-        self._target = port
+    def __init__(self, target: int | str) -> None:
+        self._target = target
+        """The port of the server, or the path of its socket."""
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
         self.rule: Rule = lambda request: None
@@ -118,12 +119,15 @@ class Proxy:
         with contextlib.suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
+                is_tcp = isinstance(self._target, int)
+                server = socket.socket(socket.AF_INET if is_tcp else socket.AF_UNIX)
                 try:
-                    server = socket.create_connection(("127.0.0.1", self._target))
+                    server.connect(("127.0.0.1", self._target) if is_tcp else str(self._target))
                 except OSError:  # the server has just died, and another one takes its place
                     hang_up(client)
+                    server.close()
                     continue
-                for end in (client, server):
+                for end in (client, server) if is_tcp else (client,):
                     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._pairs.append((client, server))
                 threading.Thread(

@@ -12,6 +12,8 @@ same method :meth:`check`, except where the list says otherwise:
 - :class:`fencedlock.fencing.redis.RedisFence`: a Redis that keeps data
 - :class:`fencedlock.fencing.etcd.EtcdFence`: the etcd that keeps the locks; instead of a check it
   has a compare for your own transaction
+- :class:`fencedlock.fencing.s3.S3Fence`: boto3, on a store with conditional writes
+- :class:`fencedlock.fencing.mongodb.MongoFence`: PyMongo
 - :class:`fencedlock.fencing.memory.MonotonicFence`: state in this process
 - :mod:`fencedlock.fencing.http`: a header, and middleware for ASGI and WSGI services
 

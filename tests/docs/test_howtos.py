@@ -27,6 +27,8 @@ DATABASES = {
     "sqlalchemy": "postgresql",
     "django": "postgresql",
     "mysql": "mysql",
+    "mongodb": "mongodb",
+    "s3": "s3",
 }
 
 pytestmark = pytest.mark.skipif(
@@ -68,7 +70,13 @@ def fill(store: Store) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("page", sorted(path.stem for path in FOLDER.glob("*.rst")))
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(path.stem, marks=[pytest.mark.slow] * (path.stem in ("mongodb", "s3")))
+        for path in sorted(FOLDER.glob("*.rst"))
+    ],
+)
 def test_its_code_runs(
     page: str,
     database_server: Callable[[str], DatabaseServer],
@@ -93,6 +101,13 @@ def test_its_code_runs(
         (tmp_path / ".my.cnf").write_text(
             f"[client]\nsocket = {database['unix_socket']}\nuser = {database['user']}\n"
         )
+    elif kind in ("mongodb", "s3"):
+        address = f"127.0.0.1:{database_server(kind).new_database()['port']}"
+        environment |= {
+            "MONGODB_URL": f"mongodb://{address}",
+            "AWS_ENDPOINT_URL": f"http://{address}",
+        }
+        environment |= {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
     else:
         connection = sqlite3.connect(tmp_path / "shop.db", isolation_level=None)
         for statement in ACCOUNTS:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -35,7 +34,7 @@ def test_mutexes_are_taken_in_one_order(
         def __init__(self, name: str = "", *, released_in_waits: bool = True) -> None:
             self.name = name or sys._getframe(1).f_code.co_qualname.partition(".")[0]
             self.name += "" if released_in_waits else ".turn"
-            self.lock: Any = threading.RLock()
+            self.lock = make_mutex()
             self.release, self._is_owned = self.lock.release, self.lock._is_owned
             mutexes.append(self)
 

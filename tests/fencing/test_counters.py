@@ -1,0 +1,147 @@
+"""Processes count in each store, while holders are frozen and killed, and answers are cut off.
+
+``FENCEDLOCK_COUNT_SECONDS=600`` counts for longer. With ``-rP`` it tells what happened, and what a
+check costs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import multiprocessing
+import os
+import random
+import signal
+import statistics
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fencedlock
+from tests.conftest import eventually
+from tests.fencing.counters import COUNTERS, SQL
+from tests.fencing.stores import Database
+from tests.proxy import LOSE, Proxy
+from tests.servers import RedisServer
+
+SECONDS = float(os.environ.get("FENCEDLOCK_COUNT_SECONDS", "0"))
+CUT_SHARE = 0.005
+
+
+def count(kind: str, database: Database, url: str, name: str, log: Path) -> None:
+    """Count for ever. Write each token down, with its count or with the class of its error."""
+    lock, counter = fencedlock.connect(url, ttl=1).FairLock(name), None
+    with log.open("a", buffering=1) as lines:
+
+        def change(count: int) -> int:
+            time.sleep(0.02)  # so that most faults come between the read and the write
+            return count + 1
+
+        while True:
+            with suppress(fencedlock.LockLostError), lock as token:
+                try:
+                    lines.write(f"{token} begun\n")
+                    counter = counter or COUNTERS[kind](kind, database)
+                    lines.write(f"{token} {counter.update(token, change)}\n")
+                except Exception as error:
+                    lines.write(f"{token} {type(error).__name__}\n")
+                    if counter is not None:
+                        with suppress(Exception):
+                            counter.close()
+                    counter = None
+
+
+def behind_a_proxy(database: Database, stack: ExitStack) -> Database:
+    """Return the same database behind a proxy that cuts some answers off."""
+    if "path" in database:
+        return database
+    target = database.get("unix_socket") or f"{database.get('host')}/.s.PGSQL.5432"
+    wire = stack.enter_context(closing(Proxy(int(database.get("port", 0)) or target)))
+
+    def cut(_reply: bytes) -> str | None:
+        if random.random() > CUT_SHARE:
+            return None
+        wire.cut()
+        return LOSE
+
+    wire.reply_rule = cut
+    moved: Any = {**database, "host": "127.0.0.1", "port": wire.port}
+    return {key: value for key, value in moved.items() if key != "unix_socket"}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300 + SECONDS)
+@pytest.mark.parametrize("kind", COUNTERS)
+def test_no_update_is_lost(
+    kind: str,
+    new_database: Callable[[str], Database],
+    server: RedisServer,
+    client: fencedlock.Client,
+    name: str,
+    tmp_path: Path,
+) -> None:
+    database = (
+        {"port": str(server.port)} if kind == "redis" else new_database(kind.partition(" ")[0])
+    )
+    log, spawn = tmp_path / "log", multiprocessing.get_context("spawn")
+    log.touch()
+
+    def outcomes() -> dict[int, str]:
+        return {
+            int(token): said for token, said in map(str.split, log.read_text().split("\n")[:-1])
+        }
+
+    def wait_for_counts() -> None:
+        with log.open() as lines:
+            lines.seek(0, os.SEEK_END)
+            for _ in range(10):
+                eventually(lambda: lines.readline()[-2:-1].isdigit(), 120)
+
+    def holder() -> int:
+        return int(eventually(lambda: client.inspect(name).holder).split("/")[1])
+
+    with closing(COUNTERS[kind](kind, database)) as counter:
+        if isinstance(counter, SQL):
+            counter.store.prepare()
+        with ExitStack() as stack:
+            arguments = kind, behind_a_proxy(database, stack), server.url, name, log
+
+            def start() -> None:
+                process = spawn.Process(target=count, args=arguments)
+                process.start()
+                stack.callback(process.join)
+                stack.callback(process.kill)
+
+            start()
+            start()
+            until, rounds = time.monotonic() + SECONDS, 0
+            while not rounds or time.monotonic() < until:
+                rounds += 1
+                start()
+                wait_for_counts()
+                os.kill(frozen := holder(), signal.SIGSTOP)
+                eventually(lambda: holder() != frozen)
+                time.sleep(random.random())  # the next holder may or may not have written by then
+                os.kill(frozen, signal.SIGCONT)
+                wait_for_counts()
+                os.kill(holder(), signal.SIGKILL)
+            wait_for_counts()
+        found = outcomes()
+        counts = [int(said) for _, said in sorted(found.items()) if said.isdigit()]
+        refused = list(found.values()).count("StaleTokenError")
+        assert counts == sorted(set(counts)), "an update was lost, or a stale one was written"
+        token = fencedlock.FencingToken(name, max(found) + 1)
+        assert counts[-1] <= counter.update(token, lambda count: count) <= len(found) - refused
+        seconds: dict[bool, list[float]] = {True: [], False: []}
+        for _, fenced in itertools.product(range(30), seconds):
+            begun = time.perf_counter()
+            counter.update(token, lambda count: count + 1, fenced=fenced)
+            seconds[fenced].append(time.perf_counter() - begun)
+        with pytest.raises(fencedlock.StaleTokenError):
+            counter.update(fencedlock.FencingToken(name, max(found)), lambda count: count)
+    cost = statistics.median(seconds[True]) / statistics.median(seconds[False])
+    print(f"{kind}: {rounds} freezes and kills, {len(counts)} of {len(found)} updates confirmed,")
+    print(f"{refused} refused as stale; an update takes {cost:.2f} times as long with the fence")

@@ -1,0 +1,85 @@
+"""MongoFence, for one document and in transactions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pymongo
+import pytest
+
+from fencedlock import ConfigurationError, FencingToken, StaleTokenError
+from fencedlock.fencing.mongodb import MongoFence
+from tests.fencing.stores import Database
+
+pytestmark = pytest.mark.slow
+
+OLD, NEW = FencingToken("$a", 2**60), FencingToken("$a", 2**60 + 1)
+
+
+@pytest.fixture
+def things(new_database: Callable[[str], Database]) -> Iterator[Any]:
+    database = new_database("mongodb")
+    with pymongo.MongoClient[Any]("127.0.0.1", int(database["port"])) as client:
+        yield client[database["name"]].things
+
+
+def test_a_refused_update_changes_nothing(things: Any) -> None:
+    fence = MongoFence(things)
+    fence.update(OLD, 1, {"text": {"old": 1}})
+    document = fence.update(NEW, 1, {"text": {"new": "$x"}})
+    assert document["text"] == {"new": "$x"}
+    with pytest.raises(StaleTokenError):
+        fence.update(OLD, 1, {"text": "late", "more": 1})
+    with pytest.raises(ConfigurationError, match="guarded by"):
+        fence.update(FencingToken("b", 2**61), 1, {"text": "other"})
+    with pytest.raises(ConfigurationError, match="whole fields"):
+        fence.update(NEW, 1, {"$inc": {"count": 1}})
+    assert things.find_one() == document
+    things.insert_one({"_id": 2, "fence": "wooden"})
+    with pytest.raises(ConfigurationError, match="of its own"):
+        fence.update(NEW, 2)
+
+
+def test_the_newer_of_two_first_writers_wins(things: Any) -> None:
+    with ThreadPoolExecutor(2) as threads:
+        for number in range(50):
+            old, new = (
+                threads.submit(MongoFence(things).update, each, number) for each in (OLD, NEW)
+            )
+            assert isinstance(old.exception(), StaleTokenError | None)
+            assert new.result() == things.find_one(number)
+
+
+def test_a_second_check_collides_too(things: Any) -> None:
+    fence, client = MongoFence(things), things.database.client
+    with client.start_session() as old, client.start_session() as new:
+        with pytest.raises(ConfigurationError, match="outside of a transaction"):
+            fence.check(old, OLD)
+        old.with_transaction(lambda _: fence.check(old, OLD))
+        with old.start_transaction():
+            fence.check(old, OLD)
+            with (
+                pytest.raises(pymongo.errors.OperationFailure, match="WriteConflict"),
+                new.start_transaction(),
+            ):
+                fence.check(new, NEW)
+        new.with_transaction(lambda _: fence.check(new, NEW))
+        with pytest.raises(StaleTokenError):
+            old.with_transaction(lambda _: fence.check(old, OLD))
+
+
+def test_with_asyncio(things: Any) -> None:
+    async def main() -> None:
+        async with (
+            pymongo.AsyncMongoClient[Any](*things.database.client.address) as client,
+            client.start_session() as session,
+        ):
+            fence = MongoFence(client[things.database.name].things)
+            await session.with_transaction(lambda _: fence.check(session, NEW))
+            with pytest.raises(StaleTokenError):
+                await fence.update(OLD, OLD.lock)
+
+    asyncio.run(main())

@@ -1,0 +1,94 @@
+"""S3Fence on SeaweedFS."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+import fencedlock
+from fencedlock import ConfigurationError, FencingToken, StaleTokenError
+from fencedlock.fencing.s3 import RECENT, S3Fence
+from tests.databases import s3_client
+from tests.fencing.stores import Database
+from tests.proxy import LOSE, Proxy
+
+pytestmark = pytest.mark.slow
+
+OLD, NEW = FencingToken("a", 5), FencingToken("a", 6)
+
+
+@pytest.fixture
+def database(new_database: Callable[[str], Database]) -> Database:
+    return new_database("s3")
+
+
+@pytest.fixture
+def fence(database: Database) -> Iterator[S3Fence]:
+    with closing(s3_client(database["port"])) as client:
+        yield S3Fence(client, "shop", database["name"])
+
+
+def test_what_is_refused(fence: S3Fence) -> None:
+    fence.put(OLD, b"one\ntwo")
+    assert fence.check(NEW) == fence.check(NEW) == b"one\ntwo"
+    fence.put(NEW, b"")
+    with pytest.raises(StaleTokenError):
+        fence.put(OLD, b"late")
+    with pytest.raises(ConfigurationError, match="guarded by lock 'a'"):
+        fence.put(FencingToken("b", 7), b"other", "a")
+    assert fence.get("a") == b""
+    fence._put("plain", b"{}")
+    with pytest.raises(ConfigurationError, match="not written by an S3Fence"):
+        fence.put(NEW, b"", "plain")
+
+
+def test_a_writer_that_is_overtaken_is_refused(fence: S3Fence) -> None:
+    with pytest.raises(StaleTokenError):  # there is no object yet
+        fence.update(OLD, lambda _: fence.check(NEW))
+    with pytest.raises(StaleTokenError):
+        fence.update(NEW, lambda _: fence.check(FencingToken("a", 7)))
+
+
+@pytest.mark.parametrize(("attempts", "later"), [(1, 0), (2, 0), (2, RECENT - 1), (1, RECENT)])
+def test_a_lost_answer_is_not_stale_and_writes_once(
+    attempts: int, later: int, fence: S3Fence, database: Database
+) -> None:
+    with (
+        closing(Proxy(int(database["port"]))) as wire,
+        closing(s3_client(wire.port, attempts)) as client,
+    ):
+
+        def cut(reply: bytes) -> str | None:
+            if b"200 OK" not in reply:
+                return None
+            wire.reply_rule = lambda _: None
+            for _ in range(later):
+                fence.check(NEW)
+            wire.cut()
+            return LOSE
+
+        def append(data: bytes) -> bytes:
+            wire.reply_rule = cut
+            return data + b"x"
+
+        remote = S3Fence(client, "shop", database["name"])
+        if later < RECENT:
+            assert remote.update(OLD, append) == b"x"
+        else:
+            with pytest.raises(fencedlock.BackendUnavailableError, match="not known"):
+                remote.update(OLD, append)
+    assert fence.get("a") == b"x"
+
+
+@pytest.mark.parametrize("header", ["If-Match", "If-None-Match"])
+def test_a_store_that_ignores_a_condition_is_found_out(header: str, fence: S3Fence) -> None:
+    def drop(request: Any, **_: object) -> None:
+        del request.headers[header]
+
+    fence._client.meta.events.register("before-sign.s3.PutObject", drop)
+    with pytest.raises(fencedlock.BackendMisconfiguredError, match="ignores"):
+        fence.put(OLD, b"x")
+    assert fence.get("a") == b""
