@@ -81,6 +81,7 @@ class Client:
         outage_timeout: float,
         callbacks: Callbacks,
         recipe: Recipe | None,
+        takes_over: bool = False,
     ) -> None:
         self.recipe: Recipe | None = recipe
         """The means to make this client elsewhere; None if it was made from a ready object."""
@@ -91,6 +92,7 @@ class Client:
             outage_timeout=outage_timeout,
             callbacks=callbacks,
             make_handle=weakref.WeakMethod(self.RLock),
+            takes_over=takes_over,
         )
         self._table.raise_if_forgotten(ttl)
         lifecycle.tables.add(self._table)

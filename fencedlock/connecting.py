@@ -196,6 +196,7 @@ def _connect(
         outage_timeout=settings["outage_timeout"],
         callbacks=callbacks,
         recipe=recipe,
+        takes_over=sys.platform == "linux" and not settings["lock_delay"],
     )
     if recipe is not None:
         with _mutex:

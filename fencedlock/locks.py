@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fencedlock.core.backend import LockInfo
 from fencedlock.core.checks import checked_ttl
 from fencedlock.core.claims import Hold, LeaseState
-from fencedlock.errors import FencedLockError, WouldDeadlockError
+from fencedlock.errors import FencedLockError, NotOwnedError, WouldDeadlockError
 from fencedlock.handle import FOR_EVER, OTHER_WORK, Handle, SelfOwned, seconds_to_wait
 from fencedlock.runtime.acquiring import Cancellation, acquire, attach
 from fencedlock.runtime.client_state import HandleSettings
@@ -38,6 +38,7 @@ from fencedlock.runtime.process import become_own, own
 from fencedlock.token import FencingToken
 
 _RELEASED = LeaseState.RELEASED
+_REFUSED = -1
 
 
 class ExitOfWith:
@@ -418,15 +419,22 @@ class RLock(NamedLock):
         hold = settings.resource.holds.get(owner.id)
         if hold is not None and hold.state is not _RELEASED:
             if not settings.resource.is_callers(hold):
-                if not timeout_seconds:
-                    return False
-                raise WouldDeadlockError(
-                    f"can't wait for lock {self.name!r}: {OTHER_WORK}", lock=self.name
-                )
+                return self._refuse_other_work(hold, timeout_seconds)
             settings.resource.entered.set((hold.claim.id, hold.depth + 1))
             acquire_nested(settings.state, hold)
             return True
         return acquire(settings, owner, timeout_seconds, cancel)
+
+    def _refuse_other_work(self, hold: Hold, timeout_seconds: float) -> bool:
+        """Return False for a try, and raise for a wait, which would block the holder's thread."""
+        entered = self._settings.resource.entered
+        if entered.get()[0] != hold.claim.id:
+            entered.set((hold.claim.id, _REFUSED))  # so that its "finally" releases nothing
+        if timeout_seconds:
+            raise WouldDeadlockError(
+                f"can't wait for lock {self.name!r}: {OTHER_WORK}", lock=self.name
+            )
+        return False
 
     def release(self, *, keep: float = 0.0) -> None:
         """Release one level. The last release frees the lock and hands it to the next waiter.
@@ -448,13 +456,17 @@ class RLock(NamedLock):
         hold = settings.resource.holds.get(self._owner().id)
         if hold is None:
             hold = self._owned("cannot release un-acquired lock")
+        claim_id, own_depth = settings.resource.entered.get()
+        if own_depth == _REFUSED and claim_id == hold.claim.id:
+            raise NotOwnedError(f"can't release lock {self.name!r}: {OTHER_WORK}", lock=self.name)
         if hold.depth > 1:
             if keep_seconds:
                 raise self._keep_refused(hold.depth)
+            depth = hold.depth
             try:
                 release_nested(settings.state, hold)
             finally:
-                settings.resource.entered.set((hold.claim.id, hold.depth))
+                settings.resource.entered.set((claim_id, max(0, own_depth - (depth - hold.depth))))
         else:
             release(settings, hold, keep_seconds)
 

@@ -244,7 +244,7 @@ async def _take(session: Session, claim: Claim, wakeup: TaskWakeup, step: Step) 
         session.keep(claim)
     else:
         telling = session.in_thread(claim.bound, tell_who_holds, state, claim, claim.give_up_at)
-        telling.add_done_callback(_look_at)
+        session.start(telling).add_done_callback(_look_at)
     return None
 
 

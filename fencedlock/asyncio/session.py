@@ -129,12 +129,15 @@ class Session:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def in_thread(
+    async def in_thread(
         self, bound: BoundLock, function: Callable[..., Any], *arguments: Any
-    ) -> asyncio.Future[Any]:
-        """Make a blocking call about this lock in another thread, and return its future."""
-        call = self.calls.threads_of(bound).submit(function, *arguments)
-        return asyncio.wrap_future(call, loop=self.loop)
+    ) -> Any:
+        """Make a blocking call about this lock in another thread, and return its result."""
+        try:
+            call = self.calls.threads_of(bound).submit(function, *arguments)
+        except RuntimeError:  # pools refuse calls once the main thread has ended
+            return function(*arguments)
+        return await asyncio.wrap_future(call)
 
     def finish(self, future: asyncio.Future[None]) -> None:
         """Wake whoever awaits this future. Called in any thread."""

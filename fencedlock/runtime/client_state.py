@@ -15,9 +15,10 @@ from fencedlock.core.backend import Backend, BackendFactory, ClaimAnswer, LockIn
 from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseState
 from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.interrupts import make_mutex
-from fencedlock.runtime.owners import new_client_id
+from fencedlock.runtime.owners import current_owner, new_client_id
 from fencedlock.runtime.process import own
 from fencedlock.runtime.reporting import Callbacks, Calls, Outage
+from fencedlock.runtime.takeover import identity
 
 if TYPE_CHECKING:
     from fencedlock.asyncio.session import Session
@@ -56,7 +57,10 @@ class ClientState:
         outage_timeout: float,
         callbacks: Callbacks,
         make_handle: weakref.WeakMethod[Callable[[str], Any]],
+        takes_over: bool,
     ) -> None:
+        self.takes_over: bool = takes_over
+        """True if the client frees the locks of ended processes, and lets others free its own."""
         self.ttl: float = ttl
         self.outage_timeout: float = outage_timeout
         self.callbacks: Callbacks = callbacks
@@ -75,7 +79,7 @@ class ClientState:
 
     def _begin(self) -> None:
         """Make everything that belongs to this process alone. A forked child makes it again."""
-        self.client_id: str = new_client_id()
+        self.client_id: str = new_client_id() + (identity() if self.takes_over else "")
         # Reentrant: a destructor that the garbage collector runs in the middle of something may use
         # a lock too.
         self.mutex: AbstractContextManager[bool] = make_mutex()
@@ -86,8 +90,6 @@ class ClientState:
             partial(_call, weakref.WeakMethod(self._switched)),
             partial(_call, weakref.WeakMethod(self.maintain_by)),
         )
-        self.takes_over: bool = "_" in self.client_id and not self.backend.lock_delay_seconds
-        """True if the client frees the locks of processes that it sees have ended."""
         self.claims: dict[str, Claim] = {}
         """The claims by their ids that a message may come for."""
         self.calls: Calls = Calls()
@@ -273,7 +275,8 @@ class Resource:
         if hold.claim.owner.kind != "thread":
             return True
         claim_id, depth = self.entered.get()
-        return claim_id == hold.claim.id and depth >= hold.depth
+        # A thread that runs an event loop holds its locks for all tasks.
+        return (claim_id == hold.claim.id and depth >= hold.depth) or current_owner().kind == "task"
 
     def __del__(self) -> None:
         if hasattr(self, "entered"):

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
@@ -262,8 +263,8 @@ class Heartbeat:
                 with self._mutex:
                     due = self._schedules.take_due(now)
                 due += [hold for hold in self._take_untold(now) if hold not in due]
-                self._guarded(self._renew, [hold for hold in due if isinstance(hold, Hold)])
-                self._guarded(self._beat, [claim for claim in due if isinstance(claim, Claim)])
+                self._at_servers(self._renew, [hold for hold in due if isinstance(hold, Hold)])
+                self._at_servers(self._beat, [claim for claim in due if isinstance(claim, Claim)])
                 self._retry_cleanups()
                 if not checked:
                     checked = True
@@ -340,6 +341,27 @@ class Heartbeat:
                 mail = self._mailbox.get_nowait()
         except Empty:
             pass
+
+    def _at_servers(self, beat: Callable[[list[_Target]], None], due: list[_Target]) -> None:
+        """Send the beats, to each server by itself."""
+        by_server = defaultdict(list)
+        for target in due:
+            by_server[self._state.backend.server_of(target.bound)].append(target)
+        for server, targets in by_server.items():
+            self._for_server(server, partial(self._guarded, beat, targets))
+
+    def _for_server(self, server: Hashable, work: Callable[[], None]) -> None:
+        """Do work that waits for a server. If there are others, they must not wait for it."""
+
+        def work_and_wake() -> None:
+            work()
+            self._mailbox.put(None)
+
+        if server is not None:
+            with suppress(RuntimeError):  # no thread can be started
+                Worker(work_and_wake, "fencedlock-heartbeat").start()
+                return
+        work()
 
     def _guarded(self, beat: Callable[[list[_Target]], None], due: list[_Target]) -> None:
         """Send the beats. Plan them again after any error, so that no target loses its beats."""
@@ -432,7 +454,10 @@ class Heartbeat:
         """Try the cleanups that are due, for a short time, and only until a beat is due."""
         until = now_seconds() + CLEANUP_SLICE_SECONDS
         while self._cleanups.due <= now_seconds() < min(until, self._next_beat_at()):
-            self._cleanups.try_next(self._spare_seconds())
+            server, cleanup = self._cleanups.take_next()
+            self._for_server(
+                server, partial(self._cleanups.run, server, cleanup, self._spare_seconds())
+            )
 
     def _finish_cleanups(self, deadline: Deadline) -> None:
         """Try each cleanup once more, as long as its server answers, and log what is left."""
@@ -505,12 +530,17 @@ class Cleanups:
         """The local time at which the next one is to be tried, infinity if there is none."""
         return min(self._times().values(), default=float("inf"))
 
-    def try_next(self, timeout_seconds: float) -> None:
-        """Try the one that is due first. If it fails, its server gets a pause."""
+    def take_next(self) -> tuple[Hashable, _Cleanup]:
+        """Return the one that is due first. Its server gets no other one until it has run."""
         times = self._times()
         server = min(times, key=times.__getitem__)
-        cleanup = self._by_server[server].popleft()
+        self._retry_at[server] = math.inf
+        return server, self._by_server[server].popleft()
+
+    def run(self, server: Hashable, cleanup: _Cleanup, timeout_seconds: float) -> None:
+        """Try one that was taken. If it fails, its server gets a pause."""
         error = cleanup.run(timeout_seconds)
+        self._retry_at[server] = 0.0
         if error is not None:
             if not isinstance(error, BackendUnavailableError):
                 server = "refused"  # the server works, so its other actions need not wait

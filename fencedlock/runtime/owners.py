@@ -20,7 +20,6 @@ from typing import Any
 from fencedlock.core.claims import Hold
 from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.process import in_child
-from fencedlock.runtime.takeover import identity
 
 MAX_TASK_NAME = 40
 """The number of characters of a task's name that others are told."""
@@ -124,7 +123,9 @@ class TaskOwner(Owner):
 
     def alive(self) -> bool:
         task = self._task()
-        return task is not None and not task.done() and not task.get_loop().is_closed()
+        if task is None or task.done() or task.get_loop().is_closed():
+            return False
+        return task.get_loop().is_running() or (self.thread is not None and self.thread.alive())
 
     def at_end(self, hold: Hold, report: Callable[[Hold], object]) -> None:
         """Call ``report`` when the task ends, if it still has this hold then."""
@@ -252,11 +253,11 @@ def acting_for(owner: Owner) -> Iterator[None]:
 
 
 def new_client_id() -> str:
-    """Return a new client id: 64 random bits in hexadecimal, and the identity of the process.
+    """Return a new client id: 64 random bits in hexadecimal.
 
     The ids of the claims of the client begin with it.
     """
-    return secrets.token_hex(8) + identity()
+    return secrets.token_hex(8)
 
 
 def new_claim_id(client_id: str, owner_id: int) -> str:

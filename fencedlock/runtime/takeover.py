@@ -41,7 +41,7 @@ def take_over(
 ) -> set[Neighbour] | None:
     """Free the lock if the process of its holder has ended.
 
-    Return the processes that may hold it now or later, or None if the server does not answer.
+    Return the processes that may hold it now or later, or None if they are not known.
     """
     try:
         info = bound.inspect(timeout_seconds)
@@ -49,6 +49,9 @@ def take_over(
         found = {neighbour_of(waiter.owner, state.client_id) for waiter in info.waiters}
         if holder is None or info.token is None or not holder.has_ended():
             found.add(holder)
+        elif bound.inspect(timeout_seconds).owner != info.owner:
+            # It has passed the lock on before its end, perhaps with the same token.
+            return take_over(state, bound, timeout_seconds)
         elif bound.force_release(info.token, timeout_seconds):
             text = "lock %r was taken from %s, token %d, because that process has ended"
             logger.warning(text, bound.name, info.holder, info.token)

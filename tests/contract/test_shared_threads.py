@@ -7,6 +7,7 @@ import contextvars
 import gc
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -35,6 +36,8 @@ def test_other_work_of_the_thread_does_not_hold_it(client: fencedlock.Client, na
             guard()
             with pytest.raises(fencedlock.NotOwnedError):
                 other.run(guard)
+        with pytest.raises(fencedlock.NotOwnedError):
+            other.run(lock.release)
         assert (lock.depth, other.run(lock.owned)) == (1, False)
 
 
@@ -46,8 +49,19 @@ def test_what_the_holder_starts_enters_one_at_a_time(client: fencedlock.Client, 
             assert first.run(lock.acquire)
             assert not second.run(lock.acquire, False)
             first.run(lock.release)
+        one.run(lock.acquire)
+    assert not lock.acquire(False)
+    one.run(lock.release)
     with lock:
         assert not one.run(lock.acquire, False)
+
+
+def test_a_hold_is_around_a_loop_that_was_made_before(client: fencedlock.Client, name: str) -> None:
+    async def read() -> fencedlock.FencingToken:
+        return client.RLock(name).token
+
+    with asyncio.Runner() as runner, client.RLock(name) as token:
+        assert runner.run(read()) == token
 
 
 def test_many_names_leave_nothing_in_the_context(client: fencedlock.Client, name: str) -> None:
@@ -126,7 +140,10 @@ def test_the_end_of_a_task_is_told_at_once(
         lock.release()
 
 
-def test_a_task_of_a_closed_loop_is_not_renewed(client: fencedlock.Client, name: str) -> None:
+@pytest.mark.parametrize("ended", ["loop", "thread"])
+def test_a_task_that_never_goes_on_is_not_renewed(
+    ended: str, client: fencedlock.Client, name: str
+) -> None:
     lock, loop = fencedlock.asyncio.RLock(name, client=client, ttl=2), asyncio.new_event_loop()
 
     async def hold() -> None:
@@ -135,9 +152,14 @@ def test_a_task_of_a_closed_loop_is_not_renewed(client: fencedlock.Client, name:
         await loop.create_future()
 
     task = loop.create_task(hold())
-    loop.run_forever()
-    loop.close()
+    if ended == "loop":
+        loop.run_forever()
+        loop.close()
+    else:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(loop.run_forever)
     eventually(lambda: is_free(client, name))
+    loop.close()
     assert not task.done()
 
 

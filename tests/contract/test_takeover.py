@@ -51,15 +51,34 @@ def test_a_waiter_takes_over_from_one_that_waited_before_it(
 
 
 @pytest.mark.not_on_quorum
-def test_a_detached_hold_outlives_its_process(
-    client: fencedlock.Client, contender: NewContender, name: str
+def test_a_hold_that_is_detached_at_the_last_moment_stays(
+    client: fencedlock.Client, contender: NewContender, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     doomed = contender("process", client)
     doomed.ask("acquire", name)
-    secret = doomed.ask("detach", name)
+
+    def detach_and_end(_: object) -> bool:
+        doomed.ask("detach", name)
+        doomed.kill()
+        return True
+
+    monkeypatch.setattr(takeover.Neighbour, "has_ended", detach_and_end)
+    takeover.take_over(client._table, client._table.backend.bind_lock(name), 60)
+    assert client.inspect(name).detached
+
+
+@pytest.mark.not_on_quorum
+def test_a_holder_with_a_lock_delay_keeps_its_lease(
+    backend: LockServer,
+    client: fencedlock.Client,
+    connect: Connect,
+    contender: NewContender,
+    name: str,
+) -> None:
+    doomed = contender("process", connect(backend.url, ttl=600, lock_delay=1))
+    doomed.ask("acquire", name)
     doomed.kill()
-    assert not client.RLock(name).acquire(timeout=1)
-    client.attach(secret, name).release()
+    assert not client.RLock(name).acquire(False)
 
 
 HOLD = """

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -373,7 +375,8 @@ def test_waiters_keep_their_order_when_the_slot_moves(
         waiter.ask("release", "x")
 
 
-def test_a_frozen_master_holds_up_neither_tasks_nor_closing_at_the_others(
+@pytest.mark.slow
+def test_a_frozen_master_holds_up_nothing_at_the_others(
     cluster: ClusterServer, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     for node in cluster.nodes:
@@ -389,6 +392,16 @@ def test_a_frozen_master_holds_up_neither_tasks_nor_closing_at_the_others(
     cluster.freeze()
     leaving.close()
     assert f"and {len(silent) - 1} more" in caplog.text
+
+    heartbeat, waits = coming._table.heartbeat, threading.Event()
+    coming.inspect(living[0])
+    bound = coming._table.backend.bind_lock(silent[0])
+    heartbeat.clean_up(
+        "a retry", lambda seconds: (waits.set(), bound.inspect(seconds)), lambda: math.inf, bound
+    )
+    assert waits.wait(60)
+    with coming.RLock(living[0], ttl=2):
+        assert not coming.RLock(living[0]).lost.wait(2.5)
 
     async def visit(name: str) -> None:
         async with fencedlock.asyncio.Lock(name, client=coming).within(0):
