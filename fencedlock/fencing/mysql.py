@@ -206,7 +206,7 @@ class _Guard:
         """Give a connection its own methods back."""
         for name, value in list(getattr(connection, "__dict__", {}).items()):
             if isinstance(value, _Guarded):
-                delattr(connection, name)
+                del connection.__dict__[name]  # mysqlclient refuses delattr
 
     def _call(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
         if name == "commit" and self._undone_by:

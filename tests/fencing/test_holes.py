@@ -58,6 +58,7 @@ def test_nothing_is_written_after_an_error_has_undone_the_check(
         if not store.run("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'"):
             pytest.skip("this server has no innodb_snapshot_isolation")
         store.run("SET innodb_snapshot_isolation = ON")
+        store.run("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")  # not Django's default
     store.begin()
     store.check(OLD)
     undo(store, open_store("pymysql", store.database))

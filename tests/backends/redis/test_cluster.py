@@ -396,9 +396,12 @@ def test_a_frozen_master_holds_up_nothing_at_the_others(
     heartbeat, waits = coming._table.heartbeat, threading.Event()
     coming.inspect(living[0])
     bound = coming._table.backend.bind_lock(silent[0])
-    heartbeat.clean_up(
-        "a retry", lambda seconds: (waits.set(), bound.inspect(seconds)), lambda: math.inf, bound
-    )
+
+    def retry(seconds: float) -> None:
+        waits.set()
+        bound.inspect(seconds)
+
+    heartbeat.clean_up("a retry", retry, lambda: math.inf, bound)
     assert waits.wait(60)
     with coming.RLock(living[0], ttl=2):
         assert not coming.RLock(living[0]).lost.wait(2.5)
