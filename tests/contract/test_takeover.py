@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import fcntl
+import logging
+import multiprocessing
 import os
 import signal
+import statistics
 import subprocess
 import sys
+import time
+from pathlib import Path
 
 import pytest
 
@@ -110,3 +116,56 @@ def test_a_zombie_and_an_earlier_process_with_the_same_id_have_ended() -> None:
         os.kill(process.pid, signal.SIGKILL)
         eventually(neighbour.has_ended)
         assert not neighbour._replace(place="0").has_ended()
+
+
+KILLS = int(os.environ.get("FENCEDLOCK_KILLS", "10"))
+
+
+def take_turns(url: str, name: str, log: Path) -> None:
+    """Write each turn down. A file lock ends with its process, and raises for a second holder."""
+    logging.disable()
+    client = fencedlock.connect(url, ttl=600)
+    lock = client.FairLock(name) if os.getpid() % 2 else client.RLock(name)
+    while True:
+        with lock as token, log.open("a") as lines:
+            fcntl.flock(lines, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            line = f"{token} {os.getpid()} {time.monotonic_ns()}"
+            print(line.ljust(63), file=lines, flush=True)  # across pages, half of it could be read
+            time.sleep(0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120 + KILLS)
+def test_kills_among_busy_workers(backend: LockServer, name: str, tmp_path: Path) -> None:
+    """With ``-rP`` it tells how long the takeovers took."""
+    log, context = tmp_path / "log", multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([__name__])
+    workers: dict[int | None, multiprocessing.process.BaseProcess] = {}
+    log.touch()
+
+    def next_turn(since_ns: int) -> tuple[int, int]:
+        while True:
+            _, pid, at_ns = map(int, eventually(lines.readline).split())
+            if at_ns > since_ns and pid in workers:
+                return pid, at_ns - since_ns
+
+    took_ms = []
+    with log.open() as lines:
+        try:
+            for _ in range(KILLS):
+                while len(workers) < 4:
+                    worker = context.Process(target=take_turns, args=(backend.url, name, log))
+                    worker.start()
+                    workers[worker.pid] = worker
+                doomed = workers.pop(next_turn(time.monotonic_ns())[0])
+                doomed.kill()
+                took_ms.append(next_turn(time.monotonic_ns())[1] // 10**6)
+                doomed.join()
+                assert all(each.is_alive() for each in workers.values())
+        finally:
+            for each in workers.values():
+                each.kill()
+                each.join()
+    tokens = [int(line.split()[0]) for line in log.read_text().splitlines()]
+    assert tokens == sorted(set(tokens))
+    print(f"{KILLS} kills: median {statistics.median(took_ms)} ms, longest {max(took_ms)} ms")
