@@ -137,7 +137,7 @@ def test_the_readme_runs(
     blocks = re.findall(
         r"```python\n(.*?)```", (FOLDER.parents[1] / "README.md").read_text("utf-8"), re.DOTALL
     )
-    code = "\n".join([*blocks, "import asyncio; asyncio.run(pay())"])
+    code = "\n".join(blocks)
     environment = {
         "PGHOST": database["host"],
         "PGUSER": database["user"],
