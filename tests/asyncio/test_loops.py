@@ -152,18 +152,18 @@ def test_a_loop_that_was_closed_without_a_shutdown_leaves_nothing(
     client: fencedlock.Client, backend: LockServer, name: str
 ) -> None:
     loop = asyncio.new_event_loop()
-    lock = RLock(name, client=client)
-    held = loop.create_task(lock.acquire())
-    loop.run_until_complete(held)
-    waiter = loop.create_task(FairLock(name, client=client).acquire())
+    lock = Lock(name, client=client)
+    loop.run_until_complete(lock.acquire())
+    waiter = loop.create_task(_visit_by_task(FairLock(name, client=client)))
     loop.run_until_complete(waiting(lock, 1))
     waiter.cancel()
     loop.run_until_complete(asyncio.wait((waiter,)))
     loop.close()
     ended = weakref.ref(loop)
-    del loop, held, waiter
+    del loop, waiter
 
     async def main() -> None:
+        await lock.release()
         async with Lock(name, client=client):
             pass
 

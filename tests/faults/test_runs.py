@@ -37,7 +37,7 @@ def test_everything_goes_wrong_and_no_promise_is_broken(
     kind: str, run: Callable[..., Report]
 ) -> None:
     report = run(kind, tuple(name for name in NAMES if name != "step-server-clock"), 1, SECONDS)
-    assert report.violations == []
+    assert not report.violations, "\n".join(map(str, report.violations))
     assert report.grants > 0
     assert report.writes > 0
     assert report.faults > 0

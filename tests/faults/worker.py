@@ -581,7 +581,8 @@ class Contender:
                 return  # the exception came before the release began
             self.write(OK, what, lock, answered=False, depth=hold.depth, token=hold.token)
         else:
-            self.write(OK, what, lock, answered=_local.answered, depth=hold.depth, token=hold.token)
+            answered = _local.answered and not hold.reason  # after a check, a loss is only logged
+            self.write(OK, what, lock, answered=answered, depth=hold.depth, token=hold.token)
 
     # --- holds that go from one contender to another one, of any process
 
