@@ -251,8 +251,7 @@ def session_of(state: ClientState) -> Session:
         assert isinstance(session, Session)
         return session
     state.raise_if_closed()
-    for other in list(state.sessions.values()):
-        other.close_if_ended()
+    state.close_ended_sessions()
     # A session keeps its loop alive, so nothing tells that the program has dropped the loop. If it
     # runs again, it gets a new session. The latest one stays, for two loops that take turns.
     for other in [each for each in list(state.sessions.values()) if each.seems_dropped()][:-1]:

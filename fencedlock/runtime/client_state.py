@@ -97,6 +97,11 @@ class ClientState:
         """Maps each event loop whose tasks use this client to what they share."""
         self.outage: Outage = Outage()
 
+    def close_ended_sessions(self) -> None:
+        """Close the sessions of event loops that were closed without a shutdown."""
+        for session in list(self.sessions.values()):
+            session.close_if_ended()
+
     def raise_if_closed(self) -> None:
         """Raise ConfigurationError if the client is closed."""
         if self.closed:

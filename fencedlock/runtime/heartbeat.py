@@ -269,8 +269,7 @@ class Heartbeat:
                 if not checked:
                     checked = True
                     self._warn_of_settings()
-                for session in list(self._state.sessions.values()):
-                    session.close_if_ended()
+                self._state.close_ended_sessions()
                 maintain_at = self._state.backend.maintain(now_seconds())
                 if now >= self._watch_at:
                     self._watch_at = float("inf")  # first, because a claim may begin to wait now
