@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import json
 import time
 import uuid
@@ -141,8 +143,10 @@ class S3Fence:
             ) from None
 
     def _put(self, name: str, body: bytes, **condition: str) -> None:
+        # Without it, SeaweedFS 4.18 empties the object if the connection ends before the body.
+        md5 = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         self._client.put_object(
-            Bucket=self._bucket, Key=self._prefix + name, Body=body, **condition
+            Bucket=self._bucket, Key=self._prefix + name, Body=body, ContentMD5=md5, **condition
         )
 
     def _probe(self) -> None:

@@ -92,3 +92,21 @@ def test_a_store_that_ignores_a_condition_is_found_out(header: str, fence: S3Fen
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="ignores"):
         fence.put(OLD, b"x")
     assert fence.get("a") == b""
+
+
+def test_a_write_that_breaks_off_before_its_body_changes_nothing(
+    fence: S3Fence, database: Database
+) -> None:
+    fence.put(OLD, b"kept")
+    with closing(Proxy(int(database["port"]))) as wire, closing(s3_client(wire.port, 1)) as client:
+
+        def break_off(request: bytes) -> str | None:
+            if b'"recent"' not in request:
+                return None
+            wire.rule = lambda _: None
+            wire.cut()
+            return LOSE
+
+        wire.rule = break_off
+        S3Fence(client, "shop", database["name"]).update(NEW, lambda data: data + b"!")
+    assert fence.get("a") == b"kept!"
