@@ -250,7 +250,7 @@ def _supersede(settings: HandleSettings, before: Hold | None, acquirer: Owner) -
     lost = settings.superseded
     if before is not None and before.acquirer is not None and before.state is not _RELEASED:
         report_lost(settings.state, before, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
-        for owner_id, hold in list(lost.items()):
+        for owner_id, hold in lost.copy().items():
             if hold.acquirer is None or not hold.acquirer.alive():
                 lost.pop(owner_id, None)
         lost[before.acquirer.id] = before

@@ -129,7 +129,7 @@ class Heartbeat:
 
     def _take_untold(self, now: float) -> list[Hold]:
         """Return the holds of which the server has to learn something now."""
-        due = [hold for hold, at in list(self._untold.items()) if at <= now]
+        due = [hold for hold, at in self._untold.copy().items() if at <= now]
         for hold in due:
             # This comes first, because the depth may change again just now.
             self._untold.pop(hold, None)
@@ -521,7 +521,7 @@ class Cleanups:
         return list(by_server.values())
 
     def _times(self) -> dict[Hashable, float]:
-        servers = [server for server, cleanups in list(self._by_server.items()) if cleanups]
+        servers = [server for server, cleanups in self._by_server.copy().items() if cleanups]
         return {server: self._retry_at.get(server, 0.0) for server in servers}
 
     @property

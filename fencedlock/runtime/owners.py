@@ -142,7 +142,7 @@ class TaskOwner(Owner):
 
     def _ended(self, _task: object) -> None:
         holds, self._at_end = self._at_end or {}, None
-        for hold, report in list(holds.items()):
+        for hold, report in holds.copy().items():
             report(hold)
 
     def name(self) -> str:

@@ -684,7 +684,7 @@ def set_wall_clock(ahead_seconds: float) -> None:
     """
     clock = types.ModuleType("time")
     clock.__dict__.update(vars(time), time=lambda: time.time() + ahead_seconds)
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         if name.startswith(("fencedlock.", "redis.")) and isinstance(
             getattr(module, "time", None), types.ModuleType
         ):

@@ -51,7 +51,7 @@ def test_mutexes_are_taken_in_one_order(
     url = own_server(kind).url
     connect(url)  # imports the backend
     monkeypatch.setattr(Hold, "changing", Recording("Hold"))
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         if name.startswith("fencedlock.") and vars(module).get("make_mutex") is make_mutex:
             monkeypatch.setattr(module, "make_mutex", Recording)
     client = connect(url, on_lost=lambda *_: None)

@@ -315,7 +315,7 @@ def system_of(*modules: Any) -> Iterator[Patches]:
     with Patches() as patches:
         library = [
             module
-            for name, module in sorted(sys.modules.items())
+            for name, module in sorted(sys.modules.copy().items())
             if name.startswith("fencedlock") and module is not None
         ]
         everywhere: dict[Any, Any] = {

@@ -571,7 +571,7 @@ class Connections:
             self._calls = {key: call for key, call in self._calls.items() if key[0] != index}
             self._used_at.pop(index, None)
             streams = [
-                stream for stream, of_index in list(self._streams.items()) if of_index == index
+                stream for stream, of_index in self._streams.copy().items() if of_index == index
             ]
             too_many = [channel for _, channel in self._retired[:-MAX_RETIRED]]
             del self._retired[:-MAX_RETIRED]

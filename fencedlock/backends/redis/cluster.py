@@ -170,7 +170,7 @@ class _Inboxes:
 
     def close(self, timeout_seconds: float) -> None:
         """Close the inboxes of an event loop. The nodes close the others."""
-        for node, inbox in list(self._opened.items()):
+        for node, inbox in self._opened.copy().items():
             inbox.close(timeout_seconds)
             node.forget_inbox(self._client_id)
 

@@ -317,7 +317,7 @@ class QuorumBackend(Backend):
         self._beat_holds, self._wake_by = on_switch, wake_by
 
     def maintain(self, now: float) -> float | None:
-        for claim_id, at in list(self._looks.items()):
+        for claim_id, at in self._looks.copy().items():
             if at <= now and self._looks.pop(claim_id, None) is not None:
                 self.look_again(claim_id)
         due = [node.maintain(now) for node in self._nodes]
