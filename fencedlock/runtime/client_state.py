@@ -19,6 +19,7 @@ from fencedlock.runtime.owners import current_owner, new_client_id
 from fencedlock.runtime.process import own
 from fencedlock.runtime.reporting import Callbacks, Calls, Outage
 from fencedlock.runtime.takeover import identity
+from fencedlock.runtime.threads import SharedWeakSet
 
 if TYPE_CHECKING:
     from fencedlock.asyncio.session import Session
@@ -246,7 +247,7 @@ def _call(reference: weakref.WeakMethod[Callable[..., object]], *arguments: obje
         method(*arguments)
 
 
-all_states: weakref.WeakSet[ClientState] = weakref.WeakSet()
+all_states: SharedWeakSet[ClientState] = SharedWeakSet()
 """Those of all clients of this process."""
 
 
@@ -310,7 +311,7 @@ def _take_variable() -> ContextVar[tuple[str, int]]:
 
 def holds_named(name: str) -> list[tuple[Resource, Hold]]:
     """Return the holds that all clients of this process have of the locks with this name."""
-    resources = [state.resources.get(name) for state in list(all_states)]
+    resources = [state.resources.get(name) for state in all_states]
     return [(each, hold) for each in resources if each for hold in list(each.holds.values())]
 
 

@@ -20,7 +20,7 @@ from fencedlock.runtime.interrupts import wait_without_mutexes
 from fencedlock.runtime.owners import Owner, current_owner
 from fencedlock.runtime.process import become_own, in_child
 from fencedlock.runtime.reporting import Calls
-from fencedlock.runtime.threads import wait_for_starting_threads
+from fencedlock.runtime.threads import SharedWeakSet, wait_for_starting_threads
 
 SESSION_SECONDS = 0.5
 """How long closing waits for an event loop to close its connections."""
@@ -206,7 +206,7 @@ class LockTable(ClientState):
 
 
 def _become_children() -> None:
-    for state in list(all_states):
+    for state in all_states:
         if state.closed:
             state.calls = Calls()  # the thread of the old ones is not in the child
         elif isinstance(state, LockTable):
@@ -223,7 +223,7 @@ The end of the interpreter waits so long for all clients together, and for their
 """
 
 
-tables: weakref.WeakSet[LockTable] = weakref.WeakSet()
+tables: SharedWeakSet[LockTable] = SharedWeakSet()
 """All lock tables that may have something to release.
 
 A table outlives its client while its threads run.

@@ -5,7 +5,8 @@ from __future__ import annotations
 import _thread
 import logging
 import threading
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from queue import Empty, SimpleQueue
@@ -218,3 +219,12 @@ class ThreadPool:
 
 def _do_nothing() -> None:
     """Do nothing. It wakes a thread of a pool that was closed, and replaces what has run."""
+
+
+class SharedWeakSet(weakref.WeakSet[_T]):
+    """A weak set to which one thread may add while another one goes through it."""
+
+    data: set[weakref.ref[_T]]
+
+    def __iter__(self) -> Iterator[_T]:
+        return iter([member for each in list(self.data) if (member := each()) is not None])

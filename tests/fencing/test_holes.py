@@ -31,7 +31,8 @@ def stores_of(*kinds: str) -> list[str]:
 
 
 def deadlock(store: Store, other: Store) -> None:
-    other.run("INSERT INTO history SELECT seq, 0 FROM seq_1_to_50")  # so it is not the victim
+    rows = ", ".join(f"({number}, 0)" for number in range(1, 51))
+    other.run(f"INSERT INTO history VALUES {rows}")  # so it is not the victim
     store.run(ADD)
     with ThreadPoolExecutor(1) as threads:
         threads.submit(other.run, ADD)

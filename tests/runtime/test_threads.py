@@ -18,7 +18,9 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from fencedlock.runtime import threads
+from fencedlock.runtime.client_state import all_states
 from fencedlock.runtime.threads import ThreadPool, Worker
 from tests.conftest import eventually
 from tests.interrupts import Interrupt, TimeLimit
@@ -191,3 +193,11 @@ def test_a_pool_that_is_closed_makes_the_calls_that_it_has() -> None:
         fails()
     assert sorted(made) == list(range(10))
     assert all(worker.wait(20) for worker in pool._workers)
+
+
+def test_a_client_may_be_made_while_a_check_looks_through_all_clients() -> None:
+    with fencedlock.connect("redis://unused") as first:
+        looking = iter(all_states)
+        seen = [next(looking)]
+        with fencedlock.connect("redis://unused"):
+            assert first._table in [*seen, *looking]

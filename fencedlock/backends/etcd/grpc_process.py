@@ -7,7 +7,6 @@ import os
 import sys
 import threading
 import time
-import weakref
 from contextlib import nullcontext
 from importlib import import_module
 from operator import attrgetter
@@ -18,6 +17,7 @@ from fencedlock.clock import now_seconds
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 from fencedlock.runtime.interrupts import Event, make_mutex
 from fencedlock.runtime.process import in_child
+from fencedlock.runtime.threads import SharedWeakSet
 
 if TYPE_CHECKING:
     from fencedlock.backends.etcd.connections import Connections
@@ -191,7 +191,7 @@ class Gate:
             time.sleep(0.001)
 
 
-forkables: weakref.WeakSet[Connections] = weakref.WeakSet()
+forkables: SharedWeakSet[Connections] = SharedWeakSet()
 """All connections of this process."""
 
 
@@ -245,7 +245,7 @@ in_child("transports", core.become_child)
 
 def _before_fork() -> None:
     core.forking.add(threading.get_ident())
-    were_open = [connections.before_fork() for connections in list(forkables)]
+    were_open = [connections.before_fork() for connections in forkables]
     if any(were_open):
         give_up_at = now_seconds() + core.shutdown_seconds
         while _grpc_is_alive():
@@ -271,7 +271,7 @@ def _grpc_is_alive() -> bool:
 
 def _after_fork_in_parent() -> None:
     core.forking.discard(threading.get_ident())
-    for connections in list(forkables):
+    for connections in forkables:
         connections.after_fork_in_parent()
 
 
