@@ -382,7 +382,7 @@ class Connections:
             try:
                 if not own[0]:
                     raise CopiedProcessError  # the channels belong to the original process
-                self._gate.admit(visit)
+                self._gate.admit(visit, give_up_at)
                 now = now_seconds()
                 seconds = max(MIN_TRY_SECONDS, (give_up_at - now) / tries)
                 if seconds > PROBE_SECONDS and now - self._used_at.get(index, now) > STALE_SECONDS:

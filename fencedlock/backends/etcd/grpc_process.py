@@ -28,7 +28,7 @@ TASKS = Path("/proc/self/task")
 SHUTDOWN_SECONDS = 2.5 if TASKS.exists() else 0.25
 """The longest time that a fork waits until gRPC's threads have ended. That takes milliseconds, or
 more on a busy machine, or as long as an attempt to connect to a silent server. All calls of the
-process wait as long.
+process wait as long, within their timeouts.
 """
 
 SHORT_SHUTDOWN_SECONDS = 0.25
@@ -149,11 +149,12 @@ class Gate:
         self._opened = Event()
         self._opened.set()
 
-    def admit(self, visit: object) -> None:
+    def admit(self, visit: object, give_up_at: float = float("inf")) -> None:
         """Enter as soon as the gate is open.
 
         The caller removes the visit from :attr:`inside` when it leaves. Raises
-        BackendUnavailableError if the gate is closed and this thread has another visit inside.
+        BackendUnavailableError if the gate is still closed at ``give_up_at``, or is closed while
+        this thread has another visit inside.
         """
         me = threading.get_ident()
         while True:
@@ -161,10 +162,9 @@ class Gate:
             if not self._closings:
                 return
             self.inside.pop(visit, None)
-            if me in self.inside.values():
-                # The thread that closed the gate waits until this thread has left.
+            # The thread that closed the gate waits until this thread has left.
+            if me in self.inside.values() or not self._opened.wait(give_up_at - now_seconds()):
                 raise BackendUnavailableError("the process is being forked")
-            self._opened.wait()
 
     @property
     def closed(self) -> bool:

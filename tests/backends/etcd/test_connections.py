@@ -316,3 +316,12 @@ def test_grpc_has_ended_before_a_fork_though_a_server_is_silent() -> None:
             check=True,
             timeout=60,
         )
+
+
+def test_a_slow_fork_does_not_hold_a_call_up_beyond_its_timeout(
+    open_connection: Callable[..., Connections],
+) -> None:
+    connection = open_connection(f"127.0.0.1:{free_port()}")
+    connection.before_fork()
+    with pytest.raises(BackendUnavailableError, match="being forked"):
+        status(connection, 0.1)
