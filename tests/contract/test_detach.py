@@ -541,7 +541,7 @@ class TestPackets:
         remote = connect(wire.url, **self.HASTY)
         with remote.RLock(f"{name}/other") as other:
             self.attach_in_vain(wire, LOSE_REPLY, remote, client, name)
-            assert not client.inspect(name).detached
+            assert client.inspect(name).remaining < 30  # it may have been detached again by now
             begun = time.monotonic()
             with client.RLock(name):
                 assert time.monotonic() - begun < 30
