@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fencedlock import FencingToken
+from fencedlock import FencingToken, connect
+from fencedlock.backends.etcd.connections import RANGE, TXN
+from fencedlock.backends.etcd.messages import messages, put
+from fencedlock.fencing.etcd import EtcdFence
 from tests.databases import s3_client
 from tests.fencing.stores import STORES, Database
 
@@ -52,6 +55,23 @@ class Redis:
             pipeline.multi()
             pipeline.set(token.lock, count).execute()
         return count
+
+
+class Etcd:
+    def __init__(self, _kind: str, database: Database) -> None:
+        client: Any = connect(f"etcd://127.0.0.1:{database['port']}")
+        self.fence, self.close = EtcdFence(client), client.close
+        self.call = client._table.backend.connections.call
+
+    def update(self, token: FencingToken, change: Change, *, fenced: bool = True) -> int:
+        key = token.lock.encode()
+        found = self.call(RANGE, messages().RangeRequest(key=key), 10).kvs
+        value = b"%d" % change(int(found[0].value) if found else 0)
+        if fenced:
+            self.fence.transaction(token, put={key: value})
+        else:
+            self.call(TXN, messages().TxnRequest(success=[put(key, value)]), 10)
+        return int(value)
 
 
 class S3:
@@ -103,9 +123,10 @@ class Mongo:
         return work(None)
 
 
-COUNTERS: dict[str, type[SQL | Redis | S3 | Mongo]] = {
+COUNTERS: dict[str, type[SQL | Redis | Etcd | S3 | Mongo]] = {
     **dict.fromkeys(("postgresql", "mysql", "sqlite"), SQL),
     **dict.fromkeys(("mongodb", "mongodb transaction"), Mongo),
     "redis": Redis,
+    "etcd": Etcd,
     "s3": S3,
 }

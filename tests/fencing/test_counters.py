@@ -21,11 +21,10 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.conftest import eventually
+from tests.conftest import Connect, eventually
 from tests.fencing.counters import COUNTERS, SQL
 from tests.fencing.stores import Database
 from tests.proxy import LOSE, Proxy
-from tests.servers import RedisServer
 
 SECONDS = float(os.environ.get("FENCEDLOCK_COUNT_SECONDS", "0"))
 CUT_SHARE = 0.005
@@ -78,14 +77,15 @@ def behind_a_proxy(database: Database, stack: ExitStack) -> Database:
 def test_no_update_is_lost(
     kind: str,
     new_database: Callable[[str], Database],
-    server: RedisServer,
-    client: fencedlock.Client,
+    request: pytest.FixtureRequest,
+    connect: Connect,
     name: str,
     tmp_path: Path,
 ) -> None:
-    database = (
-        {"port": str(server.port)} if kind == "redis" else new_database(kind.partition(" ")[0])
-    )
+    server = request.getfixturevalue("etcd_server" if kind == "etcd" else "server")
+    client, database = connect(server.url), {"port": str(server.port)}
+    if kind not in ("redis", "etcd"):
+        database = new_database(kind.partition(" ")[0])
     log, spawn = tmp_path / "log", multiprocessing.get_context("spawn")
     log.touch()
 
@@ -133,13 +133,16 @@ def test_no_update_is_lost(
         counts = [int(said) for _, said in sorted(found.items()) if said.isdigit()]
         refused = list(found.values()).count("StaleTokenError")
         assert counts == sorted(set(counts)), "an update was lost, or a stale one was written"
-        token = fencedlock.FencingToken(name, max(found) + 1)
+        last = client.RLock(name)
+        last.acquire()
+        token = last.token
         assert counts[-1] <= counter.update(token, lambda count: count) <= len(found) - refused
         seconds: dict[bool, list[float]] = {True: [], False: []}
         for _, fenced in itertools.product(range(30), seconds):
             begun = time.perf_counter()
             counter.update(token, lambda count: count + 1, fenced=fenced)
             seconds[fenced].append(time.perf_counter() - begun)
+        last.release()
         with pytest.raises(fencedlock.StaleTokenError):
             counter.update(fencedlock.FencingToken(name, max(found)), lambda count: count)
     cost = statistics.median(seconds[True]) / statistics.median(seconds[False])
