@@ -12,7 +12,12 @@ from fencedlock.backends.etcd.connections import TXN, ReadyConnections, is_ready
 from fencedlock.backends.etcd.lock import EtcdLock
 from fencedlock.client import Client
 from fencedlock.core.backend import BackendSettings
-from fencedlock.errors import BackendError, ConfigurationError, StaleTokenError
+from fencedlock.errors import (
+    BackendError,
+    BackendUnavailableError,
+    ConfigurationError,
+    StaleTokenError,
+)
 from fencedlock.fencing import accepted, checked_resource
 from fencedlock.token import FencingToken
 
@@ -92,7 +97,15 @@ class EtcdFence:
         holder, revision = self._holder_of(token)
         is_held = messages.created_at(revision, holder)
         request = messages.messages().TxnRequest(compare=[is_held], success=operations)
-        answer = self._bind(token.lock).cluster.connections.call(TXN, request, self._timeout)
+        connections = self._bind(token.lock).cluster.connections
+        answer, sent = connections.call_counted(TXN, request, self._timeout)
+        if not answer.succeeded and sent > 1:
+            raise BackendUnavailableError(
+                "it is not known whether the transaction was made: its answer was lost, and the "
+                "hold has ended since. Acquire the lock, and read before you repeat the change",
+                lock=token.lock,
+                token=token,
+            )
         if not answer.succeeded:
             raise self.stale(token)
         accepted(token)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -14,7 +15,9 @@ from fencedlock.backends.etcd.messages import messages
 from fencedlock.fencing.etcd import EtcdFence
 from tests.backends.etcd.ready import ready_client
 from tests.conftest import Connect, NewContender
+from tests.etcd_proxy import EtcdProxy
 from tests.etcd_servers import EtcdServer
+from tests.proxy import LOSE_REPLY
 
 
 def value_of(server: EtcdServer, key: str) -> bytes | None:
@@ -164,3 +167,27 @@ def test_the_compare_in_a_transaction_of_etcd3(
     with pytest.raises(fencedlock.StaleTokenError):
         write(token, "2")
     assert etcd.get(key)[0] == b"1"
+
+
+def test_a_write_whose_answer_was_lost_is_not_called_stale(
+    etcd_server: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
+) -> None:
+    lock = client.Lock(name)
+    lock.acquire()
+    with (
+        closing(EtcdProxy(etcd_server.endpoint)) as first,
+        closing(EtcdProxy(etcd_server.endpoint)) as second,
+    ):
+
+        def release_before_the_second_copy(request: Any) -> str | None:
+            if first.mentions(request, b"written"):
+                if value_of(etcd_server, name) is None:
+                    return LOSE_REPLY
+                lock.release()
+            return None
+
+        first.rule = second.rule = release_before_the_second_copy
+        fence = EtcdFence(connect(f"{first.url},127.0.0.1:{second.port}"))
+        with pytest.raises(fencedlock.BackendUnavailableError, match="not known"):
+            fence.transaction(lock.token, put={name: "written"})
+    assert value_of(etcd_server, name) == b"written"
