@@ -77,21 +77,30 @@ class S3Fence:
         Raises StaleTokenError, and has written nothing, if the resource has seen a higher token.
         Raises BackendUnavailableError if it is not known whether the data was written. Raises
         ConfigurationError for an object of another lock or without a fence,
-        BackendMisconfiguredError if the store ignores conditions, and boto3's errors for refusals.
+        BackendMisconfiguredError if the store ignores conditions, and boto3's errors if nothing
+        was written.
         """
         name, deadline = checked_resource(token, resource), Deadline(self._timeout)
         doubtful: dict[str, tuple[int, bytes]] = {}
-        failures = 0
+        failures, is_changing, is_unsure = 0, False, False
+
+        def changed(data: bytes) -> bytes:
+            nonlocal is_changing
+            is_changing = True
+            data, is_changing = change(data), False
+            return data
+
         while True:
             try:
-                data = self._try(token, change, name, doubtful)
+                data = self._try(token, changed, name, doubtful)
             except (exceptions.ClientError, *_BROKEN) as error:
-                if not _may_pass(error):
+                is_final = is_changing or not _may_pass(error) or not deadline.left()
+                if is_final and not (is_unsure or (doubtful and _may_pass(error))):
                     raise
-                if not deadline.left():
+                if is_final:
                     raise _unknown(token, name, str(error)) from error
                 time.sleep(pause_seconds(min(failures, 10)))
-                failures += 1
+                failures, is_unsure = failures + 1, bool(doubtful)
             else:
                 accepted(token)
                 return data

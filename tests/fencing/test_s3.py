@@ -7,6 +7,7 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from botocore.exceptions import ConnectionClosedError
 
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
@@ -110,3 +111,19 @@ def test_a_write_that_breaks_off_before_its_body_changes_nothing(
         wire.rule = break_off
         S3Fence(client, "shop", database["name"]).update(NEW, lambda data: data + b"!")
     assert fence.get("a") == b"kept!"
+
+
+def test_an_error_of_the_change_is_not_taken_for_a_conflict(fence: S3Fence) -> None:
+    with pytest.raises(fence._client.exceptions.NoSuchKey):
+        fence.update(OLD, lambda _: fence._client.get_object(Bucket="shop", Key="missing"))
+
+
+def test_a_refusal_after_a_lost_answer_leaves_the_write_unknown(fence: S3Fence) -> None:
+    def lose_the_answer_and_the_bucket(**_: object) -> None:
+        fence._bucket = "gone"
+        raise ConnectionClosedError(endpoint_url="")
+
+    fence.check(OLD)
+    fence._client.meta.events.register("after-call.s3.PutObject", lose_the_answer_and_the_bucket)
+    with pytest.raises(fencedlock.BackendUnavailableError, match="not known"):
+        fence.put(OLD, b"x")
