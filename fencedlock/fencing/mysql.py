@@ -6,7 +6,7 @@ import inspect
 import re
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, ClassVar
 
@@ -73,7 +73,8 @@ class MySQLFence(SQLFence):
     get lost. Only MariaDB with ``innodb_snapshot_isolation`` reports that.
 
     A deadlock rolls back the whole transaction, with its check. After that, the connection raises
-    ConfigurationError for each statement and for ``commit()``, until a rollback or another check.
+    ConfigurationError for each statement and for ``commit()``, until a rollback, or until all its
+    checks have passed again.
 
     A statement that commits by itself, as DDL and ``begin()`` do, ends the protection by the check.
     When the first check of a new resource is rolled back, transactions that wait for it may get a
@@ -137,13 +138,22 @@ class MySQLFence(SQLFence):
             raise self.refused(token, resource, stored, lock_name)
 
     def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
-        _Guard.end(driver.raw())  # the transaction may begin anew with this check
-        yield from super().steps(driver, token, resource)
-        _Guard(driver.raw(), token)
+        guard = _Guard.of(driver.raw())
+        guard.is_checking = True  # the transaction may begin anew with this check
+        try:
+            yield from super().steps(driver, token, resource)
+        finally:
+            guard.is_checking = False
+        guard.passed((self.table, resource), token)
+
+    def run(self, driver: Driver, steps: Steps) -> None:
+        with closing(steps):  # so that the guard learns at once of a check that has failed
+            super().run(driver, steps)
 
     def early_read_steps(self) -> Generator[Statement, Any, str | None]:
         (found,) = yield Statement(
-            "SELECT GROUP_CONCAT(DISTINCT object_name) FROM performance_schema.metadata_locks JOIN "
+            "SELECT GROUP_CONCAT(DISTINCT IF(object_schema = 'performance_schema', '', "
+            "object_name)) FROM performance_schema.metadata_locks JOIN "
             "performance_schema.threads ON thread_id = owner_thread_id WHERE object_type = 'TABLE' "
             "AND processlist_id = CONNECTION_ID()",
             {},
@@ -155,7 +165,7 @@ class MySQLFence(SQLFence):
                 "fill: start it with --performance-schema and "
                 "--performance-schema-instrument=wait/lock/metadata/sql/mdl=ON"
             )
-        tables = set(found.split(",")) - {"metadata_locks", "threads"}
+        tables = set(found.split(",")) - {""}
         return None if parts_of(self.table)[-1] in tables else ", ".join(sorted(tables))
 
     def probe_steps(self) -> Steps:
@@ -177,9 +187,11 @@ _UNDOING = {1020, 1205, 1206, 1213, 2006, 2013}
 
 # The methods of connections, by the names of PyMySQL, aiomysql, mysqlclient and mysql-connector.
 _ENDING = ("commit", "rollback", "begin", "reset_session")
-_ASKING = ("query", "store_result", "cmd_query", "cmd_query_iter", "cmd_stmt_execute", "get_rows")
+_ASKING = ("query", "cmd_query", "cmd_query_iter", "cmd_stmt_execute")
+_READING = ("store_result", "next_result", "get_rows")
 _CONTROL = re.compile(
-    r"\s*(rollback(?:\s+work)?\s+to|rollback|commit|begin(?!\s+not)|start\s+transaction)\b"
+    r"(?s)(?:\s|/\*.*?\*/)*+"
+    r"(rollback(?:\s+work)?\s+to|rollback|commit|begin(?!\s+not)|start\s+transaction)\b"
 )
 
 
@@ -190,16 +202,30 @@ class _Guard:
     ends.
     """
 
-    def __init__(self, connection: Any, token: FencingToken) -> None:
+    def __init__(self, connection: Any) -> None:
+        self.is_checking = False
         self._connection: Callable[[], Any] = weakref.ref(connection)
-        self._token = token
-        self._undone_by = ""
+        self._checks: dict[object, FencingToken] = {}
+        self._undone: dict[object, str] = {}
+        """The checks that have to pass again, each with what has undone it."""
+
+    @classmethod
+    def of(cls, connection: Any) -> _Guard:
+        """Return the guard of the connection's transaction, or a new one."""
+        commit: Any = getattr(connection, "commit", None)
+        return commit.args[0] if isinstance(commit, _Guarded) else cls(connection)
+
+    def passed(self, check: object, token: FencingToken) -> None:
+        """Guard this check from now on."""
+        self._checks[check] = token
+        self._undone.pop(check, None)
+        connection = self._connection()
         own = getattr(connection, "__dict__", None)  # a driver in C has none
-        for name in (*_ENDING, *_ASKING, "connect"):
+        for name in (*_ENDING, *_ASKING, *_READING, "connect", "ping"):
             method = getattr(type(connection), name, None)
             if own is not None and method is not None:
-                call = self._await if inspect.iscoroutinefunction(method) else self._call
-                own.setdefault(name, _Guarded(call, name, method))
+                call = _Guard._await if inspect.iscoroutinefunction(method) else _Guard._call
+                own.setdefault(name, _Guarded(call, self, name, method))
 
     @staticmethod
     def end(connection: Any) -> None:
@@ -209,13 +235,13 @@ class _Guard:
                 del connection.__dict__[name]  # mysqlclient refuses delattr
 
     def _call(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if name == "commit" and self._undone_by:
+        if name == "commit" and self._undone:
             self._connection().rollback()
         with self._guarding(name, args):
             return method(self._connection(), *args, **kwargs)
 
     async def _await(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if name == "commit" and self._undone_by:
+        if name == "commit" and self._undone:
             await self._connection().rollback()
         with self._guarding(name, args):
             return await method(self._connection(), *args, **kwargs)
@@ -223,24 +249,31 @@ class _Guard:
     @contextmanager
     def _guarding(self, name: str, args: tuple[Any, ...]) -> Iterator[None]:
         sql = args[0] if args else ""
-        text = sql[:40].decode("latin-1") if isinstance(sql, bytes | bytearray) else str(sql)[:40]
+        text = sql[:500].decode("latin-1") if isinstance(sql, bytes | bytearray) else str(sql)[:500]
         control = _CONTROL.match(text.lower())
         words = control[1].split() if control else [name]
-        if self._undone_by and words[0] in ("commit", *_ASKING):
+        if self._undone and not self.is_checking and words[0] in ("commit", *_ASKING):
+            check, cause = next(iter(self._undone.items()))
+            token = self._checks[check]
             raise ConfigurationError(
-                f"the check of token {self._token} was undone by {self._undone_by}: roll back, and "
-                "run the whole transaction again, beginning with its check",
-                lock=self._token.lock,
-                token=self._token,
+                f"{cause} may have undone the check of token {token}: roll back, and run the whole "
+                "transaction again, beginning with its check",
+                lock=token.lock,
+                token=token,
             )
-        if name == "connect" or words[-1] == "to":
-            # These may ask more. A savepoint can be returned to only if its transaction lives.
-            undone_by, self._undone_by = self._undone_by, ""
+        if name in ("connect", "ping") or words[-1] == "to":
+            session_id = getattr(self._connection(), "thread_id", int)
+            before, undone = session_id(), self._undone
+            self._undone = {}  # these may ask more
             try:
                 yield
-                undone_by = "a reconnection" if name == "connect" else ""
+                undone |= self._undone
+                if name == "connect" or session_id() != before:
+                    undone = dict.fromkeys(self._checks, "a reconnection")
+                elif name != "ping":
+                    undone = {}  # a savepoint can be returned to only if its transaction lives
             finally:
-                self._undone_by = undone_by
+                self._undone = undone
             return
         if words[0] in (*_ENDING, "start"):
             self.end(self._connection())
@@ -248,7 +281,7 @@ class _Guard:
             yield
         except Exception as error:
             if error.args and isinstance(error.args[0], int) and error.args[0] in _UNDOING:
-                self._undone_by = f"error {error.args[0]}"
+                self._undone = dict.fromkeys(self._checks, f"error {error.args[0]}")
             raise
 
 

@@ -164,8 +164,9 @@ class SQLFence(ABC):
     ConfigurationError if it can't be the name of a table.
 
     ``strict`` is for tests. With it, the first check of a transaction raises ConfigurationError if
-    the transaction has used a table before. That costs a query. SQLite needs none: it refuses each
-    write after a read that is out of date.
+    the transaction has used a table before. That costs a query. On MySQL it needs ``GRANT SELECT
+    ON performance_schema.*``. A read before the transaction began is not seen, and by default a
+    SELECT of sqlite3 begins none. Within one, SQLite itself refuses a write after an outdated read.
     """
 
     drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {}

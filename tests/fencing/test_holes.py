@@ -30,14 +30,14 @@ def stores_of(*kinds: str) -> list[str]:
     return [name for name, store in STORES.items() if store.database_kind in kinds]
 
 
-def deadlock(store: Store, other: Store) -> None:
+def deadlock(store: Store, other: Store, then: Callable[[], object] | None = None) -> None:
     rows = ", ".join(f"({number}, 0)" for number in range(1, 51))
     other.run(f"INSERT INTO history VALUES {rows}")  # so it is not the victim
     store.run(ADD)
     with ThreadPoolExecutor(1) as threads:
         threads.submit(other.run, ADD)
         with pytest.raises(Exception, match="1213"):
-            store.run("SELECT * FROM history FOR UPDATE")
+            then() if then else store.run("SELECT * FROM history FOR UPDATE")
     other.rollback()
 
 
@@ -86,13 +86,48 @@ def test_a_connection_works_after_its_commit_was_refused(
     assert store.read() == 0
 
 
+@pytest.mark.parametrize("store_name", stores_of("mysql"))
+def test_each_check_that_was_undone_has_to_pass_again(
+    store_name: str, open_store: Callable[..., Store]
+) -> None:
+    store, second = open_store(store_name), FencingToken("b", 5)
+    other = open_store("pymysql", store.database)
+    store.begin()
+    store.check(OLD)
+    other.check(second)
+    deadlock(store, other, lambda: store.check(second))
+    for token in (second, OLD):
+        with pytest.raises(ConfigurationError, match="whole transaction again"):
+            store.run(ADD)
+        store.check(token)
+    store.run(ADD)
+    store.commit()
+    assert store.read() == 1
+
+
+@pytest.mark.parametrize("store_name", ["pymysql", "mysqlclient"])
+def test_nor_after_an_error_in_a_later_result(
+    store_name: str, open_store: Callable[..., Any]
+) -> None:
+    store = open_store(store_name)
+    store.run("CREATE PROCEDURE p() BEGIN SELECT 1; DELETE FROM history; END")
+    store.check(OLD)
+    with store.connection.cursor() as cursor:
+        other = open_store("pymysql", store.database)
+        deadlock(store, other, lambda: (cursor.execute("CALL p()"), cursor.nextset()))
+    with pytest.raises(ConfigurationError, match="whole transaction again"):
+        store.run(ADD)
+    store.run("/* a tracer's comment */ ROLLBACK")
+    store.run(ADD)
+
+
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("store_name", ["pymysql", "mysql-connector"])
+@pytest.mark.parametrize("store_name", ["pymysql", "mysqlclient", "mysql-connector"])
 def test_nor_after_a_reconnection(store_name: str, open_store: Callable[..., Any]) -> None:
     store = open_store(store_name)
     store.check(OLD)
     open_store("pymysql", store.database).run(f"KILL {store.run('SELECT CONNECTION_ID()')[0][0]}")
-    store.connection.ping(reconnect=True)
+    store.connection.ping(True)
     with pytest.raises(ConfigurationError, match="reconnection"):
         store.run(ADD)
 
