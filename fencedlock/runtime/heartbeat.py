@@ -36,6 +36,11 @@ from fencedlock.runtime.threads import Worker, interpreter_ends
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
+MAX_SETTINGS_SECONDS = 4.0
+"""Limits the first look at the servers' settings. A silent one of several takes an eighth of it,
+during which a new hold at another one gets no beat.
+"""
+
 MAX_RETRY_SECONDS = 1.0
 MIN_SPARE_SECONDS = 0.02
 MAX_SLEEP_SECONDS = 3600.0
@@ -289,8 +294,9 @@ class Heartbeat:
             self._wake_at = self._next_due(maintain_at, planned_at)
 
     def _warn_of_settings(self) -> None:
+        seconds = min(self._spare_seconds(), MAX_SETTINGS_SECONDS)
         try:
-            for warning in self._state.backend.check_settings(self._spare_seconds()):
+            for warning in self._state.backend.check_settings(seconds):
                 logger.warning("the lock server endangers locks: %s", warning)
         except FencedLockError:
             pass  # the server does not answer, which the beats will report

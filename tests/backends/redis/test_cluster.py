@@ -403,8 +403,8 @@ def test_a_frozen_master_holds_up_nothing_at_the_others(
 
     heartbeat.clean_up("a retry", retry, lambda: math.inf, bound)
     assert waits.wait(60)
-    with coming.RLock(living[0], ttl=2):
-        assert not coming.RLock(living[0]).lost.wait(2.5)
+    with coming.RLock(living[0], ttl=3):
+        assert not coming.RLock(living[0]).lost.wait(3.5)
 
     async def visit(name: str) -> None:
         async with fencedlock.asyncio.Lock(name, client=coming).within(0):
