@@ -44,6 +44,7 @@ class DjangoDriver(Driver):
             return cursor.rowcount if gives is Gives.COUNT else None
 
     def raw(self) -> Any:
+        self.connection.ensure_connection()
         return self.connection.connection
 
     def origin(self, error: Exception) -> Exception:
