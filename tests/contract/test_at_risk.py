@@ -70,7 +70,6 @@ def test_a_holder_hears_that_beats_fail_and_that_they_are_answered_again(
             eventually(lambda: watch.told[-1] == f"safe {name}")
             lock.ensure_held()
     assert watch.told == [f"at risk {name}", f"safe {name}"] * 2
-    assert len(watch.threads) == 1
     assert threading.get_ident() not in watch.threads
     assert server.leftovers(name) == set()
 

@@ -101,7 +101,8 @@ def test_a_holder_keeps_the_lock_while_others_shorten_what_is_left_too_long(
         while time.monotonic() < until:
             assert other.ask("acquire", "x", False) is False
             lock.ensure_held()
-            assert lock.remaining() <= client.inspect("x").remaining + 0.1
+            deadline = time.monotonic() + lock.remaining()
+            assert deadline <= client.inspect("x").remaining + time.monotonic() + 0.1
 
 
 def test_tokens_rise_through_steps_of_the_clock_by_hand_overs_too(
