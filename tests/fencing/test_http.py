@@ -129,7 +129,7 @@ class _Threaded(WSGIServer):
 @contextlib.contextmanager
 def serving_wsgi(app: Any) -> Iterator[str]:
     with make_server("127.0.0.1", 0, app, server_class=_Threaded, handler_class=_Quiet) as server:
-        thread = threading.Thread(target=server.serve_forever, args=[0.01])
+        thread = threading.Thread(target=server.serve_forever, args=[0.01], daemon=True)
         thread.start()
         yield f"http://127.0.0.1:{server.server_port}/"
         server.shutdown()
@@ -143,7 +143,7 @@ def serving_asgi(app: Any) -> Iterator[str]:
         server = uvicorn.Server(
             uvicorn.Config(app, log_level="critical", lifespan="off", ws="none")
         )
-        thread = threading.Thread(target=server.run, kwargs={"sockets": [listening]})
+        thread = threading.Thread(target=server.run, kwargs={"sockets": [listening]}, daemon=True)
         thread.start()
         eventually(lambda: server.started)
         yield f"http://127.0.0.1:{listening.getsockname()[1]}/"
