@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 import fencedlock
-from tests.backends.redis.test_quorum import url_of
+from fencedlock.backends.redis.quorum import lock as quorum_lock
+from tests.backends.redis.test_quorum import has_all, url_of
 from tests.conftest import (
     Connect,
     NewContender,
@@ -136,15 +137,21 @@ def test_tokens_rise_through_steps_of_the_clock_by_hand_overs_too(
 
 @pytest.mark.parametrize("late", range(2))
 def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
-    late: int, clocked: _Clocked, own_server: NewRedis, connect: Connect, contender: NewContender
+    late: int,
+    clocked: _Clocked,
+    own_server: NewRedis,
+    connect: Connect,
+    contender: NewContender,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The holder lacks another server. So a rival can get most of them: this one and that."""
+    monkeypatch.setattr(quorum_lock, "LAST_SECONDS", 5)  # a slower server counts as a failed one
     others = [own_server() for _ in range(2)]
     url = url_of([clocked.server, *others])
     lock, rival = connect(url, ttl=60).FairLock("x"), connect(url, ttl=60).RLock("x")
     waiter, alone = contender("thread", connect(url, ttl=60)), connect(others[late].url)
     lock.acquire()
-    eventually(lambda: alone.inspect("x").owner)
+    eventually(lambda: has_all(lock, [clocked.server, *others]))
     others[late].wipe("x")  # the holder learns that by its next beat, after 20 s
     clocked.step(STEP_SECONDS)
     assert not rival.acquire(False)
