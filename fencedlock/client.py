@@ -5,14 +5,16 @@ from __future__ import annotations
 # Redis-py imports this module, and a first import in an exit handler fails.
 import concurrent.futures.thread  # noqa: F401
 import logging
+import time
 import weakref
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from types import TracebackType
 from typing import Any, NamedTuple, Self, TypedDict, Unpack
 
 from fencedlock.backends.urls import without_password
-from fencedlock.clock import now_seconds
-from fencedlock.core.backend import BackendFactory, LockInfo
+from fencedlock.clock import Deadline, now_seconds
+from fencedlock.core.backend import BackendFactory, LockInfo, Waiter
 from fencedlock.core.checks import checked_name
 from fencedlock.errors import BackendError, ConfigurationError
 from fencedlock.locks import FairLock as _FairLock
@@ -21,6 +23,7 @@ from fencedlock.locks import RLock as _RLock
 from fencedlock.runtime import lifecycle
 from fencedlock.runtime.holding import is_secret, tell_depth
 from fencedlock.runtime.lifecycle import LockTable
+from fencedlock.runtime.lines import BATCH_SECONDS, QUESTION_SECONDS
 from fencedlock.runtime.process import become_own, own
 from fencedlock.runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock.token import FencingToken
@@ -215,6 +218,9 @@ class Client:
     def inspect(self, name: str) -> LockInfo:
         """Return who holds the lock and who waits for it, as the server knows it.
 
+        The threads of a client wait for an :class:`RLock` behind one of them. Only their own client
+        knows the others, and which of them the lock was handed to.
+
         Raises BackendError, and ConfigurationError if the client is closed.
         """
         become_own()
@@ -224,7 +230,14 @@ class Client:
         held = table.resources.get(name)
         for hold in [] if held is None else list(held.holds.values()):
             tell_depth(table, hold)  # so that a caller finds its own nested calls
-        return bound.inspect(table.backend.request_timeout_seconds)
+        info = bound.inspect(table.backend.request_timeout_seconds)
+        for hold in [] if held is None else list(held.holds.values()):
+            if hold.claim_id == info.owner and hold.token != hold.granted:
+                info = replace(info, holder=hold.owner.holder, token=hold.token, issued=hold.token)
+        lines = [table.lines, *[session.lines for session in list(table.sessions.values())]]
+        here = [claim for each in lines for claim in each.of(name)]
+        waiters = [Waiter(claim.id, claim.owner.holder, claim.span_seconds) for claim in here]
+        return replace(info, waiters=(*info.waiters, *waiters))
 
     def force_release(self, name: str) -> FencingToken | None:
         """Take the lock from its holder, and return the token of that hold; None if it was free.
@@ -259,7 +272,8 @@ class Client:
 
         An operator should call it by hand. Never call it in a handler of that error, because a
         holder that is really stale must not become the newest one. The present holder of the lock
-        keeps its token.
+        keeps its token. The call waits up to a second, until that holder can hand the lock to no
+        other thread with a token below the floor.
 
         Raises ConfigurationError if the token's value is not an int from 0 to ``2**52``, which
         leaves room for later tokens, or if the client is closed. Raises TypeError if ``token`` is
@@ -281,7 +295,14 @@ class Client:
                 f"a floor must be from 0 to {MAX_FLOOR}, not {token}: is it a token of this lock?"
             )
         backend = self._table.backend
-        backend.bind_lock(token.lock).raise_floor(int(token), backend.request_timeout_seconds)
+        bound, seconds = backend.bind_lock(token.lock), backend.request_timeout_seconds
+        bound.raise_floor(int(token), seconds)
+        batches_end = Deadline(QUESTION_SECONDS + BATCH_SECONDS)
+        while backend.has_batches and batches_end.left():
+            present = bound.inspect(seconds).token
+            if present is None or present >= int(token):
+                break
+            time.sleep(4 * BATCH_SECONDS)
 
     def close(self) -> None:
         """Release all locks that this client holds, and end its threads and connections.

@@ -382,7 +382,9 @@ class RLock(NamedLock):
     owner lives.
 
     All handles of one name and client are one lock, and nesting across them re-enters it. The order
-    in which waiters get the lock is not defined. Use :class:`FairLock` if the order matters.
+    in which waiters get the lock is not defined. On Redis, the threads of one client hand it to
+    each other for up to 5 ms without asking the server. Use :class:`FairLock` if the order matters,
+    or if the server has to confirm each turn.
 
     Raises ConfigurationError, before any I/O, if the name, the ttl or the client is not valid.
     """
@@ -478,9 +480,10 @@ class FairLock(RLock):
 
     Beats keep the place of a waiter in the queue. A waiter whose process has died, or is cut off,
     is passed over at once (on etcd, after a quarter of a second, and so again every ten seconds
-    until its lease ends). An ``RLock`` of the same name, which is not fair, may overtake only if a
-    lease has ended without a release, when the time of ``release(keep=...)`` is over, or between
-    the reconnection of a waiter that was cut off and its next beat.
+    until its lease ends). An ``RLock`` of the same name, which is not fair, may overtake only for
+    the 5 ms in which threads hand it to each other, if a lease has ended without a release, when
+    the time of ``release(keep=...)`` is over, or between the reconnection of a waiter that was cut
+    off and its next beat.
     """
 
     _fair = True

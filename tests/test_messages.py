@@ -64,7 +64,7 @@ def test_a_long_wait_names_the_holder(
     other = connect(server.url)
 
     def visit() -> None:
-        with other.RLock(name):
+        with other.FairLock(name):
             pass
 
     with client.RLock(name):
@@ -103,7 +103,7 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
     other = connect(server.url)
 
     def visit() -> None:
-        with other.RLock(name):
+        with other.FairLock(name):
             pass
 
     crowd = [threading.Thread(target=visit) for _ in range(30)]

@@ -24,6 +24,7 @@ from fencedlock.runtime.acquiring import (
     WITHDRAW_SECONDS,
     enter,
     leave,
+    leave_line,
     no_such_hold,
     raise_if_client_closed,
     raise_if_held_by_thread_of_loop,
@@ -47,6 +48,7 @@ from fencedlock.runtime.holding import (
     tell_safe,
     unless_checked,
 )
+from fencedlock.runtime.lines import QUESTION_SECONDS
 from fencedlock.runtime.owners import Owner, new_claim_id
 from fencedlock.runtime.reporting import log_end_of_wait
 from fencedlock.runtime.takeover import holder_has_ended, take_over
@@ -54,7 +56,7 @@ from fencedlock.runtime.takeover import holder_has_ended, take_over
 _NEVER = float("inf")
 
 
-async def acquire(
+async def acquire(  # noqa: C901 - one loop with all ways out
     settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str = ""
 ) -> bool:
     """Acquire for this owner, which does not hold the lock. True if it holds it now.
@@ -77,25 +79,31 @@ async def acquire(
             settings.fair,
             patient,
         )
-        if detached:
-            claim.detached = detached
         claim.loop = session.loop_reference
         if patient:
             claim.give_up_at = deadline
+        answer: Outcome | None = None
         try:
-            seconds = (
-                settings.request_seconds
-                if deadline == _NEVER or not patient
-                else state.seconds_to_ask(claim, deadline)
-            )
-            # A fair claim takes its place by its first question, so that the tasks of a loop stand
-            # in the order in which they asked.
-            join = patient and (session.listening or settings.fair)
-            answer = await (
-                _ask_and_sleep(settings.resource, session, claim, seconds, deadline)
-                if join and session.listening
-                else _ask(session, claim, join, seconds)
-            )
+            if detached:
+                claim.detached = detached
+            elif patient and settings.has_batches:
+                claim.lines, claim.batch_until = session.lines, now_seconds() + QUESTION_SECONDS
+                if session.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
+                    answer = await _wait_in_line(session, claim, deadline)
+            if answer is None:
+                seconds = (
+                    settings.request_seconds
+                    if deadline == _NEVER or not patient
+                    else state.seconds_to_ask(claim, deadline)
+                )
+                # A fair claim takes its place by its first question, so that the tasks of a loop
+                # stand in the order in which they asked.
+                join = patient and (session.listening or settings.fair)
+                answer = await (
+                    _ask_and_sleep(settings.resource, session, claim, seconds, deadline)
+                    if join and session.listening
+                    else _ask(session, claim, join, seconds)
+                )
             grant = (
                 answer
                 if type(answer) is tuple
@@ -125,6 +133,23 @@ async def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
     """Take over the detached hold of this secret, for this owner."""
     if not await acquire(settings, owner, _NEVER, detached_by(secret)):
         raise no_such_hold(settings)
+
+
+async def _wait_in_line(session: Session, claim: Claim, deadline: float) -> ClaimAnswer | None:
+    """Wait for the other tasks of the loop. Return None if this one has to ask the server."""
+    # Twin of fencedlock.runtime.acquiring.ThreadWait.in_line.
+    state, lines = session.state, session.lines
+    claim.wakeup = wakeup = TaskWakeup(session)
+    state.claims[claim.id] = claim
+    lines.join(claim)
+    session.watch_lines()
+    while True:
+        raise_if_client_closed(state, claim.bound.name)
+        now = now_seconds()
+        is_over = claim.predecessor is not None or now >= deadline
+        if is_over or state.is_away(claim.bound) or not lines.stays(claim, now):
+            return lines.step_out(claim, now, deadline)
+        await wakeup.wait(deadline - now)
 
 
 async def _ask_and_sleep(
@@ -264,6 +289,7 @@ def _give_up(session: Session, claim: Claim) -> asyncio.Future[None] | None:
         claim.closed = True
         state.claims.pop(claim.id, None)
     session.discard(claim)
+    leave_line(state, claim)
     log_end_of_wait(claim, "has stopped waiting for")
     if not claim.may_exist:
         return None
@@ -348,6 +374,10 @@ def release(
         return Release.ended(None)
     ending = Release(session)
     try:
+        if hold.claim.lines is not None and hold.claim.lines.pass_on(hold):
+            state.heartbeat.discard(hold)
+            ending.end(None)
+            return ending
         session.calls.release(
             hold,
             state.request_seconds(hold.lease_seconds),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import weakref
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ from fencedlock.runtime.acquiring import give_up
 from fencedlock.runtime.client_state import ClientState
 from fencedlock.runtime.heartbeat import Schedules
 from fencedlock.runtime.interrupts import Event
+from fencedlock.runtime.lines import FIRST_LOOK_SECONDS, Lines
 from fencedlock.runtime.owners import this_thread
 from fencedlock.runtime.process import become_own, own
 
@@ -43,6 +45,8 @@ class Session:
         self.client_id: str = f"{state.client_id}-{next(_numbers)}"
         """The ids of the claims of the loop's tasks begin with it."""
         self.closed: bool = False
+        self.lines: Lines = Lines()
+        self._look_timer: asyncio.TimerHandle | None = None
         self._thread = this_thread.owner
         self._was_tried = False
         """True once it was tried to open the connection on which notifications arrive."""
@@ -145,6 +149,19 @@ class Session:
             finish(future)
         else:
             call_soon(self.loop, finish, future)
+
+    def watch_lines(self) -> None:
+        """Have the first task of each line look at its leader soon. One timer serves all."""
+        if self._look_timer is None and self.lines.waiting:
+            seconds = FIRST_LOOK_SECONDS + len(self.lines.waiting) / 1000
+            self._look_timer = self.loop.call_later(seconds, self._look)
+
+    def _look(self) -> None:
+        self._look_timer = None
+        for name in list(self.lines.waiting):
+            for first in self.lines.of(name)[:1]:
+                first.wake()
+        self.watch_lines()
 
     # --- beats of waiting claims
 
@@ -303,7 +320,8 @@ class TaskWakeup:
         """End a future, which a task awaits, by a wake-up or at the timeout."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._session.loop.call_later(timeout_seconds, finish, sleep)
+        if timeout_seconds != math.inf:
+            self._timer = self._session.loop.call_later(timeout_seconds, finish, sleep)
         self._sleep = sleep
 
     def forget(self) -> None:

@@ -241,6 +241,8 @@ class Backend(Protocol):
     """For how long a lock stays closed after a lease that has ended without a release."""
     max_lease_seconds: float
     """The longest lease for which the server remembers who holds a lock."""
+    has_batches: bool = False
+    """True if the tokens of two grants leave room for a batch: see :mod:`~.runtime.lines`."""
     quarantine_seconds: float | None = None
     """For how long a server of a quorum does not count after a restart. None without a quorum.
 

@@ -28,6 +28,7 @@ from fencedlock.token import FencingToken
 if TYPE_CHECKING:
     from fencedlock.runtime.heartbeat import Schedule
     from fencedlock.runtime.interrupts import Event
+    from fencedlock.runtime.lines import Lines
     from fencedlock.runtime.owners import Owner
 
 
@@ -217,6 +218,14 @@ class Claim:
     """The name on the server of the detached hold that is asked for. Empty if the lock is."""
     notification: tuple[int, bool] | None = None
     """The token and the ``abandoned`` of a notification that came before the answer "wait"."""
+    lines: Lines | None = None
+    """Where the claim leads or waits, if owners of this process may hand the lock to each other."""
+    batch_until: float = 0.0
+    """The local time until which its hold may be passed to the next claim of the line."""
+    predecessor: Hold | None = None
+    """The hold that was passed to this claim, if the ``passed_to`` of that hold agrees."""
+    has_entered: bool = False
+    """True once the claim has had a hold."""
 
     def __init__(
         self,
@@ -351,6 +360,10 @@ class Hold:
     """
     closed_until: float = 0.0
     """The local time until which the lock stays closed for the successor."""
+    passed_to: str = ""
+    """The id of the claim of this process that has the lock after this hold, by the same grant."""
+    unconfirmed: Hold | None = None
+    """The hold before this one in its batch, until the server says that the grant still stands."""
     acquirer: Owner | None = None
     """The thread or task that has acquired a hold of which a handle is the owner."""
     lost_signal: Event | None = None
@@ -378,14 +391,17 @@ class Hold:
         until its owner has left it.
         """
         self.token: int = token
+        self.granted: int = token
+        self.claim_id: str = claim.id
+        """The server knows the hold by this id and by ``granted``: the first ones of its batch."""
         self.abandoned: bool = abandoned
         self.deadline: float = deadline
         self.lease_seconds: float = claim.lease_seconds
 
-    @property
-    def claim_id(self) -> str:
-        """The id of the claim."""
-        return self.claim.id
+    def follow(self, before: Hold) -> None:
+        """Be the next hold of the batch of this one."""
+        self.granted, self.claim_id, self.unconfirmed = before.granted, before.claim_id, before
+        self.claim.ticket = before.claim.ticket
 
     @property
     def bound(self) -> BoundLock:
@@ -416,6 +432,7 @@ class Hold:
         with self.changing:
             if operation >= self.lease_operation:
                 self.deadline = deadline
+            self.unconfirmed = None
             self.happened(LeaseEvent.BEAT_ANSWERED)
 
     def change_lease(self, lease_seconds: float, now: float) -> None:

@@ -38,8 +38,21 @@ from fencedlock.runtime.client_state import (
     Resource,
     holds_named,
 )
-from fencedlock.runtime.holding import detached_by, forget, report_lost, report_owner_ended
+from fencedlock.runtime.holding import (
+    detached_by,
+    forget,
+    release_later,
+    report_lost,
+    report_owner_ended,
+)
 from fencedlock.runtime.interrupts import wait_without_mutexes
+from fencedlock.runtime.lines import (
+    BATCH_SECONDS,
+    FIRST_LOOK_SECONDS,
+    LOOK_SECONDS,
+    QUESTION_SECONDS,
+    inherited,
+)
 from fencedlock.runtime.owners import (
     Owner,
     TaskOwner,
@@ -77,7 +90,7 @@ _NEVER = float("inf")
 _RELEASED = LeaseState.RELEASED
 
 
-def acquire(  # noqa: C901 - one loop with all ways out
+def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
     settings: HandleSettings,
     owner: Owner,
     timeout_seconds: float,
@@ -107,15 +120,21 @@ def acquire(  # noqa: C901 - one loop with all ways out
             settings.fair,
             patient,
         )
-        if detached:
-            claim.detached = detached
+        answer: Outcome | None = None
         try:
-            seconds = (
-                settings.request_seconds
-                if deadline == _NEVER or not patient
-                else state.seconds_to_ask(claim, deadline)
-            )
-            answer = ask(state, claim, patient and state.listening, seconds)
+            if detached:
+                claim.detached = detached
+            elif patient and settings.has_batches:
+                claim.lines, claim.batch_until = state.lines, now_seconds() + QUESTION_SECONDS
+                if state.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
+                    answer = ThreadWait(state, claim, deadline, cancel).in_line(settings.resource)
+            if answer is None:
+                seconds = (
+                    settings.request_seconds
+                    if deadline == _NEVER or not patient
+                    else state.seconds_to_ask(claim, deadline)
+                )
+                answer = ask(state, claim, patient and state.listening, seconds)
             grant = (
                 answer
                 if type(answer) is tuple
@@ -166,19 +185,25 @@ def ask(
         raise
 
 
-def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) -> bool:
+def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) -> bool:  # noqa: C901
     """Make the grant a hold. False if it lapsed on its way to us, and must not be used."""
     state = settings.state
     token, deadline, abandoned, brief = grant
     now = now_seconds()
     beat_after = claim.lease_seconds / 3
     if brief:
-        state.backend.saw(claim.bound.name, token, now)
+        if claim.may_exist:
+            state.backend.saw(claim.bound.name, token, now)
         beat_after = min(SOON_SECONDS, (deadline - now) / 3)
     if deadline <= now:
         return False
     holds = settings.resource.holds
     hold = Hold(claim, token, deadline, abandoned, settings.handle, holds)
+    claim.has_entered = True
+    if claim.predecessor is not None and not claim.may_exist:
+        hold.follow(claim.predecessor)
+    elif claim.batch_until > now + BATCH_SECONDS:
+        claim.batch_until = now + BATCH_SECONDS
     if owner.thread is owner:
         settings.resource.entered.set((claim.id, 1))
     elif isinstance(owner, TaskOwner):
@@ -215,7 +240,7 @@ def _wait(
     cancel: Cancellation | None,
 ) -> Grant | None:
     """Wait for a grant after this outcome of the first question. None if there is none in time."""
-    if claim.closed:  # the client was closed meanwhile, or the interpreter ends
+    if claim.closed:  # by a time-out in the line, by closing the client, or by the exit
         raise_if_ended(settings.state, settings.resource.name, cancel)
         claim.spent = True
         return None
@@ -260,7 +285,7 @@ def _supersede(settings: HandleSettings, before: Hold | None, acquirer: Owner) -
 def leave(settings: HandleSettings, claim: Claim) -> None:
     """Take back what enter did, if Ctrl-C came in its middle."""
     for hold in list(settings.resource.holds.values()):
-        if hold.claim_id == claim.id:
+        if hold.claim is claim:
             forget(settings.state, hold)
 
 
@@ -275,6 +300,7 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
             claim.closed = True
             state.claims.pop(claim.id, None)
         state.heartbeat.discard(claim)
+        leave_line(state, claim)
         log_end_of_wait(claim, "has stopped waiting for")
         if not claim.may_exist:
             return reachable
@@ -285,10 +311,19 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
         pass  # the background tries it again
     except BaseException:
         claim.closed = True
+        leave_line(state, claim)
         withdraw_later(state, claim)
         raise
     withdraw_later(state, claim)
     return False
+
+
+def leave_line(state: ClientState, claim: Claim) -> None:
+    """Take a claim that was given up out of its line, and release what was passed to it."""
+    if claim.lines is not None:
+        claim.lines.leave(claim)
+        if claim.predecessor is not None and inherited(claim):
+            release_later(state, claim.predecessor)
 
 
 def withdraw_later(state: ClientState, claim: Claim) -> None:
@@ -314,6 +349,9 @@ def record_failure(
             claim.may_exist = may_exist
         if not state.closed:
             state.outage.began(error, state.backend.server_of(claim.bound))
+        if claim.lines is not None and claim.lines.leaders.get(claim.bound.name) is claim:
+            for each in claim.lines.of(claim.bound.name):
+                each.wake()  # otherwise their outage timeouts would run one after another
     if error.lock is None:
         error.lock, error.owner = claim.bound.name, claim.id
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
@@ -358,6 +396,40 @@ class ThreadWait:
         self._longest_sleep_seconds: float = (
             SUSPICION_SECONDS if deadline == _NEVER else MAX_SLEEP_SECONDS
         )
+
+    def in_line(self, resource: Resource) -> ClaimAnswer | None:  # noqa: C901
+        """Wait for the other threads of the client. Return None if this one has to ask."""
+        claim, state, lines, looks = self._claim, self._state, self._state.lines, 0
+        if claim.owner.thread is not claim.owner:
+            return None  # a task blocks its loop, and may wait for another task there
+        try:
+            if self._cancel is not None:
+                self._cancel._attach(self._wakeup)
+            more_seconds = lines.join(claim)
+            while True:
+                if self._cancel is not None or state.closed or state.at_exit:
+                    self._raise_if_ended()
+                now = now_seconds()
+                left = self._deadline - now
+                if left <= 0 or state.is_away(claim.bound) or not lines.stays(claim, now):
+                    return lines.step_out(claim, now, self._deadline)
+                if looks == 0:
+                    self._wakeup.sleep(min(left, FIRST_LOOK_SECONDS + more_seconds))
+                else:
+                    raise_if_deadlocked(resource, claim.owner)
+                    if looks == 1 and left == _NEVER:
+                        raise_if_held_by_another_client(state, claim)
+                    seconds = min(left, LOOK_SECONDS + more_seconds)
+                    wait_without_mutexes(partial(self._wakeup.sleep, seconds))
+                if not own[0] or lines is not state.lines:
+                    raise_if_ended(state, resource.name, None)
+                    raise CopiedProcessError
+                looks += 1
+                if claim.predecessor is not None and not claim.closed:
+                    return lines.step_out(claim, now, self._deadline)
+        finally:
+            if self._cancel is not None:
+                self._cancel._detach(self._wakeup)
 
     def for_grant(self, outcome: Outcome) -> Grant | None:
         """Return the grant, after this outcome of the first question.

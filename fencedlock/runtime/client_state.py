@@ -15,6 +15,7 @@ from fencedlock.core.backend import Backend, BackendFactory, ClaimAnswer, LockIn
 from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseState
 from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.interrupts import make_mutex
+from fencedlock.runtime.lines import Lines
 from fencedlock.runtime.owners import current_owner, new_client_id
 from fencedlock.runtime.process import own
 from fencedlock.runtime.reporting import Callbacks, Calls, Outage
@@ -93,6 +94,7 @@ class ClientState:
         )
         self.claims: dict[str, Claim] = {}
         """The claims by their ids that a message may come for."""
+        self.lines: Lines = Lines()
         self.calls: Calls = Calls()
         self.sessions: dict[Any, Session] = {}
         """Maps each event loop whose tasks use this client to what they share."""
@@ -131,6 +133,10 @@ class ClientState:
         """Raise ConfigurationError if the servers are a quorum, which does not have this."""
         if self.backend.quarantine_seconds is not None:
             raise not_on_quorum(feature)
+
+    def is_away(self, bound: BoundLock) -> bool:
+        """Return True if the last call to the server of this lock had no answer."""
+        return bool(self.outage.since) and self.backend.server_of(bound) in self.outage.since
 
     # --- how long to wait for the server
 
@@ -197,7 +203,11 @@ class ClientState:
         claims = (
             [claim]
             if claim is not None
-            else [claim for claim in list(self.claims.values()) if _is_of(claim.id, claim_id)]
+            else [
+                claim
+                for claim in list(self.claims.values())
+                if claim.may_exist and _is_of(claim.id, claim_id)
+            ]
         )
         for claim in claims:
             with self.mutex:
@@ -325,6 +335,7 @@ class HandleSettings:
     __slots__ = (
         "fair",
         "handle",
+        "has_batches",
         "latest",
         "lease_seconds",
         "max_hold_seconds",
@@ -349,6 +360,7 @@ class HandleSettings:
         self.max_hold_seconds: float | None = max_hold_seconds
         self.request_seconds: float = resource.state.request_seconds(lease_seconds)
         self.fair: bool = fair
+        self.has_batches: bool = not fair and resource.state.backend.has_batches
         self.latest: Hold | None = None
         """The latest hold that was acquired by this handle."""
         self.superseded: dict[int, Hold] = {}

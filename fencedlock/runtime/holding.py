@@ -58,6 +58,9 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         claim = hold.claim
         if not end_here(hold, keep_seconds):
             return  # it was lost, or whoever closes the client has it, and releases it
+        if claim.lines is not None and claim.lines.pass_on(hold):
+            state.heartbeat.discard(hold)
+            return
         seconds = (
             settings.request_seconds
             if hold.lease_seconds == settings.lease_seconds
@@ -125,7 +128,8 @@ def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[
         raise
     except BaseException:
         forget(state, hold)
-        _clean_up(state, hold, partial(hold.bound.force_release, hold.token))
+        for token in sorted({hold.granted, hold.token}):  # it has the second one once detached
+            _clean_up(state, hold, partial(hold.bound.force_release, token))
         raise
 
 
@@ -165,7 +169,10 @@ def raise_unless_none(error: LockLostError | None) -> None:
 def release_in_background(state: ClientState, hold: Hold, error: BaseException | None) -> None:
     """Have the background release a hold, after a release that ended with this error."""
     forget(state, hold)
-    release_later(state, hold)
+    if not hold.passed_to:
+        release_later(state, hold)
+    elif (following := state.claims.get(hold.passed_to)) is not None:
+        following.wake()
     if isinstance(error, FencedLockError):
         text = "the release of lock %r had no answer; trying again until its lease ends: %s"
         logger.warning(text, hold.bound.name, error)
@@ -181,7 +188,9 @@ def error_of_answer(state: ClientState, hold: Hold, answer: ReleaseAnswer) -> Lo
     if answer is RELEASED:
         return None
     assert isinstance(answer, NotOurs)
-    is_over = answer.ended >= hold.token or (now_seconds() >= hold.deadline and not hold.successor)
+    is_over = answer.ended >= hold.granted or (
+        now_seconds() >= hold.deadline and not hold.successor
+    )
     if (answer.replayed or state.closed) and is_over:
         return None
     report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, NOT_OURS_REASON)
@@ -202,7 +211,7 @@ def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
         elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
             # The server may not know how short the lease was, or beats without an answer have
             # renewed it.
-            _clean_up(state, hold, partial(hold.bound.force_release, hold.token))
+            _clean_up(state, hold, partial(hold.bound.force_release, hold.granted))
         return error
     return None
 
@@ -228,6 +237,8 @@ def forget(state: ClientState, hold: Hold) -> None:
     if hold.siblings.get(hold.owner.id) is hold:
         end_here(hold)  # another thread, which closes the client, may do the same
     hold.happened(LeaseEvent.RELEASED)
+    if hold.claim.lines is not None:
+        hold.claim.lines.leave(hold.claim)
     state.heartbeat.discard(hold)
     if hold.told_at_risk:
         tell_safe(state, hold)
@@ -298,28 +309,50 @@ def lost_error(hold: Hold) -> LockLostError:
 
 def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> None:
     """Record that the lease has ended without a release, and tell the log and ``on_lost``."""
-    call = _callback(state, hold, "on_lost")
-    with hold.changing:
-        if not hold.happened(event, reason):
-            return
-        hold.told_at_risk = False
-        if call is not None:
-            what = f"the lock was lost: {reason}"
-            state.calls.add("on_lost", hold.bound.name, what, lambda: call(reason))
+    if not _tell_lost(state, hold, event, reason):
+        return
     state.heartbeat.discard(hold)
+    if hold.claim.lines is not None:
+        hold.claim.lines.leave(hold.claim)
     logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
+    if reason == NOT_OURS_REASON and hold.unconfirmed is not None:
+        _report_batch(state, hold)
     if event is LeaseEvent.OWNER_DIED:
         hold.siblings.pop(hold.owner.id, None)
     if event in (LeaseEvent.OWNER_DIED, LeaseEvent.DEADLINE_PASSED):
         # On the server, the lease may have been renewed by a beat whose answer was lost, or go on
         # for other holds.
-        end: Callable[[float], object] = partial(hold.bound.force_release, hold.token)
+        end: Callable[[float], object] = partial(hold.bound.force_release, hold.granted)
         if state.backend.lock_delay_seconds:
             hold.leave_to(LOST, state.backend.lock_delay_seconds, now_seconds())
             end = partial(hold.bound.release, hold)
         state.heartbeat.clean_up(
             f"the end of lost lock {hold.bound.name!r}", end, state.expires_at(hold), hold.bound
         )
+
+
+def _tell_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> bool:
+    """Set ``lost`` and call ``on_lost``. Return False if the event changes nothing."""
+    call = _callback(state, hold, "on_lost")
+    with hold.changing:
+        if not hold.happened(event, reason):
+            return False
+        hold.told_at_risk = False
+        if call is not None:
+            what = f"the lock was lost: {reason}"
+            state.calls.add("on_lost", hold.bound.name, what, lambda: call(reason))
+    return True
+
+
+def _report_batch(state: ClientState, last: Hold) -> None:
+    """Tell of the holds before a lost one, which were released without asking the server."""
+    tokens, hold = [last.token], last.unconfirmed
+    while hold is not None:
+        reason = f"token {hold.token} may have been lost before its release: {NOT_OURS_REASON}"
+        _tell_lost(state, hold, LeaseEvent.RELEASE_REFUSED, reason)
+        tokens, hold = [hold.token, *tokens], hold.unconfirmed
+    text = "lock %r may have had another holder beside each of these tokens of one batch: %s"
+    logger.warning(text, last.bound.name, ", ".join(map(str, tokens)))
 
 
 def report_owner_ended(state: ClientState, hold: Hold) -> None:

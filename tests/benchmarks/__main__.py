@@ -207,12 +207,11 @@ def on_redis_handoff(server: RedisServer, report: Report, rounds: int, seconds: 
 
 
 def on_redis_threads(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
-    measured = handoff.measure_threads(
-        server.port, [FAIR, PLAIN, IMPATIENT, PEER], 64, rounds, seconds
-    )
-    report.add(
-        handoff.table("threads", "64 threads of one process", measured, IMPATIENT, with_stall=True)
-    )
+    for threads, others in ((2, []), (8, []), (64, [IMPATIENT, PEER])):
+        labels = [FAIR, PLAIN, PROCESS, *others]
+        measured = handoff.measure_threads(server.port, labels, threads, rounds, seconds)
+        title = f"{threads} threads of one process"
+        report.add(handoff.table(f"threads-{threads}", title, measured, FAIR, with_stall=True))
 
 
 def on_redis_holds(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
@@ -259,7 +258,7 @@ def on_redis_tasks(server: RedisServer, report: Report, rounds: int, seconds: fl
     title = "1,000 tasks of one loop, each with a lock of its own"
     bases = [tasks.FEW, tasks.MANY]
     report.add(tasks.table("tasks-own", title, measured, bases, with_waits=False))
-    labels = [tasks.FAIR, *fifo]
+    labels = [tasks.FAIR, tasks.PLAIN, *fifo]
     measured = tasks.measure_crowd(server.socket, labels, rounds, seconds, one_lock=True)
     title = "1,000 tasks of one loop wait for one lock"
     report.add(tasks.table("tasks-one", title, measured, fifo or [tasks.FAIR]))

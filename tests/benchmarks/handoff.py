@@ -15,7 +15,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from multiprocessing.synchronize import Barrier
 
-from tests.benchmarks.contestants import CONTESTANTS, OURS, Lock
+from tests.benchmarks.contestants import CONTESTANTS, OURS, PROCESS, Lock
 from tests.benchmarks.tables import Table, ratio
 
 _spawn = multiprocessing.get_context("spawn")
@@ -108,7 +108,7 @@ def _crowd(label: str, port: int, threads: int, seconds: float, results: Connect
     name = f"threads/{label}/{threads}"
     # All threads of a process share one lock of ours. The locks of others store in themselves which
     # thread holds them, so each thread needs one.
-    shared = CONTESTANTS[label](port, name) if label in OURS else None
+    shared = CONTESTANTS[label](port, name) if label in (*OURS, PROCESS) else None
 
     def contend() -> None:
         done.append(_contend(shared or CONTESTANTS[label](port, name), seconds, 0.0, barrier))

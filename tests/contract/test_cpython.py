@@ -58,7 +58,7 @@ def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> N
 
 def _start_threads(client: fencedlock.Client) -> None:
     """Start the client's threads before the suite, because the suite counts threads."""
-    lock = client.RLock(f"cpython/{next(_numbers)}")
+    lock = client.FairLock(f"cpython/{next(_numbers)}")
     with lock:
         waiter = threading.Thread(target=lock.acquire, kwargs={"timeout": 0.2})
         waiter.start()

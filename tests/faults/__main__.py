@@ -67,6 +67,7 @@ def main() -> int:
         action="store_true",
         help="compare each step of a Redis server with docs/model (slows the server down)",
     )
+    parser.add_argument("--threads", type=int, default=2, help="threads, and tasks, of a process")
     options = parser.parse_args()
     if options.target == "table":
         print(table([json.loads(line) for line in options.report.read_text().splitlines()]))
@@ -77,7 +78,15 @@ def main() -> int:
         try:
             for target, nemeses, seconds, seed in _plan(options):
                 stores = prepared_stores(target.folder, database.new_database())
-                run = Run(target, nemeses, seed, target.folder, stores, plant=options.plant)
+                run = Run(
+                    target,
+                    nemeses,
+                    seed,
+                    target.folder,
+                    stores,
+                    plant=options.plant,
+                    threads=options.threads,
+                )
                 if options.model:
                     run.compare_with_model()
                 report = run.last(seconds)

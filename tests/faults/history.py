@@ -197,7 +197,7 @@ class History:
                     is_attached=operation.what == "attach",
                 )
                 hold.beliefs.append((event.at, hold.deadline))
-                hold.told_at = early_losses.get(hold.claim, math.inf)
+                hold.told_at = early_losses.get(hold.claim + hold.who, math.inf)
                 self.holds.append(hold)
                 open_holds[event.who] = last_holds[event.who, event.lock] = hold
             elif event.who in open_holds:
@@ -247,8 +247,8 @@ class History:
                 last_holds.get((event.who, event.lock)),
             )
             claim = event.data.get("claim", "")
-            if claim and all(hold.claim != claim for hold in self.holds):
-                early_losses[claim] = event.at
+            if claim and all((hold.claim, hold.who) != (claim, event.who) for hold in self.holds):
+                early_losses[claim + event.who] = event.at
             elif told is not None:
                 told.told_at = min(told.told_at, event.at)
         else:

@@ -18,6 +18,7 @@ from fencedlock.backends.redis.scripts import Script, scripts_of
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Renewed
 from fencedlock.core.claims import LeaseState
+from fencedlock.runtime import acquiring, lines
 from fencedlock.runtime.lifecycle import LockTable
 from tests.faults.registers import PostgreSQLRegister
 
@@ -33,6 +34,7 @@ class Plant:
     rules: tuple[str, ...]
     kind: str = ""
     """The kind of servers that it needs. Any Redis will do if it is empty."""
+    threads: int = 2
 
 
 def release_without_compare() -> None:
@@ -126,7 +128,7 @@ def floor_as_a_number() -> None:
     for script in (SCRIPTS.acquire, SCRIPTS.release, SCRIPTS.withdraw):
         _rewrite(
             script,
-            "math.max(was.issued, tonumber(floor), now_us + was.ahead_us - 1)",
+            "math.max(was.issued + BATCH - 1, floor + BATCH - 1, now_us + was.ahead_us - 1)",
             "math.max(was.issued, was.ahead_us > 0 and 0 or tonumber(floor), now_us - 1)",
         )
     Floors.of = lambda self, name, local_us: self.of_all  # type: ignore[method-assign]
@@ -152,6 +154,31 @@ def child_keeps_holds() -> None:
                 self.heartbeat.begin(hold, 0.0, now_seconds())
 
     LockTable.become_child = wrong  # type: ignore[method-assign]
+
+
+def token_twice() -> None:
+    """A hold is passed on with the same token."""
+    right = lines.inherited
+    lines.inherited = lambda claim: (grant := right(claim)) and (grant[0] - 1, *grant[1:])
+
+
+def batch_without_end() -> None:
+    """A hold is passed on for as long as anybody waits in the line."""
+    vars(acquiring)["BATCH_SECONDS"] = lines.BATCH_TOKENS = 10**6
+
+
+def past_the_deadline() -> None:
+    """A hold that is passed on has a new lease, also if its deadline has passed."""
+    right = lines.inherited
+    lines.inherited = lambda claim: (
+        (grant := right(claim)) and (grant[0], now_seconds() + claim.lease_seconds, *grant[2:])
+    )
+
+
+def asks_from_the_line() -> None:
+    """A claim stays in the line while it asks the server."""
+    lines.Lines.stays = lambda self, claim, now: False  # type: ignore[method-assign]
+    lines.Lines.step_out = lambda self, claim, now, deadline: None  # type: ignore[method-assign]
 
 
 def no_quarantine() -> None:
@@ -190,6 +217,12 @@ PLANTS: dict[str, Plant] = {
         floor_as_a_number, ("fail-over", "raise-floor"), ("unique tokens", "rising tokens")
     ),
     "child keeps holds": Plant(child_keeps_holds, ("fork-client",), ("contenders",)),
+    "token twice": Plant(token_twice, ("delay",), ("unique tokens",), threads=6),
+    "batch without end": Plant(batch_without_end, ("delay",), ("batches",), threads=6),
+    "past the deadline": Plant(
+        past_the_deadline, ("freeze-client",), ("deadlines", "exclusion"), threads=6
+    ),
+    "asks from the line": Plant(asks_from_the_line, ("delay",), ("batches",), threads=6),
     "no quarantine": Plant(no_quarantine, ("wipe-some",), ("exclusion",), "quorum"),
     "one server is enough": Plant(one_server_is_enough, ("cut",), ("exclusion",), "quorum"),
     "check after the read": Plant(

@@ -137,14 +137,16 @@ def counts(history: History, bounds: Bounds) -> Found:
     # Servers that have forgotten a hold take it back with tokens of their own, until they agree.
     forgetting = Windows(fault for fault in history.faults if fault.name == "wipe-some")
     hitting = _hitting(history)
-    holds = {hold.claim: hold for hold in history.holds}
+    by_claim = _batches(history)
     released = {
         operation.given["claim"]: operation
         for operation in history.operations
         if operation.what == "release" and operation.outcome == OK and operation.got["answered"]
     }
     for look in _looks(history):
-        hold = holds.get(look.got["owner"])
+        batch = by_claim.get(look.got["owner"], [])
+        # Only the client of a batch knows its later tokens. Only its last hold tells a depth.
+        hold = next(iter([each for each in batch if each.token == look.got["token"]] + batch), None)
         # The look may have seen an earlier grant to this claim, which lapsed on its way.
         if hold is None or look.invoked < hold.granted:
             continue
@@ -161,7 +163,7 @@ def counts(history: History, bounds: Bounds) -> Found:
         )
         if look.got["token"] != hold.token and not may_disagree:
             yield f"{_said(hold)}: the server says token {look.got['token']}"
-        if look.got["count"] not in hold.depths:
+        if look.got["count"] not in batch[-1].depths:
             yield (
                 f"{_said(hold)}: the server counts {look.got['count']}, and only "
                 f"{sorted(hold.depths)} were asked for"
@@ -169,6 +171,24 @@ def counts(history: History, bounds: Bounds) -> Found:
         release = released.get(hold.claim)
         if release is not None and release.returned < look.invoked:
             yield f"{_said(hold)} is the owner at {look.invoked:.6f}, after its {_did(release)}"
+
+
+def batches(history: History, bounds: Bounds) -> Found:
+    """A grant is passed on 15 times and for 5 ms at most, to claims that the server never saw."""
+    by_claim = _batches(history)
+    for batch in by_claim.values():
+        if len(batch) > 16 or (len(batch) > 1 and batch[-2].over - batch[0].granted > 0.0051):
+            yield f"{_said(batch[0])} was passed on until {_said(batch[-1])}"
+    for operation in history.operations:
+        if operation.got.get("passed_to") in by_claim:
+            yield f"{_did(operation)} passed the lock to a claim that has asked the server"
+
+
+def _batches(history: History) -> dict[str, list[Hold]]:
+    found = defaultdict(list)
+    for hold in history.holds:
+        found[hold.claim].append(hold)
+    return found
 
 
 def overlaps(history: History) -> Iterator[tuple[Hold, Hold, bool]]:
@@ -489,6 +509,7 @@ RULES: dict[str, Rule] = {
     "rising tokens": rising_tokens,
     "reentry": reentry,
     "counts": counts,
+    "batches": batches,
     "exclusion": exclusion,
     "passing": passing,
     "deadlines": deadlines,

@@ -36,8 +36,6 @@ from tests.faults.wire import Link, Network
 from tests.faults.worker import Settings, inspect
 
 SLOTS = 3
-THREADS = 2
-TASKS = 2
 LOCKS = ("fair", "mixed")
 LOOK_SECONDS = 0.05
 
@@ -63,12 +61,15 @@ class Report:
     longest_stall_seconds: float
     violations: list[Violation] = field(default_factory=list)
     folder: str = ""
+    passed: int = 0
+    """The number of grants that one thread or task has handed to another."""
 
     def line(self) -> str:
         """Return a line about the run, for people."""
         return (
             f"{self.target:12} {'+'.join(self.nemeses):20.60} seed {self.seed}: {self.operations} "
-            f"operations, {self.grants} grants, {self.losses} lost, {self.writes} writes, "
+            f"operations, {self.grants} grants, {self.passed} passed on, "
+            f"{self.losses} lost, {self.writes} writes, "
             f"{self.refused_writes} refused, {self.faults} faults, {self.overlaps} excused "
             f"overlaps, stall {self.longest_stall_seconds:.2f} s, {len(self.violations)} violations"
         )
@@ -177,6 +178,7 @@ class Run:
         stores: dict[str, Any],
         *,
         plant: str = "",
+        threads: int = 2,
     ) -> None:
         self.target = target
         self.nemeses = nemeses
@@ -184,6 +186,7 @@ class Run:
         self.folder = folder
         self.stores = stores
         self.plant = plant
+        self.threads = threads
         self.replay: Replay | None = None
         """Compares what the server does with the model, if there is one."""
         self.server_mutex = threading.Lock()
@@ -247,8 +250,8 @@ class Run:
                 seed=self.seed,
                 lease_seconds=self.target.lease_seconds,
                 socket_timeout_seconds=self.target.socket_timeout_seconds,
-                threads=THREADS,
-                tasks=TASKS,
+                threads=self.threads,
+                tasks=self.threads,
                 locks=LOCKS,
                 stores=self.stores,
                 plant=self.plant,
@@ -384,6 +387,7 @@ class Run:
             seed=self.seed,
             seconds=seconds,
             operations=len(history.operations),
+            passed=len(history.holds) - len({hold.claim for hold in history.holds}),
             grants=len(history.holds),
             losses=sum(hold.lost_at < float("inf") for hold in history.holds),
             writes=done["write", OK],

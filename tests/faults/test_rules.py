@@ -67,6 +67,12 @@ def tells_counts_of_a_hold_that_was_released(story: Story) -> None:
     story.inspect(5, 6, owner=claim, token=7, count=1)
 
 
+def tells_batches(story: Story) -> None:
+    story.hold("a/0", 1, 2, 3, token=7)
+    got = {"claim": "a/0@1", "token": 8, "deadline": 1000.0}
+    story.operation("a/1", "acquire", 2, 3.5, {}, got=got)
+
+
 def tells_exclusion(story: Story) -> None:
     story.hold("a/0", 1, 2, 9, token=7)
     story.hold("b/0", 1, 3, 4, token=8)

@@ -359,15 +359,20 @@ class Contender:
         self.registers = {
             name: REGISTERS[name](how) for name, how in worker.settings.stores.items()
         }
+        self.in_crowd = worker.settings.threads > 2
+        """True if most holds are short ones of an RLock, so that they are passed on."""
         self.locks = [self._lock(name) for name in worker.settings.locks]
         self._values = itertools.count(1)
         self._used: list[tuple[AnyLock, str]] = []
         """The secrets that this contender has used, or has tried to use, with their locks."""
 
     def _lock(self, name: str) -> AnyLock:
-        cls = "FairLock" if name.startswith("fair") or self.random.random() < 0.5 else "RLock"
+        is_fair = name.startswith("fair") or self.random.random() < (0.1 if self.in_crowd else 0.5)
+        cls = "FairLock" if is_fair else "RLock"
 
         def on_lost(lock: Any, reason: str) -> None:
+            if "before its release" in reason:
+                return  # it is about an earlier hold of a batch
             latest = lock._settings.latest
             claim = latest.claim_id if latest and latest.state is LeaseState.LOST else ""
             self.worker.recorder.write(self.who, NOTE, "lost", name, reason=reason, claim=claim)
@@ -404,7 +409,7 @@ class Contender:
         self.think(0.002)
         lock = self.attached()
         if lock is None:
-            lock = self.random.choice(self.locks)
+            lock = self.locks[-1] if self._hurries() else self.random.choice(self.locks)
             if not self.acquire(lock):
                 return
         try:
@@ -418,6 +423,9 @@ class Contender:
                 self.detach(lock)
             else:
                 self.release(lock)
+
+    def _hurries(self) -> bool:
+        return self.in_crowd and self.random.random() < 0.85
 
     def acquire(self, lock: AnyLock) -> bool:
         kind = self.random.random()
@@ -494,7 +502,7 @@ class Contender:
             (0.1, self.linger),
             (0.03, self.doze),
         ]
-        for _ in range(self.random.randint(0, 8)):
+        for _ in range(self.random.randint(0, 1 if self._hurries() else 8)):
             (_, step), *_ = self.random.choices(steps, [weight for weight, _ in steps])
             step(lock)
             self.look(lock)
@@ -582,7 +590,15 @@ class Contender:
             self.write(OK, what, lock, answered=False, depth=hold.depth, token=hold.token)
         else:
             answered = _local.answered and not hold.reason  # after a check, a loss is only logged
-            self.write(OK, what, lock, answered=answered, depth=hold.depth, token=hold.token)
+            self.write(
+                OK,
+                what,
+                lock,
+                answered=answered and not hold.passed_to,
+                passed_to=hold.passed_to,
+                depth=hold.depth,
+                token=hold.token,
+            )
 
     # --- holds that go from one contender to another one, of any process
 

@@ -39,7 +39,7 @@ def main() -> int:
             print(f"there is no nemesis {name!r}: choose from {', '.join(system.nemeses)}")
             return 2
     seconds = options.seconds or LEASES * system.lease_seconds
-    system.compares = options.model
+    system.compares, system.threads = options.model, options.threads
     if options.plant:
         if options.plant not in system.plants:
             print(f"there is no bug {options.plant!r}: choose from {', '.join(system.plants)}")
@@ -99,6 +99,7 @@ def _show(system: System, report: Report, seconds: float, options: argparse.Name
         "1",
     ]
     command += ["--nemeses", ",".join(nemeses), "--seconds", f"{seconds:g}"]
+    command += ["--threads", str(options.threads)]
     if options.lease:
         command += ["--lease", f"{options.lease:g}"]
     if options.plant:
@@ -146,6 +147,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--first", action="store_true", help="end with the first violation")
     parser.add_argument("--digests", action="store_true", help="print a digest of each history")
     parser.add_argument("--history", type=Path, help="a file for the last history")
+    parser.add_argument("--threads", type=int, default=2, help="the threads of each process")
     options = parser.parse_args()
     if options.runs is None and options.minutes == float("inf"):
         options.runs = 100

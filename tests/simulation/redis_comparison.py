@@ -129,10 +129,13 @@ def _release(
 ) -> tuple[Lock, Answer]:
     claim, token, until_us, _, *succession = arguments
     tombstone_for = None if until_us == "0" else _left_ms(until_us, now_us)
-    successor, lease = succession or ("", 0)
-    return model.release(
-        lock, claim, int(token), tombstone_for, listens, successor=successor, lease=int(lease)
-    )[:2]
+    successor, lease, last = succession or ("", "0", token)
+    known = last if successor and lock.owner == successor else token
+    after, answer, _ = model.release(
+        lock, claim, int(known), tombstone_for, listens, successor=successor, lease=int(lease)
+    )
+    is_left = successor and answer[0] == "released"  # with a token of the batch
+    return after._replace(token=int(last)) if is_left else after, answer
 
 
 def _withdraw(

@@ -35,7 +35,6 @@ from tests.simulation.systems import SOCKET_TIMEOUT_SECONDS, System
 from tests.simulation.world import Process, Thread, World
 
 SLOTS = 3
-THREADS = 2
 LOCKS = ("fair", "mixed")
 LOOK_SHARE = 0.25
 """The share of a lease after which the witness looks again."""
@@ -166,7 +165,7 @@ class Contenders:
             seed=run.seed,
             lease_seconds=run.system.lease_seconds,
             socket_timeout_seconds=SOCKET_TIMEOUT_SECONDS,
-            threads=THREADS,
+            threads=run.system.threads,
             tasks=0,
             locks=LOCKS,
             stores={"store": run},
@@ -181,7 +180,7 @@ class Contenders:
     def begin(self) -> None:
         """Connect, and contend in some threads. Called in a thread of the process."""
         self.client = self._run.connect(self.process, self._link)
-        for number in range(THREADS):
+        for number in range(self.settings.threads):
             who = f"{self.process.name}/{number}"
             self.process.start(partial(self._contend, who), who)
 

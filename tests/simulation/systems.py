@@ -25,6 +25,7 @@ class System(Protocol):
     lease_seconds: float
     bounds: Bounds
     nemeses: Mapping[str, SimulatedNemesis]
+    threads: int = 2
     plants: Mapping[str, Plant]
     """The bugs that can be planted into the library."""
     compares: bool

@@ -13,13 +13,18 @@ from typing import Any
 
 import pytest
 
-from docs.model import etcd_lock, quorum_lock, redis_lock
+from docs.model import batch, etcd_lock, quorum_lock, redis_lock
 from docs.model.search import Model, model_of, search
 from tests.simulation.test_simulation import simulation
 
 STORIES = Path(__file__).parents[2] / "docs" / "model" / "stories"
 MAX_STATES = int(os.environ.get("FENCEDLOCK_MODEL_STATES", "30000"))
-MODELS: dict[str, Any] = {"redis": redis_lock, "etcd": etcd_lock, "quorum": quorum_lock}
+MODELS: dict[str, Any] = {
+    "redis": redis_lock,
+    "etcd": etcd_lock,
+    "quorum": quorum_lock,
+    "batch": batch,
+}
 BACKENDS = pytest.mark.parametrize("backend", MODELS)
 
 

@@ -40,11 +40,11 @@ def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProce
     )
 
 
-@SYSTEMS
+@pytest.mark.parametrize("system", ["redis", "redis --threads 6", "etcd"])
 @pytest.mark.timeout(60 * (MINUTES + 5))
 def test_no_rule_is_broken(system: str, pytestconfig: pytest.Config) -> None:
     runs = ("--minutes", f"{MINUTES}") if runs_all(pytestconfig) else ("--seed", "1", "--runs", "4")
-    done = simulation(system, *runs, "--model")
+    done = simulation(*system.split(), *runs, "--model")
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -88,7 +88,7 @@ def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> Non
     nemeses = ",".join(name for name in plant.nemeses if name != "step-client-clock")
     done = simulation(
         *(system, "--seed", "1", "--nemeses", nemeses, "--plant", name, "--first"),
-        *("--minutes", f"{MAX_PLANT_MINUTES}"),
+        *("--minutes", f"{MAX_PLANT_MINUTES}", "--threads", str(plant.threads)),
     )
     assert done.returncode == 1, done.stdout + done.stderr
     rules = {line.strip().partition(":")[0] for line in done.stdout.splitlines()}

@@ -48,6 +48,8 @@ _Read: TypeAlias = Callable[[_Target, bytes, float], _Answer | None]
 class RedisBackend(RedisServer, Backend):
     """Implements :class:`fencedlock.core.backend.Backend` on one server."""
 
+    has_batches: bool = True
+
     # --- the operations of many locks
 
     def bind_lock(self, name: str) -> RedisLock:

@@ -328,6 +328,8 @@ class ClusterBackend(Backend):
     The nodes share the floors of tokens.
     """
 
+    has_batches: bool = True
+
     def __init__(self, nodes: ClusterNodes, settings: BackendSettings, client_id: str) -> None:
         self._nodes = nodes
         self._settings = settings

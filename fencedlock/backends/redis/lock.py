@@ -143,7 +143,7 @@ class RedisLock:
         return self._scripts.renew.pack(
             self._keys[: self._key_length],
             hold.claim_id,
-            str(hold.token),
+            str(hold.granted),
             str(self._server.lease_ms(lease_seconds)),
             str(not_after_us),
             str(operation),
@@ -163,8 +163,8 @@ class RedisLock:
 
     def pack_release(self, hold: Hold) -> bytes:
         """Return the packed call of release.lua."""
-        claim, token, server = hold.claim, str(hold.token), self._server
-        claim_id, not_after_us = claim.id, claim.ticket.not_after_us
+        claim, token, server = hold.claim, str(hold.granted), self._server
+        claim_id, not_after_us = hold.claim_id, claim.ticket.not_after_us
         if hold.successor:
             return self._scripts.leave.pack(
                 self._keys,
@@ -174,6 +174,7 @@ class RedisLock:
                 server.channels,
                 hold.successor,
                 str(whole_ms(hold.succession_seconds(now_seconds()))),
+                str(hold.token),
             )
         arguments = (
             bulks(str(not_after_us), server.channels) if not_after_us else server.release_arguments

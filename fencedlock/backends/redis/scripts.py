@@ -12,6 +12,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from fencedlock.core.checks import checked_name, encoded
+from fencedlock.runtime.lines import BATCH_TOKENS
 
 
 def pack(*parts: str) -> bytes:
@@ -113,10 +114,14 @@ class Scripts:
     def __init__(self, token_memory_seconds: float, keys: int) -> None:
         self.memory_seconds: float = token_memory_seconds
         period_us = math.ceil(token_memory_seconds / 7 * 1e6)  # see lua/keys.lua
-        constants = {"period_us": period_us, "memory_ms": math.ceil(8 * period_us / 1000)}
+        constants = {
+            "batch": BATCH_TOKENS,
+            "period_us": period_us,
+            "memory_ms": math.ceil(8 * period_us / 1000),
+        }
         self.acquire: Script = Script("acquire", 6, constants, keys)
         self.renew: Script = Script("renew", 6, constants, keys=1)
-        self.leave: Script = Script("release", 6, constants, keys)
+        self.leave: Script = Script("release", 7, constants, keys)
         """Releases a hold that has a successor."""
         self.release: Script = Script("release", 4, constants, keys)
         self.lift: Script = Script("lift", 3, constants, keys=1)

@@ -176,7 +176,7 @@ def test_who_reads_the_inbox_passes_it_on_when_it_leaves(
 
     reader, sleepers = (
         threading.Thread(target=read),
-        [threading.Thread(target=visit, args=(crowd.RLock(second.name),)) for _ in range(3)],
+        [threading.Thread(target=visit, args=(crowd.FairLock(second.name),)) for _ in range(3)],
     )
     reader.start()
     eventually(lambda: client.inspect(first.name).waiters)

@@ -153,9 +153,9 @@ def test_tokens_rise_by_a_hand_over_when_the_servers_clock_goes_back(
     with server.client() as raw:
         raw.hset(f"fencedlock:{{{name}}}", "token", ahead)
     lock.acquire()
-    assert int(lock.token) == ahead + 1
+    assert int(lock.token) == ahead + 16
     # The successor's client has not seen these tokens.
-    assert hand_over(lock, connect(server.url)) == ahead + 2
+    assert hand_over(lock, connect(server.url)) == ahead + 32
 
 
 def test_tokens_rise_by_a_hand_over_above_what_the_next_one_has_seen(
@@ -199,7 +199,7 @@ def test_a_name_is_remembered_for_the_clients_own_time(
             now_us = 1_000_000 * raw.time()[0]
             raw.hset(key, mapping={"token": earlier, "beat": f"{earlier} {now_us} 30000"})
             if lock._is_owned():
-                lock._owned().token = earlier
+                lock._owned().granted = earlier
             raw.expire(key, 600)
             begin()
             assert is_remembered()
@@ -223,7 +223,7 @@ def test_a_hand_over_lets_the_token_be_remembered_for_another_week(
         pass
     lock.acquire()
     with server.client() as raw:
-        yesterday = lock._owned().token = int(lock.token) - DAY_US
+        yesterday = lock._owned().granted = int(lock.token) - DAY_US
         now = raw.time()[0]
         raw.hset(key, mapping={"token": yesterday, "beat": f"{yesterday} {now * 10**6} 30000"})
         raw.expire(key, 600)

@@ -106,7 +106,8 @@ around_now = st.sampled_from(
         NOW_US - 2 * PERIOD_US,
         NOW_US - 5000,
         NOW_US - 5000,
-        NOW_US - 1,
+        NOW_US - 16,
+        NOW_US - 15,
         NOW_US,
         NOW_US + 1,
         NOW_US + PERIOD_US,
@@ -115,7 +116,7 @@ around_now = st.sampled_from(
 claims = st.sampled_from([f"{client}/1/{number}" for client in CLIENTS for number in range(3)])
 spans_ms = st.sampled_from([10_000, 10_000, 10_000, 1_000, 300])
 since_us = st.sampled_from([-1000, -1000, -2_000_000, -20_000_000, 0, 500])
-waiter = st.tuples(since_us, spans_ms, st.sampled_from([0, 0, NOW_US - 1, NOW_US + 7]))
+waiter = st.tuples(since_us, spans_ms, st.sampled_from([0, 0, NOW_US - 16, NOW_US - 15]))
 
 
 def rarely(draw: st.DrawFn) -> bool:
@@ -292,7 +293,9 @@ whose_hold = st.sampled_from(["ours", "ours", "ours", "another's", "of before"])
 
 @st.composite
 def acquire_arguments(draw: st.DrawFn) -> list[Any]:
-    floor = draw(st.sampled_from([0, NOW_US, NOW_US + 50, 2**53])) if rarely(draw) else NOW_US - 1
+    floor = (
+        draw(st.sampled_from([0, NOW_US - 15, NOW_US + 50, 2**53])) if rarely(draw) else NOW_US - 16
+    )
     not_after_us = NOW_US + (-1 if rarely(draw) else 1000)
     mode, fair = draw(st.sampled_from("tqqqb")), draw(st.integers(0, 1))
     claim = draw(st.one_of(claims, st.just("listens/9/9")))
@@ -344,8 +347,8 @@ def test_a_release_ends_and_hands_over_as_the_functions_do(twins: Twins) -> None
     [
         (FREE, FREE.replace("not more and ", "")),
         (FREE, FREE.replace(" and mode ~= 'b'", "")),
-        ("issued < now_us and tonumber(floor) < now_us", "tonumber(floor) < now_us"),
-        ("and tonumber(floor) < now_us", ""),
+        ("issued + BATCH <= now_us and floor + BATCH <= now_us", "floor + BATCH <= now_us"),
+        ("and floor + BATCH <= now_us", ""),
         ("and now_us < issued - issued % PERIOD_US + PERIOD_US", ""),
         (
             "'token', now, 'holder', holder)\n    return now_us",
@@ -380,11 +383,11 @@ def test_a_mutant_of_the_fast_acquire_is_caught(old: str, new: str, twins: Twins
         (HAND_OVER, HAND_OVER.replace(" and ARGV[3] == '0'", "")),
         ("call('HDEL', lock, 'owner', 'more')", "call('HDEL', lock, 'more')"),
         ("(not counts or counts[2] ~= 0) and", ""),
-        ("and tonumber(floor) < now_us", ""),
+        ("and floor + BATCH <= now_us", ""),
         ("and tonumber(span_ms) == MAX_SPAN_MS", ""),
         ("left_us > 0 and", ""),
         ("and left_us <= MAX_SPAN_MS * 1000", ""),
-        ("and issued < now_us and now_us <", "and now_us <"),
+        ("and issued + BATCH <= now_us and now_us <", "and now_us <"),
         (", 'beat', now .. ' ' .. ticket .. ' ' .. span_ms)", ")"),
     ],
 )

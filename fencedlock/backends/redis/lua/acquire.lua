@@ -30,7 +30,7 @@ if token and not owner and not more and mode ~= 'b' then
   -- this period, and the next token is the time. The functions below do the same for every case,
   -- but making and calling them takes longer than their work.
   local issued = tonumber(token)
-  if issued < now_us and tonumber(floor) < now_us and now_us < issued - issued % PERIOD_US + PERIOD_US then
+  if issued + BATCH <= now_us and floor + BATCH <= now_us and now_us < issued - issued % PERIOD_US + PERIOD_US then
     call('HSET', lock, 'owner', claim, 'token', now, 'holder', holder)
     return now_us
   end

@@ -85,7 +85,7 @@ end
 -- of a lock whose floor was raised follow the clock, too, but are ahead of it by a constant.
 -- The owner is written first. So if memory or a permission is missing, nothing has changed.
 local function grant(was, claim, holder, since_us, span_ms, floor)
-  local above = math.max(was.issued, tonumber(floor), now_us + was.ahead_us - 1)
+  local above = math.max(was.issued + BATCH - 1, floor + BATCH - 1, now_us + was.ahead_us - 1)
   -- The number is formatted, because Lua would print one of this size as 1.79e+15.
   local token = above < now_us and now or string.format('%.0f', above + 1)
   call('HSET', lock, 'owner', claim, 'token', token, 'holder', holder)

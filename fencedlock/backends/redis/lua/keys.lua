@@ -22,11 +22,14 @@
 -- 4 withdrawn  sorted set: claims that were given up, by the server's time until which their
 --              packets may still arrive
 local lock, queue, waiters, withdrawn = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local MAX_TOKEN = 9007199254740991 -- Lua counts exactly up to here
+local MAX_TOKEN = 9007199254740991 - 2 * @batch@ -- Lua counts the batch after it exactly
 -- scripts.py fills in both values. The TTL is set on the first grant of each period, which is an
 -- eighth of the TTL. So at least seven eighths are left after the last use.
 local MEMORY_MS = '@memory_ms@'
 local PERIOD_US = @period_us@
+-- Two grants differ by at least this much, because a client may hand the lock to its other threads,
+-- each with a token of its own.
+local BATCH = @batch@
 
 -- The queue lives for the longest possible span of a waiter, counted from the last write. If its
 -- TTL were the span of the last writer, a short lease would delete the place of a longer one.

@@ -6,7 +6,7 @@
 -- KEYS: see keys.lua
 -- ARGV: 1 claim, 2 token, 3 tombstone_until_us (0: no packet of this claim is unanswered),
 --       4 channels (see hand_off.lua); and with a successor, for which 3 is not 0:
---       5 successor, 6 lease_ms
+--       5 successor, 6 lease_ms, 7 the token that it gets, which is one of the batch
 -- Answers: released | lost ended
 -- Both claim and token must match. HDEL or ZPOPMIN comes first, so that the script also works at
 -- maxmemory.
@@ -35,8 +35,8 @@ if ours and more == 'q' and ARGV[3] == '0' then
   local left_us = successor and ticket - now_us + span_ms * 1000 or 0
   local inbox = successor and string.sub(channels, 3) .. string.match(successor, '^[^/]*')
   local counts = inbox and redis.pcall('PUBSUB', 'NUMSUB', inbox)
-  if (not counts or counts[2] ~= 0) and left_us > 0 and left_us <= MAX_SPAN_MS * 1000 and tonumber(span_ms) == MAX_SPAN_MS and tonumber(floor) < now_us
-    and issued < now_us and now_us < issued - issued % PERIOD_US + PERIOD_US then
+  if (not counts or counts[2] ~= 0) and left_us > 0 and left_us <= MAX_SPAN_MS * 1000 and tonumber(span_ms) == MAX_SPAN_MS and floor + BATCH <= now_us
+    and issued + BATCH <= now_us and now_us < issued - issued % PERIOD_US + PERIOD_US then
     call('HSET', lock, 'owner', successor, 'token', now, 'holder', holder, 'beat', now .. ' ' .. ticket .. ' ' .. span_ms)
     redis.pcall('PUBLISH', inbox, successor .. ' ' .. now .. ' 0')
     return { ok = 'released' }
@@ -47,7 +47,7 @@ end
 --@include grant
 --@include hand_off
 local was, successor = read_lock(), ARGV[5]
-if successor and was.owner == successor and was.token == token then
+if successor and was.owner == successor and was.token == ARGV[7] then
   return answer('released') -- by an earlier copy of this packet
 end
 if ARGV[3] ~= '0' then
@@ -62,8 +62,8 @@ if not ours then
 end
 if successor then
   call('HDEL', lock, 'operation', 'count')
-  call('HSET', lock, 'owner', successor)
-  set_lease(token, now, ARGV[6])
+  call('HSET', lock, 'owner', successor, 'token', ARGV[7])
+  set_lease(ARGV[7], now, ARGV[6])
   if tonumber(ARGV[6]) < was.left_ms then
     ask_first_to_look(channels)
   end

@@ -48,6 +48,8 @@ Answers = dict[Hold, list[RenewAnswer]]
 class QuorumBackend(Backend):
     """Implements :class:`fencedlock.core.backend.Backend` on several servers."""
 
+    has_batches: bool = True
+
     def __init__(self, clients: Sequence[Any], settings: BackendSettings, client_id: str) -> None:
         nodes = [Node(Connector(client), settings, client_id) for client in clients]
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
@@ -198,7 +200,7 @@ class QuorumBackend(Backend):
             node.served()
         for hold, vote in votes.items():
             if hold in mine and not (vote.ended or vote.is_lost):
-                _bound(hold).agree(vote, hold.token, timeout_seconds)
+                _bound(hold).agree(vote, hold.granted, timeout_seconds)
             if vote.claim.grant is None and not (vote.ended or vote.is_lost):
                 self._join(place, hold, vote, answers[hold], timeout_seconds)
 
