@@ -55,6 +55,9 @@ def checked_resource(token: FencingToken, resource: str | None) -> str:
             f"lock.token), not {type(token).__name__}: {token!r:.80}"
         )
     _check_value(token.value)
+    _check_value(token.floor)
+    if token.floor > token.value:
+        raise TypeError(f"a token's floor can't be above its value: {token!r:.200}")
     _check_name("lock", token.lock)
     if resource is not None:
         _check_name("resource", resource)
@@ -119,6 +122,6 @@ def other_lock(token: FencingToken, resource: str, lock_name: str) -> Configurat
 
 def accepted(token: FencingToken) -> None:
     """Note that a store has accepted the token, so that its release does not raise after a loss."""
-    for _, hold in holds_named(token.lock):
+    for _, hold in holds_named(token.lock) or holds_named(token.lock.rpartition("#")[0]):
         if hold.token == token.value:
             hold.checked = True

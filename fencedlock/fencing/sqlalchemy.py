@@ -273,8 +273,10 @@ class SQLAlchemyFence:
 
 @functools.lru_cache(maxsize=64)
 def _text(sql: str) -> TextClause:
-    clause = text(sql)
-    return clause.bindparams(bindparam("token", type_=BigInteger)) if ":token" in sql else clause
+    numbers = [
+        bindparam(each, type_=BigInteger) for each in ("token", "floor") if f":{each}" in sql
+    ]
+    return text(sql).bindparams(*numbers)
 
 
 _Marks: TypeAlias = "weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[SessionTransaction]]"
