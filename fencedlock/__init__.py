@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 
 from fencedlock.client import Client
 from fencedlock.connecting import configure, connect, default_client
-from fencedlock.core.backend import LockInfo, Waiter
-from fencedlock.decorators import assert_held, exclusive, requires
+from fencedlock.core.backend import Holder, LockInfo, Waiter
+from fencedlock.decorators import assert_held, exclusive, limited, requires
 from fencedlock.locks import FairLock, Lock, RLock
 from fencedlock.multi import MultiLock
+from fencedlock.pools import BoundedSemaphore, Election, Leader, Permit, RWLock, Semaphore, Term
 from fencedlock.public_errors import (
     AcquireCancelledError,
     AcquireTimeoutError,
@@ -36,19 +37,27 @@ __all__ = [
     "BackendError",
     "BackendMisconfiguredError",
     "BackendUnavailableError",
+    "BoundedSemaphore",
     "Cancellation",
     "Client",
     "ConfigurationError",
+    "Election",
     "FairLock",
     "FencedLockError",
     "FencingToken",
+    "Holder",
+    "Leader",
     "Lock",
     "LockInfo",
     "LockLostError",
     "MultiLock",
     "NotOwnedError",
+    "Permit",
     "RLock",
+    "RWLock",
+    "Semaphore",
     "StaleTokenError",
+    "Term",
     "Waiter",
     "WouldDeadlockError",
     "assert_held",
@@ -56,6 +65,7 @@ __all__ = [
     "connect",
     "default_client",
     "exclusive",
+    "limited",
     "requires",
 ]
 

@@ -20,10 +20,14 @@ from fencedlock.errors import BackendError, ConfigurationError
 from fencedlock.locks import FairLock as _FairLock
 from fencedlock.locks import Lock as _Lock
 from fencedlock.locks import RLock as _RLock
+from fencedlock.pools import BoundedSemaphore as _BoundedSemaphore
+from fencedlock.pools import Election as _Election
+from fencedlock.pools import RWLock as _RWLock
+from fencedlock.pools import Semaphore as _Semaphore
 from fencedlock.runtime import lifecycle
 from fencedlock.runtime.holding import is_secret, tell_depth
 from fencedlock.runtime.lifecycle import LockTable
-from fencedlock.runtime.lines import BATCH_SECONDS, QUESTION_SECONDS
+from fencedlock.runtime.lines import BATCH_SECONDS, BATCH_TOKENS, QUESTION_SECONDS
 from fencedlock.runtime.process import become_own, own
 from fencedlock.runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock.token import FencingToken
@@ -153,6 +157,30 @@ class Client:
         """Return a :class:`fencedlock.FairLock` of this client; the arguments are the same."""
         return _FairLock(name, client=self, **options)
 
+    def Semaphore(  # noqa: N802
+        self, name: str, value: int = 1, **options: Unpack[LockOptions]
+    ) -> _Semaphore:
+        """Return a :class:`fencedlock.Semaphore` of this client."""
+        return _Semaphore(name, value, client=self, **options)
+
+    def BoundedSemaphore(  # noqa: N802
+        self, name: str, value: int = 1, **options: Unpack[LockOptions]
+    ) -> _BoundedSemaphore:
+        """Return a :class:`fencedlock.BoundedSemaphore` of this client."""
+        return _BoundedSemaphore(name, value, client=self, **options)
+
+    def RWLock(  # noqa: N802
+        self, name: str, **options: Unpack[LockOptions]
+    ) -> _RWLock:
+        """Return a :class:`fencedlock.RWLock` of this client."""
+        return _RWLock(name, client=self, **options)
+
+    def Election(  # noqa: N802
+        self, name: str, *, candidate: str = "", **options: Unpack[LockOptions]
+    ) -> _Election:
+        """Return a :class:`fencedlock.Election` of this client."""
+        return _Election(name, candidate=candidate, client=self, **options)
+
     def attach(self, secret: str, name: str, **options: Unpack[LockOptions]) -> _Lock:
         """Take over the detached hold of this secret.
 
@@ -239,8 +267,11 @@ class Client:
         waiters = [Waiter(claim.id, claim.owner.holder, claim.span_seconds) for claim in here]
         return replace(info, waiters=(*info.waiters, *waiters))
 
-    def force_release(self, name: str) -> FencingToken | None:
+    def force_release(self, name: str, token: int | None = None) -> FencingToken | None:
         """Take the lock from its holder, and return the token of that hold; None if it was free.
+
+        With ``token``, only the hold with this number is ended. Without it, all permits of a
+        semaphore and all readers are, and the oldest token is returned.
 
         The holder learns of it at its next beat and goes on working until then, so check tokens in
         the store. The ``abandoned`` attribute of the next holder's lock is True. Raises
@@ -252,16 +283,15 @@ class Client:
             self._table.backend.bind_lock(name),
             self._table.backend.request_timeout_seconds,
         )
-        info = bound.inspect(seconds)
-        if info.token is None or not bound.force_release(info.token, seconds):
-            return None
-        logger.warning(
-            "lock %r was taken from %s, token %d, by force_release",
-            name,
-            info.holder,
-            info.token,
-        )
-        return FencingToken(name, info.token)
+        info, taken = bound.inspect(seconds), None
+        batch = BATCH_TOKENS if self._table.backend.has_batches and info.kind == "lock" else 1
+        for held in info.holders:
+            is_meant = token is None or 0 <= int(token) - held.token < batch
+            if is_meant and bound.force_release(held.token, seconds):
+                text = "lock %r was taken from %s, token %d, by force_release"
+                logger.warning(text, name, held.holder, held.token)
+                taken = taken or FencingToken(name, held.token)
+        return taken
 
     def raise_floor(self, token: FencingToken) -> None:
         """Make the server issue only tokens greater than this one for the lock ``token.lock``.

@@ -86,6 +86,7 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
       which most have to grant a lock; or ``rediss+quorum://``
     - ``embedded://``, a real local server that is started on demand and shared by the processes of
       this host and user
+    - ``memory://`` or ``memory://name``, locks inside this process alone, for tests
     - ``etcd://user:password@h1:2379,h2:2379``
     - ``etcds://h1?ca=ca.pem&cert=own.pem&key=own.key`` (TLS); the query is optional
 
@@ -196,12 +197,16 @@ def _connect(
         outage_timeout=settings["outage_timeout"],
         callbacks=callbacks,
         recipe=recipe,
-        takes_over=sys.platform == "linux" and not settings["lock_delay"],
+        takes_over=sys.platform == "linux" and not (settings["lock_delay"] or _is_memory(target)),
     )
     if recipe is not None:
         with _mutex:
             _by_origin[recipe.origin] = client
     return client
+
+
+def _is_memory(target: object) -> bool:
+    return isinstance(target, str) and parsed(target).scheme == "memory"
 
 
 def connect_again(url: str, settings: dict[str, Any], origin: str) -> Client:
@@ -212,6 +217,10 @@ def connect_again(url: str, settings: dict[str, Any], origin: str) -> Client:
     with _mutex:
         client = _by_origin.get(origin)
         if client is None or client.closed:
+            if _is_memory(url):
+                raise ConfigurationError(
+                    "memory:// is for one process: use embedded:// for several"
+                )
             client = _connect(url, settings, origin=origin)
             _unpickled.pop(origin, None)
             _unpickled[origin] = client

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
+from importlib import import_module
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -23,10 +25,12 @@ from fencedlock.core.checks import checked_keep
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 from fencedlock.handle import Handle, seconds_to_wait
 from fencedlock.locks import FairLock
+from fencedlock.pools import MAX_VALUE, Semaphore, checked_count
 from fencedlock.runtime.client_state import holds_named
 from fencedlock.runtime.holding import raise_if_lost
 from fencedlock.runtime.owners import current_owner
 from fencedlock.runtime.process import become_own
+from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
     from fencedlock.client import Client
@@ -35,17 +39,22 @@ if TYPE_CHECKING:
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
-_BUSY = ("wait", "skip", "raise")
+_BUSY = ("wait", "skip", "raise", "retry")
 
 
-class Options(TypedDict, total=False):
-    """The other arguments of :func:`exclusive`."""
+class LimitOptions(TypedDict, total=False):
+    """The other arguments of :func:`limited`."""
 
     timeout: float | None
-    at_least: float
     client: Client | None
     ttl: float | None
     max_hold: float | None
+
+
+class Options(LimitOptions, total=False):
+    """The other arguments of :func:`exclusive`."""
+
+    at_least: float
 
 
 class Skipping(Protocol):
@@ -66,14 +75,14 @@ def exclusive(name: str, *, busy: Literal["skip"], **options: Unpack[Options]) -
 
 @overload
 def exclusive(
-    name: str, *, busy: Literal["wait", "raise"] = "wait", **options: Unpack[Options]
+    name: str, *, busy: Literal["wait", "raise", "retry"] = "wait", **options: Unpack[Options]
 ) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]: ...
 
 
 def exclusive(
     name: str,
     *,
-    busy: Literal["wait", "skip", "raise"] = "wait",
+    busy: Literal["wait", "skip", "raise", "retry"] = "wait",
     timeout: float | None = None,
     at_least: float = 0.0,
     client: Client | None = None,
@@ -90,7 +99,8 @@ def exclusive(
     ``busy`` says what a call does while another one runs. It waits, ``"skip"`` returns None without
     running the function, and ``"raise"`` raises AcquireTimeoutError. ``timeout`` is the time in
     seconds for which the call waits before that. Without it, ``"wait"`` waits for ever, and the
-    others make one attempt. A ``"wait"`` that times out raises AcquireTimeoutError.
+    others make one attempt. A ``"wait"`` that times out raises AcquireTimeoutError. In a task
+    of Celery, ``"retry"`` sends the task back to its queue, by the settings for its retries.
 
     ``at_least`` keeps the lock closed until so many seconds after the function has begun, also if
     it raises. So of several cron jobs whose clocks differ by less than that, only one runs. If the
@@ -106,7 +116,6 @@ def exclusive(
     the function runs, for ``at_least`` on a quorum, which does not have it.
     """
     raise_if_no_name(name, "exclusive")
-    timeout_seconds = _checked_timeout(busy, timeout)
     at_least_seconds = checked_keep(at_least, "at_least") if at_least else 0.0
     settings: dict[str, Any] = {
         "client": client,
@@ -115,24 +124,75 @@ def exclusive(
         "at_least_seconds": at_least_seconds,
     }
 
+    def make(name: str, is_async: bool) -> Any:
+        return (_task_lock() if is_async else _ThreadLock)(name, **settings)
+
+    return _decorator(name, make, busy, timeout)
+
+
+@overload
+def limited(
+    name: str, value: int, *, busy: Literal["skip"], **options: Unpack[LimitOptions]
+) -> Skipping: ...
+
+
+@overload
+def limited(
+    name: str,
+    value: int,
+    *,
+    busy: Literal["wait", "raise", "retry"] = "wait",
+    **options: Unpack[LimitOptions],
+) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]: ...
+
+
+def limited(
+    name: str,
+    value: int,
+    *,
+    busy: Literal["wait", "skip", "raise", "retry"] = "wait",
+    timeout: float | None = None,
+    client: Client | None = None,
+    ttl: float | None = None,
+    max_hold: float | None = None,
+) -> Any:
+    """Return a decorator for functions of which ``value`` calls run at a time, across all hosts.
+
+    Each call holds a permit of the :class:`Semaphore` of this name, also one that the function
+    makes itself. The other arguments and the errors are those of :func:`exclusive`.
+    """
+    raise_if_no_name(name, "limited")
+    checked_count("value", value, 0, MAX_VALUE)
+
+    def make(name: str, is_async: bool) -> Any:
+        cls = import_module("fencedlock.asyncio").Semaphore if is_async else Semaphore
+        return cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
+
+    return _decorator(name, make, busy, timeout)
+
+
+def _decorator(
+    name: str, make: Callable[[str, bool], Any], busy: str, timeout: float | None
+) -> Any:
+    """Return a decorator that runs each call under the handle that ``make`` returns."""
+    timeout_seconds = _checked_timeout(busy, timeout)
+
     def decorate(function: Callable[_P, _R]) -> Callable[_P, _R]:
         if isinstance(function, (staticmethod, classmethod)):
             return type(function)(decorate(function.__func__))
         raise_if_generator(function, "acquire the lock")
         name_of = template(name, function)
         if is_coroutine_function(function):
-            task_lock = _task_lock()
 
             @functools.wraps(function)
             async def await_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
-                lock, has_begun = task_lock(name_of(*args, **kwargs), **settings), False
+                lock, has_begun = make(name_of(*args, **kwargs), True), False
                 try:
                     async with lock if timeout_seconds is None else lock.within(timeout_seconds):
                         has_begun = True
-                        lock._keep_from_now()
                         return await function(*args, **kwargs)
-                except AcquireTimeoutError:
-                    if has_begun or busy != "skip":
+                except AcquireTimeoutError as error:
+                    if has_begun or not _skips(busy, error):
                         raise
                     return None
 
@@ -140,20 +200,27 @@ def exclusive(
 
         @functools.wraps(function)
         def call_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
-            lock, has_begun = _ThreadLock(name_of(*args, **kwargs), **settings), False
+            lock, has_begun = make(name_of(*args, **kwargs), False), False
             try:
                 with lock if timeout_seconds is None else lock.within(timeout_seconds):
                     has_begun = True
-                    lock._keep_from_now()
                     return _raise_if_unfinished(function, function(*args, **kwargs))
-            except AcquireTimeoutError:
-                if has_begun or busy != "skip":
+            except AcquireTimeoutError as error:
+                if has_begun or not _skips(busy, error):
                     raise
                 return None
 
         return call_alone
 
     return decorate
+
+
+def _skips(busy: str, error: AcquireTimeoutError) -> bool:
+    """Return True if a call that was not let in returns None. May raise Celery's Retry."""
+    task = getattr(sys.modules.get("celery"), "current_task", None) if busy == "retry" else None
+    if task:
+        raise task.retry(exc=error)
+    return busy == "skip"
 
 
 def _raise_if_unfinished(function: Callable[..., Any], result: Any) -> Any:
@@ -196,8 +263,10 @@ class _Kept(Handle):
         self._at_least_seconds = at_least_seconds
         self._keep_until = 0.0
 
-    def _keep_from_now(self) -> None:
+    def _entered(self) -> Any:
+        lock: Any = super()
         self._keep_until = now_seconds() + self._at_least_seconds
+        return lock._entered()
 
     def release(self, *, keep: float = 0.0) -> Any:
         lock: Any = super()
@@ -220,8 +289,8 @@ def _task_lock() -> Callable[..., Any]:
     return TaskLock
 
 
-def assert_held(name: str) -> None:
-    """Raise NotOwnedError if the caller does not hold the lock of this name, by any client.
+def assert_held(name: str) -> FencingToken:
+    """Return the caller's token for the lock of this name, by any client, or raise NotOwnedError.
 
     The caller is this thread or the current task, or the thread that runs the task's loop. A
     :class:`fencedlock.Lock` counts if any handle of this process holds it. Raises LockLostError if
@@ -230,7 +299,10 @@ def assert_held(name: str) -> None:
     become_own()
     owner = current_owner()
     lost: LockLostError | None = None
-    for resource, hold in holds_named(name):
+    holds = holds_named(name)
+    # Whoever has lost its own hold must not get the token of another handle.
+    own = [each for each in holds if (each[1].acquirer or each[1].owner) is owner]
+    for resource, hold in own or holds:
         is_ours = hold.owner in (owner, owner.thread) or hold.owner.kind == "handle"
         if is_ours and resource.is_callers(hold):
             try:
@@ -240,7 +312,7 @@ def assert_held(name: str) -> None:
             except NotOwnedError:
                 pass  # another thread has just released it
             else:
-                return
+                return hold.fencing_token
     if lost is not None:
         try:
             raise lost

@@ -21,6 +21,7 @@ from fencedlock.core.checks import (
     refuse_unknown,
 )
 from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent, LeaseState
+from fencedlock.core.pools import Demand
 from fencedlock.errors import AcquireTimeoutError, BackendError, ConfigurationError, NotOwnedError
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import raise_if_lost, report_lost
@@ -114,6 +115,9 @@ class Handle:
     _client: Client = cast("Client", _AtFirstUse())
     _settings: HandleSettings = cast("HandleSettings", _AtFirstUse())
     _is_bound = False
+    _demand: Demand | None = None
+    _part: ClassVar[str] = ""
+    """Which holds of a pool its handles share: ``permit``, ``read`` or ``write``."""
 
     def _owner(self) -> Owner:
         """Return the owner that acquires and releases at this moment."""
@@ -150,7 +154,10 @@ class Handle:
         lease_seconds = self._ttl or table.ttl
         table.raise_if_forgotten(lease_seconds)
         max_hold = checked_max_hold(self._max_hold, lease_seconds)
-        made = HandleSettings(self, table.resource(self._name), lease_seconds, max_hold, self._fair)
+        if self._demand is not None:
+            table.refuse_on_quorum(self._demand.kind)
+        resource = table.resource(self._name, self._part)
+        made = HandleSettings(self, resource, lease_seconds, max_hold, self._fair, self._demand)
         with Hold.changing:  # several threads may use the lock for the first time
             if not self._is_bound:
                 self._client, self._settings, self._is_bound = client, made, True
@@ -192,9 +199,15 @@ class Handle:
         error.waiters = len(info.waiters)
         return error
 
+    def _refuse_unless_plain(self, feature: str) -> None:
+        """Raise ConfigurationError on a quorum and for a pool, which do not have this."""
+        self._settings.state.refuse_on_quorum(feature)
+        if self._demand is not None:
+            raise ConfigurationError(f"only RLock, FairLock and Lock have {feature}")
+
     def _checked_keep(self, keep: float) -> float:
         """Return the seconds of a release's ``keep``. Raises ConfigurationError."""
-        self._settings.state.refuse_on_quorum("release(keep=...)")
+        self._refuse_unless_plain("release(keep=...)")
         return checked_keep(keep)
 
     def _keep_refused(self, depth: int) -> ConfigurationError:
@@ -205,7 +218,7 @@ class Handle:
 
     def _detachable(self, ttl: float | None) -> tuple[Hold, float]:
         """Return the caller's hold, and the seconds that it is to last while it is detached."""
-        self._settings.state.refuse_on_quorum("detach()")
+        self._refuse_unless_plain("detach()")
         hold = self._owned("cannot detach un-acquired lock")
         lease_seconds = hold.lease_seconds if ttl is None else checked_ttl(ttl)
         if hold.depth > 1:
@@ -217,7 +230,7 @@ class Handle:
 
     def _raise_if_not_attachable(self) -> None:
         """Raise an error on a quorum, or if the caller has a hold already, perhaps a lost one."""
-        self._settings.state.refuse_on_quorum("attach()")
+        self._refuse_unless_plain("attach()")
         hold = self._hold()
         if hold is not None:
             raise_if_lost(self._settings.state, hold)

@@ -180,7 +180,7 @@ class NamedLock(WithStatement, Handle):
         entering, owner.entering = owner.entering, None
         if entering is not None and entering() is not None:  # otherwise it is of a past statement
             entering.hold = hold
-        return FencingToken(self._settings.resource.name, hold.token)
+        return hold.fencing_token
 
     def _leave(
         self,

@@ -43,7 +43,10 @@ class DatabaseServer:
 
     def _next_name(self) -> str:
         self._made += 1
-        return f"test{self._made}"
+        return f"test{os.getpid()}_{self._made}"
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_process": None}  # only its maker stops it
 
 
 class PostgreSQLServer(DatabaseServer):
@@ -60,7 +63,7 @@ class PostgreSQLServer(DatabaseServer):
             os.chown(self.folder, nobody.pw_uid, nobody.pw_gid)
         self._run("initdb", "--no-sync", "-Upostgres", "--auth=trust", "-EUTF8", "--locale=C")
         LOGS.add(self.folder / "log")
-        options = f"-F -k {self.folder} -c listen_addresses="
+        options = f"-F -k {self.folder} -c max_connections=300 -c listen_addresses="
         self._run("pg_ctl", "start", "--wait", f"--log={self.folder}/log", f"--options={options}")
 
     def _run(self, program: str, *arguments: str) -> None:

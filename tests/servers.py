@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import time
+import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
@@ -24,6 +25,7 @@ import redis.backoff
 import redis.cluster
 import redis.retry
 
+import fencedlock
 from fencedlock.backends.redis.scripts import keys_of, lock_key
 from fencedlock.core.backend import Waiter
 from tests.proxy import Proxy
@@ -150,6 +152,32 @@ class LockServer(Protocol):
     def freeze(self) -> None: ...
 
     def thaw(self) -> None: ...
+
+
+class NoServer:
+    """Stands for a server in the tests of ``memory://``, which skip what harms a server."""
+
+    expiry_seconds = dead_waiter_seconds = 0.1
+    port = -1
+
+    def __init__(self) -> None:
+        self.url = f"memory://{uuid.uuid4().hex}"
+
+    def leftovers(self, name: str) -> set[str]:
+        with fencedlock.connect(self.url) as client:
+            info = client.inspect(name)
+        return {key for key, is_left in (("", info.locked), (":queue", info.waiters)) if is_left}
+
+    def start(self) -> NoServer:
+        return self
+
+    def kill(self) -> None:
+        """End nothing."""
+
+    def proxy(self, *_: object) -> None:
+        pytest.skip("memory:// has no server that could fail")
+
+    freeze = wipe = proxy
 
 
 class ServerProcess:

@@ -1,5 +1,17 @@
 """The locks of this library for tasks. They are one lock with the blocking ones of their name."""
 
 from fencedlock.asyncio.locks import FairLock, Lock, MultiLock, RLock
+from fencedlock.asyncio.pools import BoundedSemaphore, Election, Permit, RWLock, Semaphore, Term
 
-__all__ = ["FairLock", "Lock", "MultiLock", "RLock"]
+__all__ = [
+    "BoundedSemaphore",
+    "Election",
+    "FairLock",
+    "Lock",
+    "MultiLock",
+    "Permit",
+    "RLock",
+    "RWLock",
+    "Semaphore",
+    "Term",
+]

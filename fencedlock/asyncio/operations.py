@@ -56,7 +56,7 @@ from fencedlock.runtime.takeover import holder_has_ended, take_over
 _NEVER = float("inf")
 
 
-async def acquire(  # noqa: C901 - one loop with all ways out
+async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
     settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str = ""
 ) -> bool:
     """Acquire for this owner, which does not hold the lock. True if it holds it now.
@@ -90,6 +90,8 @@ async def acquire(  # noqa: C901 - one loop with all ways out
                 claim.lines, claim.batch_until = session.lines, now_seconds() + QUESTION_SECONDS
                 if session.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
                     answer = await _wait_in_line(session, claim, deadline)
+            elif settings.demand is not None:
+                claim.demand = settings.demand
             if answer is None:
                 seconds = (
                     settings.request_seconds

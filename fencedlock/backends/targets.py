@@ -153,6 +153,14 @@ def _embedded(address: Address, settings: BackendSettings) -> BackendFactory:
     return make
 
 
+def _memory(address: Address, settings: BackendSettings) -> BackendFactory:
+    address.refuse_other_options((), "it has no server")
+    settings.refuse_replicas("memory://")
+    from fencedlock.backends.memory import MemoryBackend
+
+    return partial(MemoryBackend, f"{address.hosts}{address.path}", settings)
+
+
 def _redis_backend(
     client: Any,
     settings: BackendSettings,
@@ -212,4 +220,5 @@ _SCHEMES: dict[str, Callable[[Address, BackendSettings], BackendFactory]] = {
     "etcd": _etcd_url,
     "etcds": _etcd_url,
     "embedded": _embedded,
+    "memory": _memory,
 }

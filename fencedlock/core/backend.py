@@ -13,13 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from fencedlock.core.claims import BoundLock, Claim, Hold, ThreadWaker
+    from fencedlock.core.pools import Share
 
 
 Grant: TypeAlias = tuple[int, float, bool, bool]
@@ -116,6 +117,21 @@ class Waiter:
 
 
 @dataclass(frozen=True, slots=True)
+class Holder:
+    """One hold, as the server knows it. The first fields are those of :class:`LockInfo`."""
+
+    owner: str
+    holder: str
+    token: int
+    remaining: float
+    held_since: float
+    permits: int = -1
+    """The number of its permits of a semaphore, 0 for a reader, and -1 if it is exclusive."""
+    slots: tuple[int, ...] = ()
+    """The numbers of its permits."""
+
+
+@dataclass(frozen=True, slots=True)
 class LockInfo:
     """The state of one lock on the server at one moment.
 
@@ -144,6 +160,23 @@ class LockInfo:
     (Redis), or by the clock of the holder (etcd). None when the lock is free.
     """
 
+    kind: str = "lock"
+    """``lock``, ``semaphore``, ``rwlock`` or ``election``."""
+    limit: int | None = None
+    """The number of permits of a semaphore."""
+    _holders: tuple[Holder, ...] = field(default=(), repr=False)
+
+    @property
+    def holders(self) -> tuple[Holder, ...]:
+        """All holds, in the order of their tokens. The fields above tell of the first one."""
+        if self._holders or self.owner is None or self.token is None:
+            return self._holders
+        return (
+            Holder(
+                self.owner, self.holder or "", self.token, self.remaining, self.held_since or 0.0
+            ),
+        )
+
     @property
     def detached(self) -> bool:
         """True if the hold was detached, and nobody has attached it yet, so nobody renews it."""
@@ -160,7 +193,9 @@ def not_on_quorum(feature: str) -> ConfigurationError:
 class Listener(Protocol):
     """Receives the messages that the server sends without a request."""
 
-    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(
+        self, claim_id: str, token: int, abandoned: bool, share: Share | None = None
+    ) -> None:
         """Record that a release has granted the lock to this claim."""
 
     def look_again(self, claim_id: str) -> None:
@@ -241,6 +276,8 @@ class Backend(Protocol):
     """For how long a lock stays closed after a lease that has ended without a release."""
     max_lease_seconds: float
     """The longest lease for which the server remembers who holds a lock."""
+    needs_beats: bool = True
+    """False if leases have no end. The heartbeat's thread starts only for unusual work then."""
     has_batches: bool = False
     """True if the tokens of two grants leave room for a batch: see :mod:`~.runtime.lines`."""
     quarantine_seconds: float | None = None

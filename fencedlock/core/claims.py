@@ -9,7 +9,7 @@ which a backend implements. Nothing here does I/O or starts threads.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
@@ -23,6 +23,7 @@ from fencedlock.core.backend import (
     ReleaseAnswer,
     Waiting,
 )
+from fencedlock.core.pools import WRITE, Demand, Share
 from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
@@ -114,6 +115,8 @@ LOST = "lost"
 """The same after a hold that has ended without a release, so the next one is told of that."""
 
 _LOST = LeaseState.LOST
+_NO_END = float("inf")
+"""The deadline of a hold in ``memory://``, which needs no beats."""
 
 
 class BoundLock(Protocol):
@@ -165,6 +168,9 @@ class BoundLock(Protocol):
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         """Make every later token of the lock greater than this one."""
+
+    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:
+        """Make the permits that the claim demands the limit of a semaphore, or add them to it."""
 
 
 class Claim:
@@ -224,6 +230,10 @@ class Claim:
     """The local time until which its hold may be passed to the next claim of the line."""
     predecessor: Hold | None = None
     """The hold that was passed to this claim, if the ``passed_to`` of that hold agrees."""
+    demand: Demand | None = None
+    """What it asks of a pool. None if it asks for a lock."""
+    shares: Mapping[int, Share] = {}
+    """The shares of the grants of a pool that it has heard of, by their tokens."""
     has_entered: bool = False
     """True once the claim has had a hold."""
 
@@ -360,6 +370,8 @@ class Hold:
     """
     closed_until: float = 0.0
     """The local time until which the lock stays closed for the successor."""
+    returned: int = 0
+    """How many of its permits were released before the others."""
     passed_to: str = ""
     """The id of the claim of this process that has the lock after this hold, by the same grant."""
     unconfirmed: Hold | None = None
@@ -420,7 +432,15 @@ class Hold:
     @property
     def fencing_token(self) -> FencingToken:
         """The token with the name of its lock. It stays the same until the last release."""
-        return FencingToken(self.bound.name, self.token)
+        share = self.claim.shares.get(self.token)
+        return FencingToken(
+            self.claim.bound.name, self.token, share.floor or None if share else None
+        )
+
+    @property
+    def permits(self) -> int:
+        """What it still has of its demand."""
+        return WRITE if self.claim.demand is None else self.claim.demand.permits - self.returned
 
     def extend(self, deadline: float, operation: int) -> None:
         """Record an answer to a beat or a nested operation: the lease is valid until ``deadline``.
@@ -441,8 +461,9 @@ class Hold:
         Until the server has answered, the earlier of the old and the new deadline counts.
         """
         with self.changing:
-            self.lasts_until = max(self.lasts_until, self.deadline)
-            self.deadline = min(self.deadline, now + lease_seconds * COUNTED_SHARE)
+            if self.deadline != _NO_END:
+                self.lasts_until = max(self.lasts_until, self.deadline)
+                self.deadline = min(self.deadline, now + lease_seconds * COUNTED_SHARE)
             self.lease_seconds = lease_seconds
             self.operation += 1
             self.lease_operation = self.operation
@@ -498,6 +519,8 @@ class Hold:
         """
         seconds = max(max_hold_seconds - self.lease_seconds, LATEST_SHARE * first_beat_seconds)
         self.renew_until = now + seconds
+        if self.deadline == _NO_END:
+            self.deadline = now + self.lease_seconds
 
     def next_beat_seconds(self, now: float) -> float:
         """Return after how many seconds the next beat is due, after one was answered.
@@ -527,7 +550,8 @@ class Hold:
 
     def remaining(self, now: float) -> float:
         """Return the seconds that are left of the lease by the local clock, or 0 if it is lost."""
-        return 0.0 if self.state is LeaseState.LOST else max(0.0, self.deadline - now)
+        left = self.lease_seconds if self.deadline == _NO_END else max(0.0, self.deadline - now)
+        return 0.0 if self.state is LeaseState.LOST else left
 
 
 class Waker(Protocol):

@@ -138,9 +138,11 @@ class EtcdFence:
     def _holder_of(self, token: FencingToken) -> tuple[bytes, int]:
         """Return the key that the hold of this token has made, and its ``create_revision``."""
         checked_resource(token, None)
-        bound = self._bind(token.lock)
-        # A compare with revision 0 would succeed while there is no holder. No key is made at 1.
-        return bound.keys.holder, max(1, bound.revision_of(int(token), self._timeout))
+        key, revision = self._bind(token.lock).key_of(int(token), self._timeout)
+        semaphore, _, slot = token.lock.rpartition("#")
+        if revision == 1 and semaphore and slot.isdigit():
+            return self._bind(semaphore).key_of(int(token), self._timeout)
+        return key, revision
 
 
 def _bytes(text: str | bytes) -> bytes:

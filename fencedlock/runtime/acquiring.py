@@ -128,6 +128,8 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
                 claim.lines, claim.batch_until = state.lines, now_seconds() + QUESTION_SECONDS
                 if state.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
                     answer = ThreadWait(state, claim, deadline, cancel).in_line(settings.resource)
+            elif settings.demand is not None:
+                claim.demand = settings.demand
             if answer is None:
                 seconds = (
                     settings.request_seconds
@@ -537,9 +539,9 @@ def tell_who_holds(state: ClientState, claim: Claim, deadline: float) -> None:
     One waiter of a crowd does so. The answer contains the whole queue, so if each of a thousand
     waiters asked, the server would have time for nothing else.
     """
-    resource, now = state.resources.get(claim.bound.name), now_seconds()
+    resources, now = state.resources_of(claim.bound.name), now_seconds()
     with state.mutex:
-        if resource is not None:
+        for resource in resources[:1]:
             if now < resource.slow_until:
                 return
             resource.slow_until = now + SLOW_SECONDS

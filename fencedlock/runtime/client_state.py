@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Backend, BackendFactory, ClaimAnswer, LockInfo, not_on_quorum
 from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseState
+from fencedlock.core.pools import Demand, Share
 from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.lines import Lines
@@ -74,8 +75,10 @@ class ClientState:
 
         Exit handlers that run later may still lock.
         """
-        self.resources: weakref.WeakValueDictionary[str, Resource] = weakref.WeakValueDictionary()
-        """The locks by their names."""
+        self.resources: weakref.WeakValueDictionary[str | tuple[str, str], Resource] = (
+            weakref.WeakValueDictionary()
+        )
+        """The locks by their names, and the parts of pools by name and part."""
         all_states.add(self)
         self._begin()
 
@@ -99,6 +102,11 @@ class ClientState:
         self.sessions: dict[Any, Session] = {}
         """Maps each event loop whose tasks use this client to what they share."""
         self.outage: Outage = Outage()
+
+    def resources_of(self, name: str) -> list[Resource]:
+        """Return the lock of this name, or the parts of the pool."""
+        keys: Any = (name, (name, "permit"), (name, "read"), (name, "write"))
+        return list(filter(None, map(self.resources.get, keys)))
 
     def close_ended_sessions(self) -> None:
         """Close the sessions of event loops that were closed without a shutdown."""
@@ -168,7 +176,9 @@ class ClientState:
         self.backend.listen(self, timeout_seconds)
         self.listening = True
 
-    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(
+        self, claim_id: str, token: int, abandoned: bool, share: Share | None = None
+    ) -> None:
         """Record that a release has granted the lock to this claim.
 
         If nobody waits for the claim any more, it has been withdrawn, or will be.
@@ -176,6 +186,10 @@ class ClientState:
         with self.mutex:
             claim = self.claims.get(claim_id)
             if claim is None or claim.closed:
+                return
+            if share is not None:
+                claim.shares = {token: share, **claim.shares}
+            elif claim.demand is not None:
                 return
             claim.notified(token, abandoned, now_seconds())
         claim.wake()
@@ -321,8 +335,8 @@ def _take_variable() -> ContextVar[tuple[str, int]]:
 
 def holds_named(name: str) -> list[tuple[Resource, Hold]]:
     """Return the holds that all clients of this process have of the locks with this name."""
-    resources = [state.resources.get(name) for state in all_states]
-    return [(each, hold) for each in resources if each for hold in list(each.holds.values())]
+    resources = [each for state in all_states for each in state.resources_of(name)]
+    return [(each, hold) for each in resources for hold in list(each.holds.values())]
 
 
 class HandleSettings:
@@ -333,6 +347,7 @@ class HandleSettings:
     """
 
     __slots__ = (
+        "demand",
         "fair",
         "handle",
         "has_batches",
@@ -352,6 +367,7 @@ class HandleSettings:
         lease_seconds: float,
         max_hold_seconds: float | None,
         fair: bool,
+        demand: Demand | None = None,
     ) -> None:
         self.handle: weakref.ref[Any] = weakref.ref(handle)
         self.state: ClientState = resource.state
@@ -360,6 +376,7 @@ class HandleSettings:
         self.max_hold_seconds: float | None = max_hold_seconds
         self.request_seconds: float = resource.state.request_seconds(lease_seconds)
         self.fair: bool = fair
+        self.demand: Demand | None = demand
         self.has_batches: bool = not fair and resource.state.backend.has_batches
         self.latest: Hold | None = None
         """The latest hold that was acquired by this handle."""

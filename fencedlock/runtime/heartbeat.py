@@ -95,7 +95,9 @@ class Heartbeat:
         self._watch_at = float("inf")
         self._wake_at = float("inf")
         self._mailbox: SimpleQueue[list[Hold] | Deadline | Dropped | None] = SimpleQueue()
-        self.dropped: Callable[[Dropped], None] = self._mailbox.put
+        self.dropped: Callable[[Dropped | list[Hold]], None] = (
+            self._mailbox.put if state.backend.needs_beats else self._put_and_start
+        )
         """Receives a reference to a ``with`` statement whose end was interrupted. It is C code, so
         it can't be interrupted itself.
         """
@@ -123,12 +125,12 @@ class Heartbeat:
     def begin(self, hold: Hold, delay_seconds: float, due: float) -> None:
         """Send beats for a new hold, which is among :meth:`holds` from then on."""
         self._schedules.newcomers[hold] = delay_seconds, due
-        if due < self._wake_at or not self._worker.running:
+        if (due < self._wake_at or not self._worker.running) and hold.deadline != math.inf:
             self._expect(due)
 
     def tell_soon(self, hold: Hold) -> None:
         """Send a beat for the hold soon, unless the server need not learn anything by then."""
-        if hold not in self._untold:
+        if hold not in self._untold and hold.deadline != math.inf:
             due = self._untold[hold] = now_seconds() + TELL_SECONDS
             self._expect(due)
 
@@ -203,7 +205,12 @@ class Heartbeat:
 
         This is safe in a destructor, because it takes no mutex.
         """
-        self._mailbox.put(holds)
+        self.dropped(holds)
+
+    def _put_and_start(self, mail: Dropped | list[Hold]) -> None:
+        self._mailbox.put(mail)
+        if getattr(mail, "hold", mail) and not self._state.at_exit:
+            self.start()
 
     def close_client(self, deadline: Deadline) -> None:
         """Have the thread release everything and end.

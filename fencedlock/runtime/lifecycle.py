@@ -45,18 +45,19 @@ class LockTable(ClientState):
         self._will_close = False
         """True once a child of multiprocessing has been asked to release everything at its end."""
 
-    def resource(self, name: str) -> Resource:
+    def resource(self, name: str, part: str = "") -> Resource:
         """Return what all handles of this name share.
 
         Raises ConfigurationError for what can't be a name.
         """
         self.raise_if_closed()
+        key = (name, part) if part else name
         with self.mutex:
-            resource: Resource | None = self.resources.get(name) if isinstance(name, str) else None
+            resource: Resource | None = self.resources.get(key) if isinstance(name, str) else None
             if resource is None:
                 made = Resource(self, name)
                 # A destructor may have made one meanwhile.
-                resource = self.resources.setdefault(name, made)
+                resource = self.resources.setdefault(key, made)
             return resource
 
     # --- forks

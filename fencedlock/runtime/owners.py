@@ -152,7 +152,7 @@ class TaskOwner(Owner):
 class HandleOwner(Owner):
     """A handle that owns what is acquired through it, in whatever thread."""
 
-    __slots__ = ("_handle",)
+    __slots__ = ("_handle", "note")
 
     kind = "handle"
 
@@ -160,10 +160,12 @@ class HandleOwner(Owner):
         super().__init__(this_thread.owner.holder)
         self.thread: Owner | None = None
         self._handle = weakref.ref(handle)
+        self.note: str = ""
+        """What others read after the holder: a blank and an ASCII text, or nothing."""
 
     def here(self) -> HandleOwner:
         """Return this owner, after noting for people that the calling thread acquires for it."""
-        self.holder: str = current_owner().holder
+        self.holder: str = current_owner().holder + self.note
         return self
 
     def alive(self) -> bool:
@@ -298,7 +300,7 @@ def raise_if_patched_too_late() -> None:
         socket.socket is not _socket_at_import
         or threading.local is not _local_at_import
         or _thread.start_new_thread is not _start_at_import
-    ):
+    ) and ("gevent.monkey" in sys.modules or "eventlet" in sys.modules):  # and not pytest-socket
         raise ConfigurationError(
             "the standard library was patched (by gevent or eventlet) after fencedlock was "
             "imported, so greenlets could not be told apart: call gevent.monkey.patch_all() or "

@@ -45,16 +45,17 @@ def take_over(
     """
     try:
         info = bound.inspect(timeout_seconds)
-        holder = neighbour_of(info.owner or "", state.client_id)
         found = {neighbour_of(waiter.owner, state.client_id) for waiter in info.waiters}
-        if holder is None or info.token is None or not holder.has_ended():
-            found.add(holder)
-        elif bound.inspect(timeout_seconds).owner != info.owner:
-            # It has passed the lock on before its end, perhaps with the same token.
-            return take_over(state, bound, timeout_seconds)
-        elif bound.force_release(info.token, timeout_seconds):
-            text = "lock %r was taken from %s, token %d, because that process has ended"
-            logger.warning(text, bound.name, info.holder, info.token)
+        for held in info.holders:
+            holder = neighbour_of(held.owner, state.client_id)
+            if holder is None or not holder.has_ended():
+                found.add(holder)
+            elif info.kind == "lock" and bound.inspect(timeout_seconds).owner != held.owner:
+                # It has passed the lock on before its end, perhaps with the same token.
+                return take_over(state, bound, timeout_seconds)
+            elif bound.force_release(held.token, timeout_seconds):
+                text = "lock %r was taken from %s, token %d, because that process has ended"
+                logger.warning(text, bound.name, held.holder.partition(" ")[0], held.token)
     except FencedLockError:
         return None
     return {each for each in found if each is not None}

@@ -28,8 +28,9 @@ except ImportError:
     pytest.skip("this Python comes without its test package", allow_module_level=True)
 
 CANT_PASS = {
-    "test_cancel_release_race": "a cancellation and a grant in one turn of the loop: here a grant "
-    "comes by the network",
+    "LockTests.test_cancel_release_race": "a cancellation and a grant in one turn of the loop: "
+    "here a grant comes by the network",
+    "SemaphoreTests.test_repr": "it changes the private list of waiters, and reads CPython's repr",
 }
 """The tests that can't pass, and why."""
 
@@ -81,6 +82,47 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
                 and hold is self._hold()
             )
 
+    class Semaphore(fencedlock.asyncio.Semaphore):
+        _claims, _waiters = vars(Lock)["_claims"], vars(Lock)["_waiters"]
+
+        def __init__(self, value: int = 1) -> None:
+            super().__init__(f"asyncio/{next(_numbers)}", value, client=client)
+            self._under_way, self._ends = 0, list[Any]()
+            locks.append(self)
+
+        async def _take(self, *arguments: Any) -> bool:
+            self._under_way += 1
+            try:
+                return await super()._take(*arguments)
+            finally:
+                self._under_way -= 1
+
+        def release(self, n: int = 1) -> Any:
+            self._ends.append(super().release(n))
+            return self._ends[-1]
+
+        @property
+        def _value(self) -> int:
+            return max(0, self._known_limit - len(self._taken) - self._under_way)
+
+        def locked(self) -> bool:  # type: ignore[override]
+            return not self._value
+
+        async def is_quiet(self) -> bool:
+            while self._ends:
+                await self._ends.pop()
+            info = await self._handle.info()
+            return (
+                self._under_way == len(self._waiters) == len(info.waiters)
+                and len(info.holders) == len(self._taken)
+                and (not info.waiters or len(info.holders) == info.limit)
+                and not self._ends
+            )
+
+    class BoundedSemaphore(Semaphore, fencedlock.asyncio.BoundedSemaphore):
+        def __init__(self, value: int = 1) -> None:
+            super().__init__(value)
+
     Lock.__qualname__ = "Lock"
 
     async def sleep(seconds: float) -> None:
@@ -91,17 +133,26 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
                     await asyncio.sleep(0)
 
     names = {name: getattr(asyncio, name) for name in dir(asyncio) if not name.startswith("__")}
-    return SimpleNamespace(**names | {"Lock": Lock, "sleep": sleep})
+    return SimpleNamespace(
+        **names
+        | {
+            "Lock": Lock,
+            "Semaphore": Semaphore,
+            "BoundedSemaphore": BoundedSemaphore,
+            "sleep": sleep,
+        }
+    )
 
 
-def test_suite(backend: LockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("case", ["LockTests", "SemaphoreTests"])
+def test_suite(
+    case: str, backend: LockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(test_locks, "asyncio", adapter(connect(backend.url, ttl=10)))
     loader = unittest.defaultTestLoader
-    names = loader.getTestCaseNames(test_locks.LockTests)
-    assert set(CANT_PASS) < set(names)
-    suite = unittest.TestSuite(
-        test_locks.LockTests(name) for name in names if name not in CANT_PASS
-    )
+    cls = getattr(test_locks, case)
+    names = [each for each in loader.getTestCaseNames(cls) if f"{case}.{each}" not in CANT_PASS]
+    suite = unittest.TestSuite(map(cls, names))
     result = unittest.TextTestRunner(stream=sys.stderr, verbosity=2).run(suite)
     assert result.wasSuccessful(), [*result.failures, *result.errors]
-    assert result.testsRun == len(names) - len(CANT_PASS) > 8
+    assert result.testsRun == len(names) > 8

@@ -5,9 +5,14 @@ from __future__ import annotations
 import pytest
 
 import fencedlock
-from tests.conftest import Connect, NewContender
+from tests.conftest import SERVER_KINDS, Connect, NewContender
 from tests.contenders import Contender
 from tests.servers import LockServer
+
+
+@pytest.fixture(params=list(dict.fromkeys([*SERVER_KINDS, "memory"])))
+def server_kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
 
 
 @pytest.fixture(params=["thread", "process", "task"])

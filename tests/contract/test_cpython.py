@@ -26,9 +26,11 @@ _numbers = itertools.count(1)
     ("cls", "suite"),
     [
         ("FairLock", "RLockTests"),
+        ("Semaphore", "SemaphoreTests"),
         *(
             pytest.param(*case, marks=pytest.mark.slow)
             for case in (
+                ("BoundedSemaphore", "BoundedSemaphoreTests"),
                 ("Lock", "LockTests"),
                 ("RLock", "RLockTests"),
                 ("RLock", "ConditionTests"),
@@ -39,10 +41,13 @@ _numbers = itertools.count(1)
 )
 def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> None:
     client = connect(backend.url)
+    if "Semaphore" in cls and "quorum" in backend.url:
+        pytest.skip("a quorum has no semaphores")
+    client._table.heartbeat.start()
     _start_threads(client)
-    make = lambda: getattr(client, cls)(f"cpython/{next(_numbers)}")  # noqa: E731
+    make = lambda *a, **k: getattr(client, cls)(f"cpython/{next(_numbers)}", *a, **k)  # noqa: E731
     hole = (
-        {"locktype": staticmethod(make)}
+        {"locktype": staticmethod(make), "semtype": staticmethod(make)}
         if suite != "ConditionTests"
         else {"condtype": staticmethod(lambda lock=None: threading.Condition(lock or make()))}
     )

@@ -96,6 +96,7 @@ os._exit(not lock.acquire())
 
 @pytest.mark.slow
 @pytest.mark.parametrize("proc", [[], ["--mount-proc"]])
+@pytest.mark.not_in_memory
 def test_a_process_of_another_namespace_keeps_its_lease(
     proc: list[str], backend: LockServer, client: fencedlock.Client, name: str
 ) -> None:
@@ -136,6 +137,7 @@ def take_turns(url: str, name: str, log: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(120 + KILLS)
+@pytest.mark.not_in_memory
 def test_kills_among_busy_workers(backend: LockServer, name: str, tmp_path: Path) -> None:
     """With ``-rP`` it tells how long the takeovers took."""
     log, context = tmp_path / "log", multiprocessing.get_context("forkserver")

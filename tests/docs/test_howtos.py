@@ -77,6 +77,7 @@ def fill(store: Store) -> None:
         for path in sorted(FOLDER.glob("*.rst"))
     ],
 )
+@pytest.mark.fencedlock("shop")
 def test_its_code_runs(
     page: str,
     database_server: Callable[[str], DatabaseServer],
@@ -129,6 +130,7 @@ def test_its_code_runs(
         connection.close()
 
 
+@pytest.mark.fencedlock("shop")
 def test_the_readme_runs(
     database_server: Callable[[str], DatabaseServer], short_folder: Path
 ) -> None:
@@ -147,9 +149,16 @@ def test_the_readme_runs(
     assert said.count(b"mine, with token") == 2
 
 
+@pytest.mark.parametrize("page", ["semaphores"])
+def test_a_guide_runs(page: str, server: RedisServer, tmp_path: Path) -> None:
+    (tmp_path / "guide.py").write_text(code_of(FOLDER.parent / f"{page}.rst"))
+    environment = os.environ | {"FENCEDLOCK_URL": server.url, "REDIS_URL": server.url}
+    assert subprocess.run([sys.executable, tmp_path / "guide.py"], env=environment).returncode == 0
+
+
 @pytest.mark.slow
 def test_the_page_on_tests_runs(tmp_path: Path, short_folder: Path) -> None:
     (tmp_path / "test_page.py").write_text(code_of(FOLDER.parent / "testing.rst"))
     environment = os.environ | {"XDG_RUNTIME_DIR": str(short_folder)}
     said = subprocess.check_output([sys.executable, "-m", "pytest"], cwd=tmp_path, env=environment)
-    assert b"2 passed" in said
+    assert b"6 passed" in said

@@ -68,6 +68,7 @@ def main() -> int:
         help="compare each step of a Redis server with docs/model (slows the server down)",
     )
     parser.add_argument("--threads", type=int, default=2, help="threads, and tasks, of a process")
+    parser.add_argument("--pools", action="store_true", help="semaphores, readers and leaders")
     options = parser.parse_args()
     if options.target == "table":
         print(table([json.loads(line) for line in options.report.read_text().splitlines()]))
@@ -86,6 +87,7 @@ def main() -> int:
                     stores,
                     plant=options.plant,
                     threads=options.threads,
+                    pools=options.pools,
                 )
                 if options.model:
                     run.compare_with_model()

@@ -209,6 +209,11 @@ class History:
                     del open_holds[event.who]
         self._last_words(open_holds.values(), events)
 
+    @property
+    def grants(self) -> int:
+        """The number of holds of locks and of pools."""
+        return len(self.holds) + sum(event.what == "share" for event in self.notes)
+
     def _note(
         self,
         event: Event,

@@ -15,6 +15,7 @@ from tests.faults.history import (
     FAIL,
     OK,
     UNKNOWN,
+    Event,
     Fault,
     History,
     Hold,
@@ -182,6 +183,37 @@ def batches(history: History, bounds: Bounds) -> Found:
     for operation in history.operations:
         if operation.got.get("passed_to") in by_claim:
             yield f"{_did(operation)} passed the lock to a claim that has asked the server"
+
+
+def pools(history: History, bounds: Bounds) -> Found:
+    """Holds of a pool at one time share no slot, are no writers, and pass each other's floors."""
+    breaking = Windows(fault for fault in history.faults if fault.breaks_exclusion)
+    ends = {
+        (event.who, event.lock, event.data["token"]): min(event.at, event.data["deadline"])
+        for event in history.notes
+        if event.what == "share ends"
+    }
+    valid: dict[str, list[tuple[float, Event]]] = defaultdict(list)
+    for event in (each for each in history.notes if each.what == "share"):
+        new, until = event.data, ends.get((event.who, event.lock, event.data["token"]), 0.0)
+        if (
+            len(new["slots"]) != max(0, new["permits"])
+            or max(new["slots"], default=0) >= new["limit"]
+        ):
+            yield f"{event} has wrong slots"
+        if until > event.at:
+            valid[event.lock] = [each for each in valid[event.lock] if each[0] > event.at]
+            for _, other in valid[event.lock]:
+                old = other.data
+                is_wrong = (
+                    -1 in (old["permits"], new["permits"])
+                    or set(old["slots"]) & set(new["slots"])
+                    or old["token"] == new["token"]
+                    or max(old["floor"], new["floor"]) > min(old["token"], new["token"])
+                )
+                if is_wrong and not breaking.meet(other.at - bounds.settle_seconds, event.at):
+                    yield f"{event} beside {other}"
+            valid[event.lock].append((until, event))
 
 
 def _batches(history: History) -> dict[str, list[Hold]]:
@@ -509,6 +541,7 @@ RULES: dict[str, Rule] = {
     "rising tokens": rising_tokens,
     "reentry": reentry,
     "counts": counts,
+    "pools": pools,
     "batches": batches,
     "exclusion": exclusion,
     "passing": passing,

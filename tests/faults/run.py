@@ -179,6 +179,7 @@ class Run:
         *,
         plant: str = "",
         threads: int = 2,
+        pools: bool = False,
     ) -> None:
         self.target = target
         self.nemeses = nemeses
@@ -186,7 +187,7 @@ class Run:
         self.folder = folder
         self.stores = stores
         self.plant = plant
-        self.threads = threads
+        self.threads, self.pools = threads, pools
         self.replay: Replay | None = None
         """Compares what the server does with the model, if there is one."""
         self.server_mutex = threading.Lock()
@@ -255,6 +256,7 @@ class Run:
                 locks=LOCKS,
                 stores=self.stores,
                 plant=self.plant,
+                pools=self.pools,
             )
             slot = Slot(f"p{number}", settings, links, self.folder / f"p{number}.log", host)
             self._open.callback(slot.close)
@@ -388,7 +390,7 @@ class Run:
             seconds=seconds,
             operations=len(history.operations),
             passed=len(history.holds) - len({hold.claim for hold in history.holds}),
-            grants=len(history.holds),
+            grants=history.grants,
             losses=sum(hold.lost_at < float("inf") for hold in history.holds),
             writes=done["write", OK],
             refused_writes=sum("stored" in operation.got for operation in history.operations),

@@ -67,6 +67,14 @@ def tells_counts_of_a_hold_that_was_released(story: Story) -> None:
     story.inspect(5, 6, owner=claim, token=7, count=1)
 
 
+def tells_pools(story: Story) -> None:
+    for token in (1, 2):
+        story.tell(
+            token, "a/0", "note", "share", token=token, floor=1, permits=1, slots=[0], limit=2
+        )
+        story.tell(5, "a/0", "note", "share ends", token=token, deadline=9)
+
+
 def tells_batches(story: Story) -> None:
     story.hold("a/0", 1, 2, 3, token=7)
     got = {"claim": "a/0@1", "token": 8, "deadline": 1000.0}

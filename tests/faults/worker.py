@@ -35,7 +35,7 @@ from fencedlock.backends.etcd import grpc_process
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import LeaseState
 from fencedlock.runtime.holding import detached_by
-from tests.faults import plants
+from tests.faults import plants, pools
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
 from tests.faults.registers import REGISTERS, RefusedError
 from tests.faults.tasks import LockOfTask, Loop, Task, unanswered
@@ -92,6 +92,7 @@ class Settings:
     stores: dict[str, Any]
     """Maps the name of each register to the arguments with which to connect to it."""
     plant: str = ""
+    pools: bool = False
 
 
 class NoAnswer(logging.Handler):
@@ -407,6 +408,17 @@ class Contender:
     def visit(self) -> None:
         """Try to take a lock, live with it for a while, and give it back."""
         self.think(0.002)
+        if self.worker.settings.pools:
+            timeout = self._limited(self.random.choice([None, 0, 0.02, 3 * self.lease_seconds]))
+            think = partial(self.think, self.random.choice([0.003] * 50 + [self.lease_seconds / 2]))
+            pools.visit(
+                self.worker.client,
+                self.random,
+                timeout,
+                partial(self.worker.recorder.write, self.who),
+                think,
+            )
+            return
         lock = self.attached()
         if lock is None:
             lock = self.locks[-1] if self._hurries() else self.random.choice(self.locks)

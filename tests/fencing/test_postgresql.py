@@ -325,6 +325,7 @@ class TestProtect:
 
 
 class TestRights:
+    @pytest.mark.fencedlock("role ann")
     def test_a_role_without_rights_is_told_which(self, protected: psycopg.Connection[Any]) -> None:
         protected.execute("DROP ROLE IF EXISTS ann")
         protected.execute("CREATE ROLE ann")
@@ -333,6 +334,7 @@ class TestRights:
             FENCE.check(protected, NEW)
         protected.rollback()
 
+    @pytest.mark.fencedlock("role ann")
     def test_a_role_that_may_make_no_tables_can_run_create_where_there_is_one(
         self, protected: psycopg.Connection[Any]
     ) -> None:
@@ -389,7 +391,8 @@ class TestIsolation:
         thread = threading.Thread(target=next_holder)
         thread.start()
         watcher = connect(autocommit=True)
-        while not watcher.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall():
+        ours = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database()"
+        while not watcher.execute(f"{ours} AND wait_event_type = 'Lock'").fetchall():
             pass
         protected.execute("UPDATE accounts SET balance = 42")
         protected.commit()

@@ -42,7 +42,7 @@ class Beats:
     """A heartbeat whose thread is one of those that race."""
 
     def __init__(self) -> None:
-        state: Any = SimpleNamespace(mutex=make_mutex())
+        state: Any = SimpleNamespace(mutex=make_mutex(), backend=SimpleNamespace(needs_beats=True))
         self.heartbeat = Heartbeat(state, lambda: None, lambda _deadline: None)
         self.heartbeat._worker.running = True
         self.heartbeat._wake_at = 0.0  # the thread has just woken

@@ -39,7 +39,8 @@ def main() -> int:
             print(f"there is no nemesis {name!r}: choose from {', '.join(system.nemeses)}")
             return 2
     seconds = options.seconds or LEASES * system.lease_seconds
-    system.compares, system.threads = options.model, options.threads
+    system.compares, system.threads = options.model and not options.pools, options.threads
+    system.pools = options.pools
     if options.plant:
         if options.plant not in system.plants:
             print(f"there is no bug {options.plant!r}: choose from {', '.join(system.plants)}")
@@ -99,7 +100,7 @@ def _show(system: System, report: Report, seconds: float, options: argparse.Name
         "1",
     ]
     command += ["--nemeses", ",".join(nemeses), "--seconds", f"{seconds:g}"]
-    command += ["--threads", str(options.threads)]
+    command += ["--threads", str(options.threads), *["--pools"] * options.pools]
     if options.lease:
         command += ["--lease", f"{options.lease:g}"]
     if options.plant:
@@ -148,6 +149,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--digests", action="store_true", help="print a digest of each history")
     parser.add_argument("--history", type=Path, help="a file for the last history")
     parser.add_argument("--threads", type=int, default=2, help="the threads of each process")
+    parser.add_argument("--pools", action="store_true", help="semaphores, readers and leaders")
     options = parser.parse_args()
     if options.runs is None and options.minutes == float("inf"):
         options.runs = 100

@@ -10,7 +10,7 @@ from typing import Any
 
 COMMANDS = (
     *("EXISTS", "DEL", "PEXPIRE", "PTTL", "TIME", "PUBSUB", "PUBLISH", "PING"),
-    *("HGET", "HMGET", "HSET", "HDEL", "HINCRBY", "HLEN"),
+    *("HGET", "HGETALL", "HMGET", "HSET", "HDEL", "HINCRBY", "HLEN"),
     *("ZADD", "ZREM", "ZSCORE", "ZRANGE", "ZPOPMIN", "ZPOPMAX", "ZREMRANGEBYSCORE"),
 )
 """The commands that the scripts call. Each is a method."""
@@ -87,6 +87,9 @@ class RedisStore:
 
     def _hget(self, key: str, field: str) -> str | None:
         return (self._of(key) or {}).get(field)
+
+    def _hgetall(self, key: str) -> list[str]:
+        return [each for pair in (self._of(key) or {}).items() for each in pair]
 
     def _hmget(self, key: str, *fields: str) -> list[str | None]:
         found = self._of(key) or {}

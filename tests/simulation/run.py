@@ -167,6 +167,7 @@ class Contenders:
             socket_timeout_seconds=SOCKET_TIMEOUT_SECONDS,
             threads=run.system.threads,
             tasks=0,
+            pools=run.system.pools,
             locks=LOCKS,
             stores={"store": run},
         )
@@ -420,7 +421,7 @@ class Run:
             self.seed,
             self.nemeses,
             len(history.operations),
-            len(history.holds),
+            history.grants,
             sum(excused for _, _, excused in overlaps(history)),
             violations(history, self.system.bounds)
             + [Violation("the model can't do this", text) for text in impossible],

@@ -26,6 +26,7 @@ class System(Protocol):
     bounds: Bounds
     nemeses: Mapping[str, SimulatedNemesis]
     threads: int = 2
+    pools: bool = False
     plants: Mapping[str, Plant]
     """The bugs that can be planted into the library."""
     compares: bool
@@ -41,7 +42,7 @@ class System(Protocol):
         """Give the library the simulated network in place of the real one."""
 
 
-class RedisSystem:
+class RedisSystem(System):
     """Implements :class:`System`. The library's packing, reading and scripts are the real ones."""
 
     url = "redis:"
@@ -83,7 +84,7 @@ class RedisSystem:
         patches.set(self._server, "Inbox", self._network.Inbox)
 
 
-class EtcdSystem:
+class EtcdSystem(System):
     """Implements :class:`System`. All of the library's own code is real; gRPC is simulated."""
 
     url = "etcd:"

@@ -40,7 +40,9 @@ def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProce
     )
 
 
-@pytest.mark.parametrize("system", ["redis", "redis --threads 6", "etcd"])
+@pytest.mark.parametrize(
+    "system", ["redis", "redis --threads 6", "etcd", "redis --pools", "etcd --pools"]
+)
 @pytest.mark.timeout(60 * (MINUTES + 5))
 def test_no_rule_is_broken(system: str, pytestconfig: pytest.Config) -> None:
     runs = ("--minutes", f"{MINUTES}") if runs_all(pytestconfig) else ("--seed", "1", "--runs", "4")

@@ -225,12 +225,12 @@ class _Round:
 
     def _renewed(self, hold: Hold, lease: Lease) -> RenewAnswer:
         ticket, bound = ticket_of(hold), _lock_of(hold)
-        if ticket.revision < bound.last_grant:
+        if ticket.revision < bound.last_grant and not ticket.permit:
             return NotOurs()  # another thread of this client has it
         if hold.operation != ticket.written or lease is not ticket.lease:
             ours = not lease.gone and bound.write(hold, lease, self._seconds_left())
         else:
-            ours = self._still_has(ticket, bound.keys.holder, ticket.revision)
+            ours = self._still_has(ticket, ticket.permit or bound.keys.holder, ticket.revision)
         # The deadline is that of the lease to which the key is known to be tied.
         return Renewed(ticket.lease.deadline) if ours else NotOurs()
 

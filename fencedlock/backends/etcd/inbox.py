@@ -18,6 +18,7 @@ from fencedlock.backends.etcd.messages import (
     claims_in,
     messages,
 )
+from fencedlock.backends.etcd.pool import GRACE_SECONDS, SUSPICION_SECONDS, Turns, View
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Listener
 from fencedlock.errors import BackendError, BackendUnavailableError
@@ -72,6 +73,7 @@ class Inbox:
         self._worker = Worker(self._run, "fencedlock-inbox")
         self._closed = Event()
         self._warned = False
+        self.turns: Turns = Turns()
 
     def open(self, listener: Listener) -> None:
         """Start the thread that reads the stream, unless it runs already."""
@@ -97,10 +99,7 @@ class Inbox:
         The arguments after ``keys`` are those of :meth:`LockQueue.placed`.
         """
         with self._mutex:
-            watch = self._watches.get(keys.queue)
-            if watch is None:
-                watch = self._watches[keys.queue] = _Watch(keys)
-                self._send(self._create_request(watch))
+            watch = self._watch(keys, of_pool=False)
             watch.queue.wait(claim_id)
             watch.queue.heard_of_hold(held_since)
             if (
@@ -108,6 +107,14 @@ class Inbox:
                 and self._responses is not None
             ):
                 self._responses.cancel()  # the next stream begins with a read of everything
+            next_id, due = self._next(watch)
+        self._tell(next_id, due)
+
+    def wait_in_pool(self, keys: LockKeys, claim_id: str) -> None:
+        """Follow all keys of a pool for a claim that waits there."""
+        with self._mutex:
+            watch = self._watch(keys, of_pool=True)
+            watch.queue.wait(claim_id)
             next_id, due = self._next(watch)
         self._tell(next_id, due)
 
@@ -180,6 +187,17 @@ class Inbox:
 
     # --- called with the mutex held
 
+    def _watch(self, keys: LockKeys, *, of_pool: bool) -> _Watch:
+        watch = self._watches.get(keys.queue)
+        if watch is None or isinstance(watch.queue, PoolQueue) != of_pool:
+            if watch is not None:  # the name has another kind now
+                self._end(watch)
+            watch = self._watches[keys.queue] = _Watch(keys)
+            if of_pool:
+                watch.queue = PoolQueue(keys, self.turns)
+            self._send(self._create_request(watch))
+        return watch
+
     def _next(self, watch: _Watch) -> tuple[str | None, float | None]:
         """Return what to :meth:`_tell` the client about this queue."""
         claim_id, due = watch.queue.next(now_seconds())
@@ -202,9 +220,8 @@ class Inbox:
         watch.id = next(self._ids)
         self._by_id[watch.id] = watch
         known = messages()
-        create = known.WatchCreateRequest(
-            key=watch.keys.holder, range_end=watch.keys.left_end, watch_id=watch.id
-        )
+        end = watch.keys.queue_end if isinstance(watch.queue, PoolQueue) else watch.keys.left_end
+        create = known.WatchCreateRequest(key=watch.keys.holder, range_end=end, watch_id=watch.id)
         return known.WatchRequest(create_request=create)
 
     # --- the thread
@@ -284,6 +301,8 @@ class Inbox:
         claim_ids = claims_in(answer.kvs, watch.keys)
         held = any(kv.key == watch.keys.holder for kv in answer.kvs)
         with self._mutex:
+            if isinstance(watch.queue, PoolQueue):
+                watch.queue.kvs = {kv.key: kv for kv in answer.kvs}
             watch.queue.read(
                 answer.header.revision, held=held, claim_ids=claim_ids, now=now_seconds()
             )
@@ -297,7 +316,11 @@ class Inbox:
                 kv, ended = event.kv, event.type == DELETE
                 if kv.mod_revision <= queue.revision:
                     continue
-                if kv.key == holder:
+                if isinstance(queue, PoolQueue):
+                    queue.kvs[kv.key] = kv
+                    if ended:
+                        del queue.kvs[kv.key]
+                elif kv.key == holder:
                     if ended:
                         queue.freed(now_seconds())
                     elif kv.version == 1:
@@ -310,16 +333,6 @@ class Inbox:
             claim_id, due = self._next(watch)
         self._tell(claim_id, due)
 
-
-GRACE_SECONDS = 0.25
-"""How long the head of the queue has to take a free lock. After that it may be dead, and the next
-claim may take the lock.
-"""
-
-SUSPICION_SECONDS = 10.0
-"""How long nobody waits again for a claim that has let its turn pass. It may live, and have been
-slow.
-"""
 
 _MAX_LOGGED = 64
 """The number of events that are remembered, because answers may be older than the last events."""
@@ -499,3 +512,42 @@ class LockQueue:
             if claim_id not in self._suspects:
                 clients.add(claim_id.partition("/")[0])
         return None, None
+
+
+class PoolQueue(LockQueue):
+    """The same for a pool, all of whose keys are followed."""
+
+    def __init__(self, keys: LockKeys, turns: Turns) -> None:
+        super().__init__()
+        self.kvs: dict[bytes, Any] = {}
+        self._keys, self._turns = keys, turns
+        self._calls: dict[str, float] = {}
+        """The claims that were told to ask, with the local time at which they are told again."""
+
+    def wait(self, claim_id: str) -> None:
+        super().wait(claim_id)
+        if claim_id in self._calls:  # it has asked in vain, so the events are behind the server
+            self._calls[claim_id] = now_seconds() + GRACE_SECONDS / 10
+
+    def give_up(self, claim_id: str) -> None:
+        super().give_up(claim_id)
+        self._calls.pop(claim_id, None)
+
+    def next(self, now: float) -> tuple[str | None, float | None]:
+        if not (self.revision and self._ours):
+            return None, None
+        view, again_at = View(self._keys, self.kvs.values(), self.revision), None
+        for waiter, permits in view.queue:
+            if waiter.owner in self._ours and view.terms is not None:
+                may_go, is_pending = self._turns.may_go(
+                    view, waiter.owner, permits, view.terms.limit
+                )
+                again_at = now + GRACE_SECONDS / 4 if may_go or is_pending else again_at
+                if not may_go:
+                    break
+                if self._calls.get(waiter.owner, 0.0) <= now:
+                    self._calls[waiter.owner] = now + 4 * GRACE_SECONDS
+                    return waiter.owner, again_at
+                if self._calls[waiter.owner] - now > 3 * GRACE_SECONDS:
+                    break  # it asks just now. Later, its event loop may be blocked.
+        return None, again_at

@@ -22,7 +22,10 @@ from fencedlock.backends.etcd.connections import (
     Connections,
     alone,
 )
-from fencedlock.backends.etcd.messages import locks_prefix, messages
+from fencedlock.backends.etcd.messages import (
+    locks_prefix,
+    messages,
+)
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import COUNTED_SHARE, Claim, Hold
 from fencedlock.errors import BackendError, BackendUnavailableError
@@ -303,6 +306,7 @@ class EtcdTicket:
         "before",
         "maybe_lease",
         "number",
+        "permit",
         "place",
         "revision",
         "since",
@@ -318,6 +322,8 @@ class EtcdTicket:
         """True if a request that may grant the claim had no answer, and may still be executed."""
         self.number: int = 0
         """Names the key of its place in the queue. 0 while it needs none."""
+        self.permit: bytes = b""
+        """The key of its hold, if it claims a share of a pool."""
         self.place: int = 0
         """The ``create_revision`` of its place in the queue. 0 without one."""
         self.revision: int = 0
@@ -399,3 +405,17 @@ class Places:
             if ticket.number and ticket.withdrawals == withdrawals:
                 number, ticket.number = ticket.number, 0
                 self._free.append(number)
+
+
+MARK_SECONDS = 90 * 24 * 3600
+"""The least time, in seconds, for which the mark of a grant is kept, unless a release deletes it.
+
+By this mark the next holder knows that the hold was abandoned.
+"""
+
+
+TOMBSTONE_SECONDS = 24 * 3600
+"""The least time, in seconds, for which a claim that is over is remembered.
+
+It is remembered if one of its packets may still be under way.
+"""

@@ -7,9 +7,15 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
+from fencedlock.backends.etcd import pool
 from fencedlock.backends.etcd.connections import RANGE, TXN, LeaseGoneError
-from fencedlock.backends.etcd.inbox import GRACE_SECONDS
-from fencedlock.backends.etcd.leases import EtcdTicket, Lease, ticket_of
+from fencedlock.backends.etcd.leases import (
+    MARK_SECONDS,
+    TOMBSTONE_SECONDS,
+    EtcdTicket,
+    Lease,
+    ticket_of,
+)
 from fencedlock.backends.etcd.messages import (
     EQUAL,
     GREATER,
@@ -35,6 +41,7 @@ from fencedlock.backends.etcd.messages import (
     read_holder,
     read_place,
 )
+from fencedlock.backends.etcd.pool import GRACE_SECONDS
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
     RELEASED,
@@ -49,6 +56,7 @@ from fencedlock.core.backend import (
     Waiting,
 )
 from fencedlock.core.claims import KEPT, Claim, Hold
+from fencedlock.core.pools import KINDS, WRITE, refusal
 from fencedlock.errors import BackendUnavailableError
 from fencedlock.runtime.interrupts import make_mutex
 
@@ -67,17 +75,6 @@ BLIND_RECHECK_SECONDS = 1.0
 LOOK_SECONDS = 0.02
 """The interval at which a single try looks whether the waiters of a free lock take it."""
 
-MARK_SECONDS = 90 * 24 * 3600
-"""The least time, in seconds, for which the mark of a grant is kept, unless a release deletes it.
-
-By this mark the next holder knows that the hold was abandoned.
-"""
-
-TOMBSTONE_SECONDS = 24 * 3600
-"""The least time, in seconds, for which a claim that is over is remembered.
-
-It is remembered if one of its packets may still be under way.
-"""
 
 _MAX_LEASES = 3
 """The number of leases in a row that one question may find gone."""
@@ -90,7 +87,7 @@ class _GivenUpError(Exception):
 class EtcdLock:
     """Implements :class:`fencedlock.core.backend.BoundLock`."""
 
-    __slots__ = ("_transactions", "changing", "cluster", "keys", "last_grant", "name")
+    __slots__ = ("_transactions", "changing", "cluster", "idle", "keys", "last_grant", "name")
 
     def __init__(self, cluster: EtcdBackend, name: str, keys: LockKeys) -> None:
         self.name: str = name
@@ -102,6 +99,8 @@ class EtcdLock:
         """
         self.last_grant: int = 0
         """The revision of the last grant to a claim of this client."""
+        self.idle: pool.View | None = None
+        """What a pool of this name is like without holders, if it had no others of late."""
         self.cluster: EtcdBackend = cluster
         self._transactions = LockTransactions.of(keys)
 
@@ -116,6 +115,9 @@ class EtcdLock:
             try:
                 if claim.detached:
                     return self._attach(claim, give_up_at)
+                if claim.demand is not None:
+                    answer = pool.acquire(self, claim, join=join, give_up_at=give_up_at)
+                    return answer or self.waiting(now_seconds() + RECHECK_SECONDS)
                 return self._acquire(claim, join=join, give_up_at=give_up_at)
             except _GivenUpError:
                 return Gone()
@@ -126,7 +128,7 @@ class EtcdLock:
                 self.cluster.leases.renew(ticket_of(claim).lease, give_up_at - now_seconds())
         raise BackendUnavailableError("etcd has forgotten three leases in a row")
 
-    def _acquire(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimAnswer:
+    def _acquire(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimAnswer:  # noqa: C901
         cluster = self.cluster
         shared_id = cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
         ticket = self._ticket_with_lease(claim, give_up_at)
@@ -148,6 +150,8 @@ class EtcdLock:
                 claim, ticket, state.holder.create_revision, state.floors, abandoned=abandoned
             )
         claim.rival = "" if state.holder is None else claim_of_holder(state.holder.value)
+        if claim.rival in KINDS:
+            raise refusal(self.name, None, claim.rival, 0)
         if not join:
             return Busy(claim.rival)
         line, joined = answer.responses[1].response_range, answer.responses[2].response_txn
@@ -320,7 +324,7 @@ class EtcdLock:
         ticket.revision, ticket.since = revision, now_seconds()
         self.last_grant = max(self.last_grant, revision)
         self.cluster.inbox.give_up(self.keys, claim.id)
-        if not ticket.unanswered:
+        if not (ticket.unanswered or ticket.permit):
             self.cluster.places.give_back(ticket, 0)
         lease = ticket.lease
         return (
@@ -338,17 +342,11 @@ class EtcdLock:
         Return False if the hold is not ours any more. Raises BackendError.
         """
         known, ticket, (operation, depth, _) = messages(), ticket_of(hold), hold.tell()
-        value = holder_value(
-            ticket.before + operation,
-            hold.claim_id,
-            depth,
-            hold.owner.holder,
-            ticket.asked_ms,
-        )
+        key, value = self._key(ticket), _value_of(hold, operation, hold.claim_id, depth)
         request = known.TxnRequest(
             compare=self._may_write(ticket, value),
-            success=[put(self.keys.holder, value, lease.id)],
-            failure=[get(self.keys.holder)],
+            success=[put(key, value, lease.id)],
+            failure=[get(key)],
         )
         answer = self.cluster.connections.call(TXN, request, timeout_seconds)
         if not answer.succeeded:
@@ -363,15 +361,24 @@ class EtcdLock:
         ticket.written = max(ticket.written, operation)
         return True
 
+    def _key(self, ticket: EtcdTicket) -> bytes:
+        """Return the key that a grant makes."""
+        return ticket.permit or self.keys.holder
+
     def _may_write(self, ticket: EtcdTicket, value: bytes) -> list[Any]:
         """Return the conditions that the hold exists, and that this value is later than its own."""
-        is_later = messages().Compare(result=LESS, target=VALUE, key=self.keys.holder, value=value)
-        return [created_at(ticket.revision, self.keys.holder), is_later]
+        is_later = messages().Compare(result=LESS, target=VALUE, key=self._key(ticket), value=value)
+        return [created_at(ticket.revision, self._key(ticket)), is_later]
 
     def release_request(self, hold: Hold) -> Any:
         """Return the transaction that ends this hold, and no later one."""
         request = messages().TxnRequest.FromString(self._transactions.release)
-        request.compare[0].create_revision = ticket_of(hold).revision
+        ticket = ticket_of(hold)
+        request.compare[0].create_revision = ticket.revision
+        if ticket.permit:
+            request.compare[0].key = ticket.permit
+            request.success[0].CopyFrom(delete(ticket.permit))
+            request.success.extend([delete(self.keys.grant)] * (hold.permits == WRITE))
         return request
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
@@ -388,6 +395,8 @@ class EtcdLock:
             return request
 
         answer, sent = self._end_claim(hold.claim, make, timeout_seconds, attempts=attempts)
+        if ticket.permit and not ticket.unanswered:
+            self.cluster.places.give_back(ticket, 0)
         if answer.succeeded:
             return RELEASED
         # The grant writes the mark, and only a release of the hold deletes it. If the mark is still
@@ -405,13 +414,7 @@ class EtcdLock:
         seconds = hold.succession_seconds(now_seconds())
         lease_id = self.cluster.leases.exact_id(seconds, timeout_seconds)
         # No write of the hold that comes late has a greater number.
-        value = holder_value(
-            ticket.before + hold.operation + 1,
-            hold.successor,
-            hold.depth,
-            hold.owner.holder,
-            ticket.asked_ms,
-        )
+        value = _value_of(hold, hold.operation + 1, hold.successor, hold.depth)
         # The mark tells the next holder that the hold was abandoned.
         clean = [delete(keys.grant)] if hold.successor == KEPT else []
 
@@ -419,7 +422,7 @@ class EtcdLock:
             tombstone = [*self._leave(hold.claim, ticket.number), *marks] if marks else []
             return known.TxnRequest(
                 compare=self._may_write(ticket, value),
-                success=[put(keys.holder, value, lease_id), *clean, *tombstone],
+                success=[put(self._key(ticket), value, lease_id), *clean, *tombstone],
                 failure=[get(keys.grant, keys.holder_end), *tombstone],
             )
 
@@ -429,7 +432,7 @@ class EtcdLock:
         if answer.succeeded:
             return RELEASED
         state = LockState(answer.responses[0].response_range.kvs, keys)
-        if state.holder is not None and state.holder.value == value:
+        if ticket.permit or (state.holder is not None and state.holder.value == value):
             return RELEASED  # by an earlier copy of this request
         self.cluster.leases.end(lease_id, timeout_seconds)
         marked = state.grant is not None and state.grant.mod_revision == ticket.revision
@@ -496,18 +499,18 @@ class EtcdLock:
         clean = known.TxnRequest(
             # A mark that was there before the grant is that of an earlier hold, and stays.
             compare=[known.Compare(result=EQUAL, target=VERSION, key=keys.grant, version=1)],
-            success=[delete(keys.grant)],
+            success=[delete(keys.grant)] * (claim.demand is None or claim.demand.permits == WRITE),
         )
         compare = [
-            known.Compare(result=GREATER, target=VALUE, key=keys.holder, value=first),
-            known.Compare(result=LESS, target=VALUE, key=keys.holder, value=last),
+            known.Compare(result=GREATER, target=VALUE, key=self._key(ticket), value=first),
+            known.Compare(result=LESS, target=VALUE, key=self._key(ticket), value=last),
         ]
 
         def make(marks: list[Any]) -> Any:
             forget = [*leave, *marks]
             return known.TxnRequest(
                 compare=compare,
-                success=[delete(keys.holder), known.RequestOp(request_txn=clean), *forget],
+                success=[delete(self._key(ticket)), known.RequestOp(request_txn=clean), *forget],
                 failure=forget,
             )
 
@@ -569,7 +572,7 @@ class EtcdLock:
         look = messages().RangeRequest(key=keys.floor, range_end=keys.queue_end, **OLDEST_FIRST)
 
         def leases_of(answer: Any) -> set[int]:
-            return {kv.lease for kv in answer.kvs if kv.key == keys.holder or is_place(kv)}
+            return {kv.lease for kv in answer.kvs if kv.key == keys.holder or kv.key > keys.permits}
 
         def is_place(kv: Any) -> bool:
             return bool(kv.key.startswith(keys.queue))
@@ -577,6 +580,8 @@ class EtcdLock:
         answer, leases = self.cluster.connections.read_with_leases(look, leases_of, timeout_seconds)
         left = {lease_id: max(0.0, lease.TTL) for lease_id, lease in leases.items()}
         state = LockState(answer.kvs, keys)
+        if state.holder is not None and claim_of_holder(state.holder.value) in KINDS:
+            return pool.View(keys, answer.kvs, answer.header.revision, left).info(self.name)
         line = [kv for kv in answer.kvs if is_place(kv)]
         waiters = tuple(Waiter(*read_place(kv.value), left[kv.lease]) for kv in line)
         if state.holder is None:
@@ -604,8 +609,8 @@ class EtcdLock:
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
         give_up_at = now_seconds() + timeout_seconds
-        revision = self.revision_of(token, timeout_seconds)
-        return self._delete_made_at(revision, self.keys.holder, give_up_at - now_seconds())
+        key, revision = self.key_of(token, timeout_seconds)
+        return self._delete_made_at(revision, key, give_up_at - now_seconds())
 
     def _delete_made_at(self, revision: int, key: bytes, timeout_seconds: float) -> bool:
         """Delete a key that was made at this revision. Return False if it was gone already.
@@ -632,9 +637,28 @@ class EtcdLock:
             if call(TXN, request, give_up_at - now_seconds()).succeeded:
                 return
 
-    def revision_of(self, token: int, timeout_seconds: float) -> int:
-        """Return the ``create_revision`` of the holder's key for the hold with this token."""
-        kvs = self.cluster.connections.call(
-            RANGE, messages().RangeRequest(key=self.keys.floor), timeout_seconds
-        ).kvs
-        return FloorHistory.read(kvs[0] if kvs else None).revision_of(token)
+    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:
+        pool.set_limit(self, claim, adds, now_seconds() + timeout_seconds)
+
+    def key_of(self, token: int, timeout_seconds: float) -> tuple[bytes, int]:
+        """Return the key of the hold with this token, and its ``create_revision``.
+
+        If there is no such hold, the revision is 1, at which no key is made.
+        """
+        keys = self.keys
+        look = messages().RangeRequest(key=keys.floor, range_end=keys.queue)
+        kvs = self.cluster.connections.call(RANGE, look, timeout_seconds).kvs
+        revision = LockState(kvs, keys).floors.revision_of(token)
+        for kv in kvs:
+            is_lock = kv.key == keys.holder and claim_of_holder(kv.value) not in KINDS
+            if kv.create_revision == revision and (is_lock or kv.key > keys.permits):
+                return kv.key, revision
+        return keys.holder, 1
+
+
+def _value_of(hold: Hold, operation: int, owner: str, depth: int) -> bytes:
+    """Return the value of the key of a hold. That of a pool has its permits and its share."""
+    ticket, who = ticket_of(hold), hold.owner.holder
+    if ticket.permit:
+        depth, who = hold.permits, f"{hold.claim.shares[hold.token]} {who}"
+    return holder_value(ticket.before + operation, owner, depth, who, ticket.asked_ms)

@@ -40,6 +40,8 @@ class LockKeys:
     """Written by each claim that leaves the queue without the lock. Because of it, the places need
     not be watched.
     """
+    permits: bytes
+    """The prefix of the keys of the holders of a pool: see ``pool.py``."""
     queue: bytes
     """The prefix of the keys of the places. The value of such a key names the waiting claim. The
     place with the lowest ``create_revision`` is the next.
@@ -89,6 +91,7 @@ def lock_keys(namespace: str, name: str) -> LockKeys:
         own + b"grant",
         own + b"holder",
         own + b"left",
+        own + b"permits/",
         own + b"queue/",
         own + b"withdrawn/",
     )

@@ -461,6 +461,8 @@ class ConfirmedConnections(Connections):
         self._unconfirmed = (
             scripts.release.head.encode(),
             scripts.withdraw.head.encode(),
+            scripts.pool.release.head.encode(),
+            scripts.pool.withdraw.head.encode(),
         )
         """How the calls begin that give nobody a lease of which their client hears."""
         self._closing = scripts.leave.head.encode()

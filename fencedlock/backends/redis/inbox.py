@@ -15,6 +15,7 @@ from fencedlock.backends.redis.wire import NOT_NOW, Wire, limit_waiting
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Listener
 from fencedlock.core.claims import ThreadWaker
+from fencedlock.core.pools import Share
 from fencedlock.errors import BackendError, BackendUnavailableError
 from fencedlock.runtime.acquiring import Wakeup
 from fencedlock.runtime.interrupts import Event, make_mutex, raise_if_handlers, raised_by_handler
@@ -24,6 +25,7 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 
 _CHUNK_BYTES = 4096
 _MAX_UNREAD_BYTES = 65536
+_SHARE = re.compile(rb"\d{1,16}(,\d{1,10})*")
 _MESSAGE = re.compile(rb"\*3\r\n\$7\r\nmessage\r\n\$\d+\r\n[^\r]*\r\n\$\d+\r\n([^\r]*)\r\n")
 """Matches a whole message, and captures its content. redis-py's reader costs more than the rest of
 a hand-off.
@@ -497,10 +499,12 @@ class _Stream:
 
     def _deliver(self, message: bytes) -> None:
         words = message.split(b" ")
+        has_share = len(words) == 4 and _SHARE.fullmatch(words[3])
+        share = Share.read(words.pop().decode()) if has_share else None
         if len(words) == 3 and words[1].isdigit() and len(words[1]) <= _MAX_TOKEN_DIGITS:
             claim_id, token = words[0].decode(errors="replace"), int(words[1])
             if self._may_be_issued(token):
-                self._listener.notify(claim_id, token, words[2] == b"1")
+                self._listener.notify(claim_id, token, words[2] == b"1", share)
             else:
                 # The floor may have been raised, so the waiter asks the server.
                 self._listener.look_again(claim_id)

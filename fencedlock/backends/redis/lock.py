@@ -21,6 +21,7 @@ from fencedlock.core.backend import (
     Busy,
     ClaimAnswer,
     Gone,
+    Holder,
     LockInfo,
     NotOurs,
     ReleaseAnswer,
@@ -31,7 +32,12 @@ from fencedlock.core.backend import (
 )
 from fencedlock.core.checks import MAX_TTL_SECONDS
 from fencedlock.core.claims import COUNTED_SHARE, Claim, Hold
-from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
+from fencedlock.core.pools import Share, info_of, refusal
+from fencedlock.errors import (
+    BackendError,
+    BackendUnavailableError,
+    FencedLockError,
+)
 from fencedlock.runtime.interrupts import make_mutex
 
 
@@ -121,33 +127,38 @@ class RedisLock:
             floors.of(self.name, int(now_seconds() * 1e6)) if floors.of_lifted else floors.of_all
         )
         not_after = str(not_after_us)
-        arguments = server.acquire_arguments[
-            claim.owner.holder, claim.lease_seconds, mode, claim.fair
-        ]
+        holder, head = claim.owner.holder, self._scripts.acquire.head
+        if claim.demand is not None:
+            holder, head = _with_demand(claim), self._scripts.pool.acquire.head
+        arguments = server.acquire_arguments[holder, claim.lease_seconds, mode, claim.fair]
         if mode != "try":
             ticket: RedisTicket = claim.ticket
             if not ticket.place:
-                holder = server.holder_text(claim.owner.holder, claim.lease_seconds)
+                holder = server.holder_text(holder, claim.lease_seconds)
                 ticket.place = claim.detached or (
                     f"{claim_id} {whole_ms(claim.span_seconds)} {floor} {holder}"
                 )
             arguments += bulks(ticket.place)
         return (
-            f"{self._scripts.acquire.head}{self._keys}${len(claim_id)}\r\n{claim_id}\r\n"
+            f"{head}{self._keys}${len(claim_id)}\r\n{claim_id}\r\n"
             f"${len(floor)}\r\n{floor}\r\n${len(not_after)}\r\n{not_after}\r\n{arguments}"
         ).encode()
 
     def pack_renew(self, hold: Hold, not_after_us: int) -> bytes:
         """Return the packed call of renew.lua."""
         operation, depth, lease_seconds = hold.tell()
-        return self._scripts.renew.pack(
-            self._keys[: self._key_length],
+        script, keys, last = self._scripts.renew, self._keys[: self._key_length], [str(depth)]
+        if hold.claim.demand is not None:
+            pool, last = self._scripts.pool, [str(hold.permits), self._server.channels]
+            script, keys = (pool.shrink, self._keys) if hold.returned else (pool.renew, keys)
+        return script.pack(
+            keys,
             hold.claim_id,
             str(hold.granted),
             str(self._server.lease_ms(lease_seconds)),
             str(not_after_us),
             str(operation),
-            str(depth),
+            *last,
         )
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
@@ -165,8 +176,9 @@ class RedisLock:
         """Return the packed call of release.lua."""
         claim, token, server = hold.claim, str(hold.granted), self._server
         claim_id, not_after_us = hold.claim_id, claim.ticket.not_after_us
+        scripts = self._scripts if claim.demand is None else self._scripts.pool
         if hold.successor:
-            return self._scripts.leave.pack(
+            return scripts.leave.pack(
                 self._keys,
                 claim_id,
                 token,
@@ -180,7 +192,7 @@ class RedisLock:
             bulks(str(not_after_us), server.channels) if not_after_us else server.release_arguments
         )
         return (  # one f-string, as in pack_acquire
-            f"{self._scripts.release.head}{self._keys}${len(claim_id)}\r\n{claim_id}\r\n"
+            f"{scripts.release.head}{self._keys}${len(claim_id)}\r\n{claim_id}\r\n"
             f"${len(token)}\r\n{token}\r\n{arguments}"
         ).encode()
 
@@ -189,7 +201,8 @@ class RedisLock:
 
     def pack_withdraw(self, claim: Claim) -> bytes:
         """Return the packed call of withdraw.lua."""
-        return self._scripts.withdraw.pack(
+        scripts = self._scripts if claim.demand is None else self._scripts.pool
+        return scripts.withdraw.pack(
             self._keys,
             claim.id,
             str(claim.ticket.not_after_us),
@@ -200,11 +213,43 @@ class RedisLock:
     def force_release(self, token: int, timeout_seconds: float) -> bool:
         packed = self._scripts.force_release.pack(self._keys, str(token), self._server.channels)
         reply, sent = self._server.call(packed, timeout_seconds)
+        if reply == b"+pool\r\n":
+            script = self._scripts.pool.force_release
+            packed = script.pack(self._keys, str(token), self._server.channels)
+            reply, sent = self._server.call(packed, timeout_seconds)
         return reply == b"+forced\r\n" or sent > 1
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         packed = self._scripts.raise_floor.pack(self._keys, str(token))
         self._server.call(packed, timeout_seconds, attempts=2)
+
+    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:
+        server, script, how = self._server, self._scripts.pool.set_limit, "add" if adds else "set"
+        holder = server.holder_text(_with_demand(claim), 0)
+        for _ in range(MAX_LATE):
+            asked_at = now_seconds()
+            not_after = str(server.server_us(asked_at + timeout_seconds))
+            packed = script.pack(self._keys, claim.id, how, not_after, holder, server.channels)
+            if server.read_claim_answer(claim, server.call(packed, timeout_seconds)[0], asked_at):
+                return
+        raise clock_jumps()
+
+    def _inspect_pool(self, timeout_seconds: float) -> LockInfo:
+        packed = self._scripts.pool.inspect.pack(self._keys)
+        kind, limit, holds, line = self._server.connections.ask(packed, timeout_seconds)
+        holders = [
+            Holder(
+                owner.decode(),
+                who.decode(),
+                int(token),
+                left_us / 1e6,
+                since_us / 1e6,
+                int(permits),
+                Share.read(share.decode()).slots,
+            )
+            for owner, who, token, permits, share, left_us, since_us in holds
+        ]
+        return info_of(self.name, kind.decode(), limit, holders, _waiters(line, 2))
 
     def lift(self, claim: Claim, token: int, wanted: int, timeout_seconds: float) -> bool:
         """Give a hold another token. Return False if the claim has no hold with this one."""
@@ -217,11 +262,9 @@ class RedisLock:
         packed = self._scripts.inspect.pack(self._keys)
         reply = self._server.connections.ask(packed, timeout_seconds)
         try:
+            if len(reply) == 1:
+                return self._inspect_pool(timeout_seconds)
             owner, holder, token, count, remaining_ms, issued, ahead_us, line = reply
-            waiters = tuple(
-                Waiter(claim.decode(), _host_and_thread(text), left_ms / 1000)
-                for claim, left_ms, text in zip(line[::3], line[1::3], line[2::3], strict=True)
-            )
             return LockInfo(
                 name=self.name,
                 locked=bool(owner),
@@ -231,7 +274,7 @@ class RedisLock:
                 count=int(count),
                 remaining=remaining_ms / 1000,
                 issued=int(issued) if issued else None,
-                waiters=waiters,
+                waiters=_waiters(line, 1),
                 # A token is the server's time of its grant in µs, plus ahead_us.
                 held_since=(int(token) - int(ahead_us)) / 1e6 if token else None,
             )
@@ -255,6 +298,22 @@ def mode_of(claim: Claim, join: bool) -> str:
         return "try"
     ticket: RedisTicket = claim.ticket
     return ticket.joins if claim.issued is None else "beat"
+
+
+def _with_demand(claim: Claim) -> str:
+    assert claim.demand is not None
+    kind, value, permits = claim.demand
+    return f"{kind},{value},{permits} {claim.owner.holder}"
+
+
+def _waiters(line: list[Any], words: int) -> tuple[Waiter, ...]:
+    """Return the waiters that a script lists, whose holders have so many words before the host."""
+    return tuple(
+        [
+            Waiter(claim.decode(), text.decode().split(" ", words)[-1], left_ms / 1000)
+            for claim, left_ms, text in zip(line[::3], line[1::3], line[2::3], strict=True)
+        ]
+    )
 
 
 def _host_and_thread(holder: bytes) -> str:
@@ -539,6 +598,8 @@ class RedisServer(ServerTime):
             if kind == b"+granted":
                 now_us, token, lease_ms = int(words[1]), int(words[2]), int(words[3])
                 if lease_ms <= _MAX_TTL_MS and token <= MAX_TOKEN:
+                    if claim.demand is not None:
+                        claim.shares = {**claim.shares, token: Share.read(words[5].decode())}
                     self.learn_time(now_us, asked_at)
                     self.floors.saw(claim.bound.name, token, now_us, int(now_us - self.ahead_us))
                     return token, self._ends_at(asked_at, lease_ms), words[4] == b"1", False
@@ -556,8 +617,11 @@ class RedisServer(ServerTime):
             if kind == b"+late":
                 self.learn_time(int(words[1]), asked_at)
                 return None
+            terms = words[1].decode(), int(words[2])
         except (LookupError, ValueError) as error:
             raise self._nonsense(reply) from error
+        if kind == b"+refused":
+            raise refusal(claim.bound.name, claim.demand, *terms)
         raise self._nonsense(reply)
 
     def _inbox_of(self, claim: Claim) -> Inbox:

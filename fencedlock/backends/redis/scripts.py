@@ -6,7 +6,7 @@ import hashlib
 import math
 import re
 from collections.abc import Mapping
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from importlib import resources
 from typing import Any, Final
 from urllib.parse import unquote
@@ -37,7 +37,9 @@ class Script:
     It is called by its SHA-1. If the server has not loaded it, :func:`with_text` repeats the call.
     """
 
-    def __init__(self, name: str, arguments: int, constants: Mapping[str, int], keys: int) -> None:
+    def __init__(
+        self, name: str, arguments: int, constants: Mapping[str, object], keys: int
+    ) -> None:
         self.text: str = re.sub(r"@(\w+)@", lambda match: str(constants[match[1]]), _read(name))
         self._keys = keys
         self._arguments = arguments
@@ -130,6 +132,31 @@ class Scripts:
         self.inspect: Script = Script("inspect", 0, constants, keys)
         self.raise_floor: Script = Script("raise_floor", 1, constants, keys)
         self.list: Script = Script("list", 3, constants, keys=0)
+        self._constants, self._keys = constants, keys
+
+    @cached_property
+    def pool(self) -> PoolScripts:
+        """The scripts of pools, which most programs never need."""
+        return PoolScripts(self._constants, self._keys)
+
+
+class PoolScripts:
+    """The same for semaphores, read-write locks and elections. All are made of lua/pool.lua."""
+
+    def __init__(self, constants: Mapping[str, object], keys: int) -> None:
+        def script(operation: str, arguments: int, keys: int = keys) -> Script:
+            return Script("pool", arguments, {**constants, "operation": operation}, keys)
+
+        self.acquire: Script = script("acquire", 6)
+        self.renew: Script = script("renew", 7, keys=1)
+        self.shrink: Script = script("renew", 7)
+        """Renews a hold that has released some of its permits, and hands these on."""
+        self.leave: Script = script("release", 7)
+        self.release: Script = script("release", 4)
+        self.withdraw: Script = script("withdraw", 4)
+        self.force_release: Script = script("force_release", 2)
+        self.inspect: Script = script("inspect", 0)
+        self.set_limit: Script = script("set_limit", 5)
 
 
 _shared_scripts = lru_cache(maxsize=32)(Scripts)

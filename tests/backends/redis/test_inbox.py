@@ -307,7 +307,7 @@ class _Ears:
     def __init__(self) -> None:
         self.heard: list[tuple[object, ...]] = []
 
-    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(self, claim_id: str, token: int, abandoned: bool, share: object = None) -> None:  # noqa: ARG002
         self.heard.append((claim_id, token, abandoned))
 
     def look_again(self, claim_id: str) -> None:

@@ -545,7 +545,7 @@ def test_the_states_of_these_tests_take_the_fast_paths(twins: Twins, server: Red
         ("    return { ok = 'released' }\n  end\nend", "    return 'hand over'\n  end\nend"),
     )
 
-    @settings(many, max_examples=300, derandomize=True)
+    @settings(many, max_examples=900, derandomize=True)
     @given(st.one_of(states(), states(held=False)), acquire_arguments(), states(held=True))
     def count(state: dict[str, Any], arguments: list[Any], held: dict[str, Any]) -> None:
         answers = [twins.outcomes((marked_acquire, marked_acquire), state, arguments)[0][0]]

@@ -2,7 +2,7 @@
 --
 -- KEYS: see keys.lua
 -- ARGV: 1 token, 2 channels (see hand_off.lua)
--- Answers: forced | lost
+-- Answers: forced | lost | pool (pool.lua has to do it)
 -- The token makes it safe to repeat the call: a copy never takes the lock from the next holder.
 --@include keys
 --@include now
@@ -11,7 +11,7 @@
 --@include hand_off
 local was = read_lock()
 if was.left_ms == 0 or was.token ~= ARGV[1] then
-  return answer('lost')
+  return answer(was.kind and 'pool' or 'lost')
 end
 was.abandoned = '1'
 hand_off(was, ARGV[2])

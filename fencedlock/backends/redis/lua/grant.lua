@@ -28,9 +28,10 @@ end
 -- hold_abandoned  '1' if the hold before the present one ended without a release, else '0'
 -- abandoned       the same for the next hold
 -- more            see keys.lua
+-- kind            nil, unless the name is that of a pool (see pool.lua)
 local function read_lock()
-  local owner, token, holder, beat, abandoned, ahead, more =
-    unpack(call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'abandoned', 'ahead', 'more'))
+  local owner, token, holder, beat, abandoned, ahead, more, kind =
+    unpack(call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'abandoned', 'ahead', 'more', 'kind'))
   local left_ms, whole_ms = 0, 0
   if owner then
     left_ms, whole_ms = left_of_lease(token, holder, beat)
@@ -55,6 +56,7 @@ local function read_lock()
     hold_abandoned = abandoned,
     abandoned = owner and (owner == 'kept' and '0' or '1') or abandoned,
     more = more or nil,
+    kind = kind or nil,
   }
 end
 

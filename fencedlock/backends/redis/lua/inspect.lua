@@ -12,15 +12,10 @@
 --@include hand_off
 local was = read_lock()
 local holder, count = unpack(call('HMGET', lock, 'holder', 'count'))
-local line, found = {}, call('ZRANGE', queue, 0, MAX_PLACES, 'WITHSCORES')
-for at = 1, #found, 2 do
-  local claim, left_us, _, _, _, of_waiter = waiter(found[at], found[at + 1])
-  if claim and left_us > 0 then
-    table.insert(line, claim)
-    table.insert(line, math.ceil(left_us / 1000))
-    table.insert(line, of_waiter)
-  end
+if was.kind then
+  return { was.kind } -- pool.lua knows more
 end
+local line = living_waiters()
 if was.left_ms == 0 then
   return { '', '', '', '0', 0, was.token or '', string.format('%.0f', was.ahead_us), line }
 end

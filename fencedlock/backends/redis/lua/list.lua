@@ -12,8 +12,8 @@ local used = { found[1] }
 for _, key in ipairs(found[2]) do
   if string.sub(key, -1) == '}' then
     lock = key
-    local held = redis.pcall('HMGET', key, 'owner', 'token', 'holder', 'beat')
-    if held[1] and left_of_lease(held[2], held[3], held[4]) > 0 then
+    local held = redis.pcall('HMGET', key, 'owner', 'token', 'holder', 'beat', 'pool')
+    if held[1] and left_of_lease(held[2], held[3], held[4]) > 0 or held[5] and string.find(held[5], '^%d+ %d+ %d+ %S* %d* %d') then
       used[#used + 1] = key
     end
   elseif string.sub(key, -7) == '}:queue' then

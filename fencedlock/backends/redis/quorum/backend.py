@@ -75,7 +75,7 @@ class QuorumBackend(Backend):
 
     # --- messages: this is the Listener of the servers
 
-    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(self, claim_id: str, token: int, abandoned: bool, share: object = None) -> None:  # noqa: ARG002
         """Record that one server has granted the lock to a waiting claim."""
         with self._mutex:
             vote = self._votes.get(claim_id)

@@ -43,6 +43,7 @@ from fencedlock.core.backend import (
     ReleaseAnswer,
     Waiter,
     Waiting,
+    not_on_quorum,
 )
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendUnavailableError
@@ -509,6 +510,9 @@ class QuorumLock:
             return results.count(True) > len(results) // 2
 
         return any(self._at_all(force_release, timeout_seconds, have_most_ended_it))
+
+    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:  # noqa: ARG002
+        raise not_on_quorum("semaphore")
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         self._at_all(lambda lock: lock.raise_floor(token, timeout_seconds), timeout_seconds)

@@ -276,7 +276,7 @@ class Messages:
         self.look_again: Callable[[str], None] = listener.look_again
         self.maintain_by: Callable[[float], None] = listener.maintain_by
 
-    def notify(self, claim_id: str, token: int, abandoned: bool) -> None:
+    def notify(self, claim_id: str, token: int, abandoned: bool, share: object = None) -> None:  # noqa: ARG002
         """See :class:`fencedlock.core.backend.Listener`."""
         if self._node.counts():
             self._listener.notify(claim_id, token, abandoned)

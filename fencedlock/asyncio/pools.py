@@ -1,0 +1,230 @@
+"""Semaphore, RWLock and Election for tasks. ``fencedlock/pools.py`` explains them."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+
+from fencedlock.asyncio.locks import Answer, FairLock, Lock
+from fencedlock.asyncio.operations import Release
+from fencedlock.errors import BackendUnavailableError, FencedLockError, LockLostError
+from fencedlock.pools import (
+    ElectionBase,
+    Leader,
+    Part,
+    PermitBase,
+    Pool,
+    Reader,
+    SemaphoreBase,
+    TermBase,
+    Writer,
+    checked_interval,
+    token_of,
+    was_lost,
+)
+from fencedlock.runtime.owners import Owner, current_owner
+from fencedlock.token import FencingToken
+
+if TYPE_CHECKING:
+    from fencedlock.client import Client, LockOptions
+
+_R = TypeVar("_R")
+
+
+class _Statement(Part, Lock):
+    async def _begin(self) -> Self:
+        if not await self.acquire(timeout=self._timeout):
+            raise await self._in_thread(self._not_in_time, self._timeout)
+        return self
+
+    async def __aenter__(self) -> Self:  # type: ignore[override]
+        await self._begin()
+        self._entered()
+        return self
+
+
+class Permit(PermitBase, _Statement):
+    """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
+
+
+class Semaphore(SemaphoreBase[Permit]):
+    """:class:`fencedlock.Semaphore` for tasks. The two share the permits of their name."""
+
+    _handle_class = Permit
+
+    def acquire(
+        self, blocking: bool = True, timeout: float | None = None, *, n: int = 1
+    ) -> Coroutine[Any, Any, bool]:
+        """Take ``n`` permits, all or none. Await it. It returns False after ``timeout`` seconds."""
+        return self._take(self._for_acquire(blocking, timeout, n), n, current_owner())
+
+    async def _take(self, permit: Permit, n: int, caller: Owner) -> bool:
+        if not await permit.acquire(True, permit._timeout):
+            return False
+        self._taken.extend([(caller, permit)] * n)
+        return True
+
+    def release(self, n: int = 1) -> Awaitable[None]:
+        """Give back ``n`` permits. That begins at once. Await it to learn of LockLostError."""
+        whole, partly, more = self._to_release(n)
+        ends: list[Awaitable[None]] = [permit.release() for permit in whole]
+        if len(ends) == 1 and not (partly or more):
+            return ends[0]
+
+        def tell_server() -> None:
+            if more:
+                self._set_limit(more, adds=True)
+            for permit in partly:
+                self._shrink(permit)
+
+        async def finish() -> None:
+            await self._handle._in_thread(tell_server)
+            for end in ends:
+                await end
+
+        session = self._handle._session()
+        if session is None:
+            tell_server()
+            return Release.ended(None)
+        return asyncio.shield(session.start(finish()))
+
+    async def __aenter__(self) -> FencingToken:
+        permit = self.permit()
+        await self._take(permit, 1, current_owner())
+        return token_of(permit)
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        try:
+            await self.release()
+        except FencedLockError as ours:
+            if error is None:
+                raise
+            error.add_note(f"besides: {ours}")
+
+    async def set_limit(self, limit: int) -> None:
+        """Change the number of permits for everybody. Raises BackendError."""
+        await self._handle._in_thread(self._set_limit, limit)
+
+    async def limit(self) -> int:
+        """Return the number of permits. Raises BackendError."""
+        return (await self._handle._in_thread(self._limit_and_value))[0]
+
+    async def value(self) -> int:
+        """Return the number of free permits. Raises BackendError."""
+        return (await self._handle._in_thread(self._limit_and_value))[1]
+
+    def locked(self) -> Answer[bool]:
+        """Return whether no permit is free. Await it. Raises BackendError."""
+        return Answer(self._handle._in_thread(lambda: not self._limit_and_value()[1]))
+
+
+class BoundedSemaphore(Semaphore):
+    """A :class:`Semaphore` whose ``release`` raises ValueError if this object holds too few."""
+
+    _is_bounded = True
+
+
+class ReadLock(Reader, FairLock):
+    """The ``read`` of an :class:`RWLock`."""
+
+
+class WriteLock(Writer, FairLock):
+    """The ``write`` of an :class:`RWLock`."""
+
+
+class RWLock(Pool[ReadLock]):
+    """:class:`fencedlock.RWLock` for tasks: ``async with rw.read:``, ``async with rw.write:``."""
+
+    _handle_class = ReadLock
+
+    def __init__(
+        self, name: str, *, client: Client | None = None, **options: Unpack[LockOptions]
+    ) -> None:
+        super().__init__(name, client, options)
+        self.read: ReadLock = self._handle
+        self.write: WriteLock = WriteLock(name, client=client, **options)
+
+    async def downgrade(self) -> FencingToken:
+        """Become a reader: see :meth:`fencedlock.RWLock.downgrade`."""
+        self.write._raise_unless_single()
+        async with self.read:
+            await self.write.renew()
+            await self.write.release()
+            await self.read.acquire()
+        Writer._downgraded[self.read._owned()] = weakref.ref(self.read)
+        return self.read.token
+
+
+class Term(TermBase, _Statement):
+    """The time for which a candidate leads. Await it, or use it in ``async with``, to campaign."""
+
+    _election: Election | None = None
+
+    async def _begin(self) -> Self:
+        if self._election is not None:
+            await super()._begin()
+            self._election._term, self._election = self, None
+        return self
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self._begin().__await__()
+
+    def release(self, *, keep: float = 0.0) -> Release:
+        """Resign, unless that was done. Awaiting it raises LockLostError after a loss."""
+        return super().release(keep=keep) if self.owned() else Release.ended(None)
+
+
+class Election(ElectionBase[Term]):
+    """:class:`fencedlock.Election` for tasks."""
+
+    _handle_class = Term
+
+    def campaign(self, timeout: float | None = None) -> Term:
+        """Wait for the lead: ``async with election.campaign() as term:``, or await it.
+
+        That raises AcquireTimeoutError after ``timeout`` seconds.
+        """
+        term = self._new_term(timeout)
+        term._election = self
+        return term
+
+    async def run(self, function: Callable[[Term], Awaitable[_R]]) -> _R | None:
+        """Await the function once this candidate leads. Then resign, and return its result.
+
+        A loss cancels the function. The candidate campaigns again, through any outage, and calls it
+        again in its next term. :meth:`resign` cancels it too, and the result is None.
+        """
+        while True:
+            term = self.campaign()
+            try:
+                async with term.cancelling():
+                    result = await function(term)
+                if not was_lost(term):
+                    return result
+            except (LockLostError, BackendUnavailableError):
+                if term._is_reserved() and not was_lost(term):
+                    if term.lost.is_set():
+                        return None
+                    raise  # it is about another lock
+
+    async def resign(self) -> None:
+        """End this candidate's term now, if it has one, and set ``term.lost``."""
+        term = self._to_resign()
+        if term is not None:
+            await term.release()
+
+    async def leader(self) -> Leader | None:
+        """Return who leads, or None. Raises BackendError."""
+        return Leader.of(await self._handle.info())
+
+    async def observe(self, interval: float = 0.1) -> AsyncIterator[Leader | None]:
+        """Yield the leader and each change: see :meth:`fencedlock.Election.observe`."""
+        seconds, known = checked_interval(interval), object()
+        while True:
+            with suppress(BackendUnavailableError):
+                if (leader := await self.leader()) != known:
+                    yield (known := leader)
+            await asyncio.sleep(seconds)

@@ -1,0 +1,559 @@
+"""Semaphore, RWLock and Election for threads, and what those for tasks share with them.
+
+Each permit, reader, writer and term is a handle of ``locks.py`` whose claims carry a demand.
+"""
+
+from __future__ import annotations
+
+import operator
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVar, Unpack
+from urllib.parse import quote, unquote
+
+from fencedlock.clock import now_seconds
+from fencedlock.core.backend import LockInfo
+from fencedlock.core.checks import MAX_TTL_SECONDS, checked_seconds
+from fencedlock.core.claims import Claim, Hold
+from fencedlock.core.pools import READ, WRITE, Demand
+from fencedlock.errors import (
+    BackendUnavailableError,
+    ConfigurationError,
+    FencedLockError,
+    LockLostError,
+    NotOwnedError,
+    WouldDeadlockError,
+)
+from fencedlock.handle import Handle, SelfOwned
+from fencedlock.locks import FairLock, Lock
+from fencedlock.runtime.acquiring import Cancellation
+from fencedlock.runtime.client_state import HandleSettings
+from fencedlock.runtime.holding import lost_event, raise_if_lost, tell_depth
+from fencedlock.runtime.owners import Owner, current_owner, new_claim_id
+from fencedlock.runtime.process import become_own
+from fencedlock.token import FencingToken
+
+if TYPE_CHECKING:
+    from fencedlock.client import Client, LockOptions
+
+MAX_VALUE = 2**31
+MAX_AT_ONCE = 1000
+"""The most permits of one acquisition. Its grant lists their slots."""
+
+_R = TypeVar("_R")
+
+
+class Part(SelfOwned):
+    """A handle for one hold of a pool."""
+
+    _part = "permit"
+    _timeout: float = -1
+
+    def _another(self, demand: Demand, timeout: float | None = None, note: str = "") -> Self:
+        """Return a new handle with these settings. Others read ``note`` after its holder."""
+        old, made = self._settings, object.__new__(type(self))
+        made.__dict__.update(self.__dict__)
+        made._prepare()
+        made._settings = HandleSettings(
+            made, old.resource, old.lease_seconds, old.max_hold_seconds, True, demand
+        )
+        if timeout is not None:
+            made._timeout = max(0, timeout)  # as in threading.Semaphore
+        if note:
+            made._handle_owner.note = " " + quote(note, safe="/:[]=,@")
+        return made
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"can't pickle a {type(self).__name__}: pickle what it was made by")
+
+
+class PermitBase(Part):
+    """What a permit has besides the methods of a Lock."""
+
+    _demand = Demand("semaphore", 1, 1)
+
+    @property
+    def slots(self) -> tuple[int, ...]:
+        """The numbers of the permits, which were the lowest free ones. They begin at 0."""
+        hold = self._held()
+        return hold.claim.shares[hold.token].slots[: hold.permits]
+
+    @property
+    def slot(self) -> int:
+        """The number of the (first) permit. Nobody else has it while the lease is valid."""
+        return self.slots[0]
+
+    @property
+    def slot_token(self) -> FencingToken:
+        """The token of ``name#slot``. A fence refuses it after that of the slot's next holder."""
+        return FencingToken(f"{self.name}#{self.slot}", self._held().token)
+
+
+class _Statement(Part, Lock):
+    def __enter__(self) -> Self:  # type: ignore[override]
+        if not self._is_reserved() and not self.acquire(timeout=self._timeout):
+            raise self._not_in_time(self._timeout)
+        try:
+            self._entered()
+        except BaseException:  # as in NamedLock.__enter__
+            self.release()
+            raise
+        return self
+
+    def _is_reserved(self) -> bool:
+        return False
+
+
+class Permit(PermitBase, _Statement):
+    """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
+
+
+_Handle = TypeVar("_Handle", bound=Handle)
+_Permit = TypeVar("_Permit", bound=PermitBase)
+
+
+class Pool(Generic[_Handle]):
+    """A name, and a handle that has its client and its settings."""
+
+    _handle_class: type[_Handle]
+
+    def __init__(self, name: str, client: Client | None, options: LockOptions, **own: Any) -> None:
+        self._handle = self._handle_class(name, client=client, **options)
+        self._arguments = {**options, **own}
+        self.name: str = self._handle.name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        make: Any = type(self)
+        return partial(make, client=self._handle._client, **self._arguments), (self.name,)
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self
+
+    def __repr__(self) -> str:
+        return f"<{self._handle._package}.{type(self).__name__} {self.name!r}>"
+
+
+class SemaphoreBase(Pool[_Permit]):
+    """What the semaphores for threads and for tasks have in common."""
+
+    _is_bounded: ClassVar[bool] = False
+
+    def __init__(
+        self,
+        name: str,
+        value: int = 1,
+        *,
+        client: Client | None = None,
+        **options: Unpack[LockOptions],
+    ) -> None:
+        super().__init__(name, client, options, value=value)
+        self._one = Demand("semaphore", checked_count("value", value, 0, MAX_VALUE), 1)
+        self._known_limit = self._one.value
+        self._taken: list[tuple[Owner, _Permit]] = []
+        """An entry for each permit that ``acquire`` has taken, with the caller."""
+
+    def permit(self, n: int = 1, *, timeout: float | None = None) -> _Permit:
+        """Return a context manager for ``n`` permits: ``with semaphore.permit() as permit:``.
+
+        The statement raises AcquireTimeoutError after ``timeout`` seconds, and otherwise what
+        :meth:`acquire` raises. Any thread or task may end it. ``semaphore.release()`` does not.
+        """
+        one = self._one
+        demand = one if n == 1 else one._replace(permits=checked_count("n", n, 1, MAX_AT_ONCE))
+        return self._handle._another(demand, timeout)
+
+    def _for_acquire(self, blocking: bool, timeout: float | None, n: int) -> _Permit:
+        if not blocking and timeout is not None:
+            raise ValueError("can't specify timeout for non-blocking acquire")
+        if blocking is not True and blocking not in (0, 1):
+            raise TypeError(f"the first argument is blocking: write acquire(n={blocking!r})")
+        return self.permit(n, timeout=timeout if blocking else 0)
+
+    def _to_release(self, n: int) -> tuple[list[_Permit], list[_Permit], int]:
+        """Forget n permits. Return the handles to release, those that keep some, and the rest."""
+        caller, taken, whole, partly = current_owner(), self._taken, [], {}
+        n = n if n == 1 else checked_count("n", n, 1, MAX_VALUE)
+        with Hold.changing:
+            if n > len(taken) and self._is_bounded:
+                raise ValueError("Semaphore released too many times")
+            while n and taken:
+                place, n = len(taken) - 1, n - 1
+                while place and taken[place][0] is not caller:
+                    place -= 1
+                permit = taken.pop(place)[1]
+                hold = permit._settings.latest
+                if hold is not None and hold.permits > 1:
+                    hold.returned += 1
+                    hold.change_lease(hold.lease_seconds, now_seconds())  # a new operation
+                    partly[permit] = hold
+                else:
+                    partly.pop(permit, None)
+                    whole.append(permit)
+        return whole, list(partly), n
+
+    def _shrink(self, permit: _Permit) -> None:
+        """Tell the server that a hold has fewer permits. If it is away, a beat does."""
+        hold, state = permit._hold(), permit._settings.state
+        if hold is not None:
+            tell_depth(state, hold)
+            with suppress(NotOwnedError):  # another thread has released the rest
+                raise_if_lost(state, hold)
+
+    def _set_limit(self, count: int, adds: bool = False) -> None:
+        become_own()
+        settings, owner = self._handle._settings, current_owner()
+        state, bound = settings.state, settings.resource.bound
+        state.raise_if_closed()
+        claim = Claim(new_claim_id(state.client_id, owner.id), bound, owner, 0.0, True, False)
+        claim.demand = self._one._replace(permits=checked_count("limit", count, 0, MAX_VALUE))
+        bound.set_limit(claim, adds, state.backend.request_timeout_seconds)
+        self._known_limit = count + adds * self._known_limit
+
+    def _limit_and_value(self) -> tuple[int, int]:
+        info = self._handle._client.inspect(self.name)
+        limit = self._one.value if info.limit is None else info.limit
+        return limit, max(0, limit - sum(len(each.slots) for each in info.holders))
+
+    def __repr__(self) -> str:
+        bound = f"/{self._known_limit}" if self._is_bounded else ""
+        cls, value = (
+            f"{self._handle._package}.{type(self).__name__}",
+            self._known_limit - len(self._taken),
+        )
+        return f"<{cls} at {id(self):#x} {self.name!r}: value={value}{bound}>"
+
+
+class Semaphore(SemaphoreBase[Permit]):
+    """Lets ``value`` holders in at once, across all hosts, like ``threading.Semaphore``.
+
+    Each permit has a lease, so a crash gives it back. Waiters that can be reached are served in the
+    order in which they came. ``with semaphore as token:`` holds one permit. The other arguments are
+    those of :class:`RLock`, and callbacks receive the :class:`Permit`.
+
+    The first user of a name sets its limit on the server. A handle whose ``value`` is neither that
+    nor one of :meth:`set_limit` gets ConfigurationError when it acquires. So does a lock of this
+    name. Raises ConfigurationError, a ValueError, for a negative value, and on a quorum.
+    """
+
+    _handle_class = Permit
+
+    def acquire(
+        self,
+        blocking: bool = True,
+        timeout: float | None = None,
+        *,
+        n: int = 1,
+        cancel: Cancellation | None = None,
+    ) -> bool:
+        """Take ``n`` permits, all or none. Returns False after ``timeout`` seconds without them.
+
+        Nobody overtakes a waiter, however many it needs. Raises ConfigurationError if ``n`` is
+        above the limit, and otherwise what :meth:`Lock.acquire` raises.
+        """
+        return self._take(self._for_acquire(blocking, timeout, n), n, cancel)
+
+    def _take(self, permit: Permit, n: int, cancel: Cancellation | None) -> bool:
+        if not permit.acquire(True, permit._timeout, cancel=cancel):
+            return False
+        self._taken.extend([(current_owner(), permit)] * n)
+        return True
+
+    def release(self, n: int = 1) -> None:
+        """Give back ``n`` permits of this object: the caller's latest ones, or else the oldest.
+
+        If it has too few, the limit rises by the rest, for everybody and for good. That raises
+        BackendError if the server is away. Raises LockLostError if a lease had ended.
+        """
+        whole, partly, more = self._to_release(n)
+        errors = []
+        for permit in whole + partly:
+            try:
+                self._shrink(permit) if permit in partly else permit.release()
+            except FencedLockError as error:
+                errors.append(error)
+        if more:
+            self._set_limit(more, adds=True)
+        if errors:
+            raise errors.pop(0)
+
+    def __enter__(self) -> FencingToken:
+        permit = self.permit()
+        self._take(permit, 1, None)
+        return token_of(permit)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        try:
+            self.release()
+        except FencedLockError as ours:
+            if error is None:
+                raise
+            error.add_note(f"besides: {ours}")
+
+    def set_limit(self, limit: int) -> None:
+        """Change the number of permits for everybody. Holders keep theirs, and 0 stops new ones.
+
+        Raises BackendError if the server refuses or does not answer.
+        """
+        self._set_limit(limit)
+
+    @property
+    def limit(self) -> int:
+        """The number of permits. Asks the server, and may raise BackendError."""
+        return self._limit_and_value()[0]
+
+    @property
+    def value(self) -> int:
+        """The number of free permits. Asks the server, and may raise BackendError."""
+        return self._limit_and_value()[1]
+
+
+class BoundedSemaphore(Semaphore):
+    """A :class:`Semaphore` whose ``release`` raises ValueError if this object holds too few."""
+
+    _is_bounded = True
+
+
+def token_of(handle: Handle) -> FencingToken:
+    """Return the token of a handle's hold, which somebody else may have released by now."""
+    assert handle._settings.latest is not None
+    return handle._settings.latest.fencing_token
+
+
+def checked_count(what: str, count: int, least: int, most: int) -> int:
+    """Return a whole number. Raises ConfigurationError if it is not within these bounds."""
+    if not least <= operator.index(count) <= most:
+        raise ConfigurationError(f"{what} must be from {least} to {most}, not {count}")
+    return int(count)
+
+
+class Reader(Handle):
+    """The side of an RWLock that is shared."""
+
+    _part, _demand = "read", Demand("rwlock", 0, READ)
+
+
+class Writer(Handle):
+    """The side of an RWLock that is exclusive."""
+
+    _part, _demand = "write", Demand("rwlock", 0, WRITE)
+    _downgraded: ClassVar[weakref.WeakKeyDictionary[Hold, Any]] = weakref.WeakKeyDictionary()
+    """The holds that a downgrade has made, each with a weak reference to its reader."""
+
+    def _read_hold(self) -> Hold | None:
+        """Return the caller's hold as a reader, if it does not write too."""
+        readers = self._settings.state.resources.get((self.name, "read"))
+        return None if self._hold() or readers is None else readers.holds.get(self._owner().id)
+
+    def _raise_unless_single(self) -> None:
+        if self._owned("cannot downgrade un-acquired lock").depth > 1:
+            raise ConfigurationError(
+                f"can't downgrade {self.name!r}: release its inner levels first"
+            )
+
+    if not TYPE_CHECKING:
+
+        def acquire(self, *args: Any, **kwargs: Any) -> Any:
+            if self._read_hold() is not None:
+                raise WouldDeadlockError(
+                    f"a reader of {self.name!r} can't become its writer, because two that tried "
+                    "would deadlock: release the read lock first, or take the write lock first",
+                    lock=self.name,
+                )
+            return super().acquire(*args, **kwargs)
+
+        def release(self, *, keep: float = 0.0) -> Any:
+            hold = self._read_hold()
+            reader = self._downgraded.pop(hold)() if hold in self._downgraded else None
+            return (reader or super()).release(keep=keep)
+
+
+class ReadLock(Reader, FairLock):
+    """The ``read`` of an :class:`RWLock`."""
+
+
+class WriteLock(Writer, FairLock):
+    """The ``write`` of an :class:`RWLock`."""
+
+
+class RWLock(Pool[ReadLock]):
+    """Lets in any number of readers or one writer: ``with rw.read:``, ``with rw.write as token:``.
+
+    ``read`` and ``write`` are reentrant, and have the methods of :class:`RLock` except ``detach``
+    and ``keep``. Their ``abandoned`` tells of the last writer. Waiters are served in the order in
+    which they came, readers together up to the next writer, so neither side starves. A writer may
+    also read. A reader that asks to write gets WouldDeadlockError at once.
+
+    The arguments are those of :class:`RLock`. Raises ConfigurationError on a quorum.
+    """
+
+    _handle_class = ReadLock
+
+    def __init__(
+        self, name: str, *, client: Client | None = None, **options: Unpack[LockOptions]
+    ) -> None:
+        super().__init__(name, client, options)
+        self.read: ReadLock = self._handle
+        self.write: WriteLock = WriteLock(name, client=client, **options)
+
+    def downgrade(self) -> FencingToken:
+        """Become a reader, with no other writer in between, and return the new token.
+
+        ``read.release()`` ends that, or the end of the ``with rw.write:`` around this call. Raises
+        NotOwnedError, ConfigurationError in a nested hold, and LockLostError.
+        """
+        self.write._raise_unless_single()
+        with self.read:
+            self.write.renew()  # so it was still held when the reader was granted
+            self.write.release()
+            self.read.acquire()
+        Writer._downgraded[self.read._owned()] = weakref.ref(self.read)
+        return self.read.token
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """Who leads an :class:`Election`."""
+
+    candidate: str
+    """What it calls itself. Without that, the same as ``holder``."""
+    holder: str
+    """Its host, process and thread."""
+    token: FencingToken
+
+    @classmethod
+    def of(cls, info: LockInfo) -> Leader | None:
+        """Return the leader of an election in this state, or None."""
+        if info.holder is None or info.token is None:
+            return None
+        holder, _, candidate = info.holder.partition(" ")
+        return cls(unquote(candidate) or holder, holder, FencingToken(info.name, info.token))
+
+
+class TermBase(Part):
+    """What the terms of threads and of tasks have in common."""
+
+    _demand = Demand("election", 0, WRITE)
+
+    def _is_reserved(self) -> bool:
+        return self._settings.latest is not None
+
+
+class Term(TermBase, _Statement):
+    """The time for which a candidate leads, with ``token``, ``lost`` and the rest of a Lock."""
+
+    def release(self, *, keep: float = 0.0) -> None:
+        """Resign, unless that was done. Raises LockLostError if the lease had ended before."""
+        with suppress(NotOwnedError):
+            super().release(keep=keep)
+
+
+_Term = TypeVar("_Term", bound=TermBase)
+
+
+class ElectionBase(Pool[_Term]):
+    """What the elections for threads and for tasks have in common."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        candidate: str = "",
+        client: Client | None = None,
+        **options: Unpack[LockOptions],
+    ) -> None:
+        super().__init__(name, client, options, candidate=candidate)
+        if not isinstance(candidate, str):
+            raise TypeError(f"a candidate is a str, not {type(candidate).__name__}")
+        self.candidate: str = candidate
+        self._term: _Term | None = None
+
+    def _new_term(self, timeout: float | None) -> _Term:
+        return self._handle._another(TermBase._demand, timeout, self.candidate)
+
+    def _to_resign(self) -> _Term | None:
+        """Return the present term, after telling whoever works in it that it ends."""
+        term = self._term
+        if term is None or (hold := term._hold()) is None:
+            return None
+        lost_event(hold).set()
+        return term
+
+
+def was_lost(term: TermBase | None) -> bool:
+    """Return True if the term has ended without a resignation."""
+    hold = None if term is None else term._settings.latest
+    return hold is not None and hold.reason != ""
+
+
+def checked_interval(interval: float) -> float:
+    """Return the seconds between two looks of an observer. Raises ConfigurationError."""
+    return checked_seconds("interval", interval, 0.001, MAX_TTL_SECONDS)
+
+
+class Election(ElectionBase[Term]):
+    """Makes one of several instances the leader, in the order in which they came.
+
+    Each term has a fencing token. ``candidate`` is what the others learn of this one, such as its
+    address. The other arguments are those of :class:`RLock`, and callbacks receive the
+    :class:`Term`. Raises ConfigurationError on a quorum. The names are those of etcd's Go client.
+    """
+
+    _handle_class = Term
+
+    def campaign(self, timeout: float | None = None, *, cancel: Cancellation | None = None) -> Term:
+        """Wait until this candidate leads. ``with election.campaign() as term:`` also resigns.
+
+        Raises AcquireTimeoutError after ``timeout`` seconds, and what :meth:`Lock.acquire` raises.
+        """
+        term = self._new_term(timeout)
+        if not term.acquire(timeout=term._timeout, cancel=cancel):
+            raise term._not_in_time(term._timeout)
+        self._term = term
+        return term
+
+    def run(self, function: Callable[[Term], _R], *, cancel: Cancellation | None = None) -> _R:
+        """Call the function once this candidate leads. Then resign, and return its result.
+
+        The function has to return when ``term.lost`` is set. After a loss the candidate campaigns
+        again, through any outage, and the function is called again in its next term.
+        """
+        while True:
+            term = None
+            try:
+                with self.campaign(cancel=cancel) as term:
+                    result = function(term)
+                if not was_lost(term):
+                    return result
+            except (LockLostError, BackendUnavailableError):
+                if term is not None and not was_lost(term):
+                    raise  # it is about another lock
+
+    def resign(self) -> None:
+        """End this candidate's term now, if it has one, and set ``term.lost``."""
+        term = self._to_resign()
+        if term is not None:
+            term.release()
+
+    def leader(self) -> Leader | None:
+        """Return who leads, or None. Raises BackendError."""
+        return Leader.of(self._handle.info())
+
+    def observe(self, interval: float = 0.1) -> Iterator[Leader | None]:
+        """Yield the leader, and then each other one, or None for a vacancy.
+
+        It asks the server every ``interval`` seconds, so it may miss what lasts for less. While the
+        server is away, it yields nothing.
+        """
+        seconds, known = checked_interval(interval), object()
+        while True:
+            with suppress(BackendUnavailableError):
+                if (leader := self.leader()) != known:
+                    yield (known := leader)
+            time.sleep(seconds)

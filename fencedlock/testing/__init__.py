@@ -1,0 +1,138 @@
+"""Tools for tests: of code that uses locks, and of suites that run on many workers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from fencedlock.client import Client
+from fencedlock.clock import Deadline
+from fencedlock.connecting import default_client
+from fencedlock.core.backend import Renewed
+from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent
+from fencedlock.errors import ConfigurationError, NotOwnedError
+from fencedlock.handle import Handle
+from fencedlock.runtime.client_state import ClientState, holds_named
+from fencedlock.runtime.holding import beat_answered, beat_failed, report_lost
+from fencedlock.token import FencingToken
+
+__all__ = ["at_risk", "hold_elsewhere", "lose", "one_of", "shared_fixture"]
+
+WAIT_SECONDS = 10.0
+"""How long these tools wait for callbacks, and for a lock."""
+
+
+def lose(lock: Any) -> None:
+    """End the lease of a held lock now, as an outage or an operator could. Any thread may call it.
+
+    ``lock`` is a lock, a permit or a term. A name, or a semaphore, means all its holds in this
+    process. Afterwards the lock is free, ``lost`` is set, and ``on_lost`` has returned or waits for
+    its event loop. Raises NotOwnedError if nothing is held.
+    """
+    for state, hold in _holds(lock):
+        report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+        hold.bound.force_release(hold.granted, state.backend.request_timeout_seconds)
+        _wait_for_callbacks(state, hold)
+
+
+@contextmanager
+def at_risk(lock: Any) -> Iterator[None]:
+    """Let a held lock get no beats in the body of a ``with`` statement.
+
+    ``on_at_risk`` is called before the body, and ``on_safe`` after it. See :func:`lose`.
+    """
+    holds = _holds(lock)
+    for state, hold in holds:
+        state.heartbeat.discard(hold)
+        beat_failed(state, hold)
+        _wait_for_callbacks(state, hold)
+    try:
+        yield
+    finally:
+        for state, hold in holds:
+            beat_answered(state, hold, Renewed(hold.deadline), hold.operation)
+            state.heartbeat.add(hold, 0.0)
+            _wait_for_callbacks(state, hold)
+
+
+@contextmanager
+def hold_elsewhere(name: str, *, client: Client | None = None) -> Iterator[FencingToken]:
+    """Have another owner hold this lock in the body of a ``with`` statement, which gets its token.
+
+    Raises AcquireTimeoutError if the lock is not free within 10 s.
+    """
+    lock = (client or default_client()).Lock(name)
+    # It is no hold of this process for assert_held() and lose().
+    lock._settings.resource = lock._client._table.resource(name, "elsewhere")
+    with lock.within(WAIT_SECONDS) as token:
+        yield token
+
+
+def _holds(lock: Any) -> list[tuple[ClientState, Hold]]:
+    name = lock if isinstance(lock, str) else lock.name
+    found = [each for each in holds_named(name) if each[1].wants_beats()]
+    if isinstance(lock, Handle):
+        own, resource = lock._hold(), lock._settings.resource
+        found = [(of, hold) for of, hold in found if of is resource and own in (hold, None)]
+    if not found:
+        raise NotOwnedError(f"nobody in this process holds lock {name!r}", lock=name)
+    return [(resource.state, hold) for resource, hold in found]
+
+
+def _wait_for_callbacks(state: ClientState, hold: Hold) -> None:
+    if hold.claim.loop is None:
+        state.calls.wait(Deadline(WAIT_SECONDS))
+
+
+def shared_fixture(
+    function: Callable[..., Any] | None = None,
+    *,
+    name: str | None = None,
+    autouse: bool = False,
+    pickle: bool = False,
+    scope: str = "session",
+) -> Any:
+    """Make a fixture of pytest that is set up once in a run, by the first worker that needs it.
+
+    The others get its value, or fail with its traceback. It is taken down by the same worker, after
+    the last test of all workers. If that worker dies, it is set up anew. An ``async`` function runs
+    in an event loop of its own.
+
+    The value is stored on the lock server, as JSON. With ``pickle`` it may be any object: use that
+    only if you trust all who can write to the server. The only ``scope`` is the session.
+    """
+    import pytest
+
+    if scope != "session":
+        raise ConfigurationError(f"a shared fixture lasts for the session, not for a {scope}")
+    if function is None:
+        return lambda function: shared_fixture(function, name=name, autouse=autouse, pickle=pickle)
+    from fencedlock.testing.run import Run
+
+    def share(request: pytest.FixtureRequest) -> Any:
+        return Run.of(request.config).shared(request, function, pickles=pickle)
+
+    Run.has_shared_fixtures, share.__doc__ = True, function.__doc__
+    return pytest.fixture(share, scope="session", name=name or function.__name__, autouse=autouse)
+
+
+def one_of(name: str, choices: Sequence[Any], *, timeout: float | None = None) -> Any:
+    """Return a fixture whose value is a choice that no other test has, on any worker or host.
+
+    Write ``browser = one_of("browser", [9222, 9223])`` in ``conftest.py``. A test waits for it as
+    for the resources of its mark, and fails after ``timeout`` seconds.
+    """
+    import pytest
+
+    from fencedlock.testing.run import Need, Run
+
+    if isinstance(choices, str) or not isinstance(choices, Sequence) or not choices:
+        raise ConfigurationError(f"one_of needs a list of choices, not {choices!r:.80}")
+    need = Need.permit(name, len(choices), timeout)
+
+    def choose(request: pytest.FixtureRequest) -> Any:
+        return choices[Run.of(request.config).take(need, request.node.nodeid).slot]
+
+    choose.__doc__, vars(choose)["fencedlock_need"] = f"A {name} that no other test has.", need
+    return pytest.fixture(choose)

@@ -1,0 +1,120 @@
+"""The hooks and fixtures for pytest. ``run.py`` does the work.
+
+This file is installed as the module ``pytest_fencedlock``, because pytest loads it in every project
+of the environment. An import of fencedlock at that time would precede gevent's patches.
+"""
+
+from __future__ import annotations
+
+import sys
+import uuid
+from collections.abc import Generator, Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from fencedlock.client import Client
+    from fencedlock.testing.run import Run
+
+
+def _run(config: pytest.Config) -> Run:
+    from fencedlock.testing.run import Run
+
+    return Run.of(config)
+
+
+def _is_used() -> bool:
+    return "fencedlock.testing.run" in sys.modules
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the options."""
+    add = parser.getgroup("fencedlock").addoption
+    add(
+        "--fencedlock-url",
+        metavar="URL",
+        default="embedded://",
+        help="the lock server (default: one that is started for this host)",
+    )
+    add("--fencedlock-run-id", metavar="ID", help="runs with one id share their shared fixtures")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Declare the mark, and name the run. xdist passes the options to its workers."""
+    config.addinivalue_line(
+        "markers",
+        "fencedlock(*names, shared=(), permits={}, timeout=None): take turns for these resources",
+    )
+    given = getattr(config, "workerinput", {}).get("testrunuid")
+    config.option.fencedlock_run_id = config.option.fencedlock_run_id or given or uuid.uuid4().hex
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Count as a worker of the run, before xdist gives anybody a test."""
+    if _is_used() and session.items and not session.config.option.collectonly:
+        _run(session.config).join()
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Hold the resources of a test. Time limits and durations begin after the wait."""
+    if not (_is_used() or item.get_closest_marker("fencedlock")):
+        return (yield)
+    run = _run(item.config)
+    try:
+        run.before(item)
+        return (yield)
+    finally:
+        run.release()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Fail a test that did not get its resources."""
+    if _is_used():
+        _run(item.config).set_up(item)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
+    """Fail a test that has lost a resource."""
+    result = yield
+    if _is_used():
+        for held in _run(item.config).held.values():
+            held.ensure_held()
+    return result
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Leave the run."""
+    if _is_used():
+        _run(session.config).close()
+
+
+@pytest.fixture(scope="session")
+def fencedlock_url(pytestconfig: pytest.Config) -> str:
+    """The URL of the lock server. All who connect to it share their locks."""
+    return str(pytestconfig.option.fencedlock_url)
+
+
+@pytest.fixture(scope="session")
+def fencedlock_run_id(pytestconfig: pytest.Config) -> str:
+    """A text that all workers of this run have, and no other run."""
+    return str(pytestconfig.option.fencedlock_run_id)
+
+
+@pytest.fixture(scope="session")
+def fencedlock_namespace() -> str:
+    """The namespace of ``fencedlock_client``: this worker's own. Override it to share one."""
+    return f"test-{uuid.uuid4().hex}"
+
+
+@pytest.fixture(scope="session")
+def fencedlock_client(fencedlock_url: str, fencedlock_namespace: str) -> Iterator[Client]:
+    """A client of the lock server, which is also the default client."""
+    from fencedlock.connecting import configure
+
+    with configure(fencedlock_url, namespace=fencedlock_namespace) as client:
+        yield client

@@ -1,0 +1,287 @@
+"""What one process of a pytest run holds: the resources of its test, and its shared fixtures.
+
+The value of a shared fixture is the note of a hold of its maker. So it needs no other storage, and
+it is gone when its maker is.
+"""
+
+from __future__ import annotations
+
+import base64
+import faulthandler
+import inspect
+import json
+import pickle
+import time
+import traceback
+from collections.abc import Callable, Generator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from functools import cached_property, partial
+from typing import Any, ClassVar, NamedTuple
+
+import pytest
+
+from fencedlock.client import Client
+from fencedlock.connecting import connect
+from fencedlock.core.backend import LockInfo
+from fencedlock.core.pools import Demand
+from fencedlock.errors import ConfigurationError, FencedLockError
+from fencedlock.pools import MAX_VALUE, Leader, Permit, Reader, Writer, checked_count
+from fencedlock.runtime.takeover import take_over
+
+LOOK_SECONDS = 0.05
+"""The interval at which the maker of a fixture looks whether the others are done."""
+
+MAX_VALUE_CHARACTERS = 100_000
+
+_SHARED, _ALONE = Reader._demand, Writer._demand
+
+
+class Need(NamedTuple):
+    """What a test has to hold. All tests take their needs in the order of the names."""
+
+    name: str
+    demand: Demand
+    timeout: float | None
+
+    @classmethod
+    def permit(cls, name: str, count: int, timeout: float | None) -> Need:
+        """Return the need for one of so many. The number is in the name, so that it may change."""
+        demand = Demand("semaphore", checked_count("permits", count, 1, MAX_VALUE), 1)
+        return cls(f"{name} (1 of {count})", demand, timeout)
+
+
+def fencedlock(
+    *names: str, shared: Any = (), permits: Any = None, timeout: Any = None
+) -> list[Need]:
+    """Return the needs of the mark with these arguments."""
+    readers = [shared] if isinstance(shared, str) else names if shared is True else shared or ()
+    counts = permits if isinstance(permits, Mapping) else dict.fromkeys(names, permits)
+    counts = {} if permits is None else counts
+    every = [*names, *readers, *counts]
+    if not every or not all(isinstance(name, str) for name in every):
+        raise ConfigurationError("name the resources: @pytest.mark.fencedlock('db', 'gpu')")
+    return [
+        *(
+            Need(name, _SHARED if name in (*readers, *counts) else _ALONE, timeout)
+            for name in every
+        ),
+        *(Need.permit(name, count, timeout) for name, count in counts.items()),
+    ]
+
+
+class Run:
+    """One worker's part of a run."""
+
+    has_shared_fixtures: ClassVar[bool] = False
+    _key: ClassVar[pytest.StashKey[Run]] = pytest.StashKey()
+
+    @classmethod
+    def of(cls, config: pytest.Config) -> Run:
+        """Return the run with this configuration."""
+        return config.stash.get(cls._key, None) or config.stash.setdefault(cls._key, cls(config))
+
+    def __init__(self, config: pytest.Config) -> None:
+        if not hasattr(config.option, "fencedlock_url"):
+            raise pytest.UsageError("the plugin of fencedlock is not loaded: pass -p fencedlock")
+        self.held: dict[str, Permit] = {}
+        self._config = config
+        self._prefix = f"runs/{config.option.fencedlock_run_id}"
+        self._handles: dict[str, Permit] = {}
+        self._item: pytest.Item | None = None
+        self._failure = ""
+        self._presence: Permit | None = None
+        self._borrowed: dict[str, tuple[int, Any]] = {}
+        """The shared fixtures of other workers, with the maker's token and our request."""
+
+    @cached_property
+    def _client(self) -> Client:
+        return connect(self._config.option.fencedlock_url, namespace="fencedlock-pytest")
+
+    def _hold(
+        self, name: str, demand: Demand, timeout: float | None = None, note: str = ""
+    ) -> Permit:
+        if name not in self._handles:
+            self._handles[name] = Permit(name, client=self._client)
+        hold = self._handles[name]._another(demand, timeout, note)
+        if not hold.acquire(timeout=hold._timeout):
+            raise hold._not_in_time(hold._timeout)
+        return hold
+
+    def _living(self, name: str) -> LockInfo:
+        """Return the state of a name, without the holders on this host that have died."""
+        table = self._client._table
+        take_over(table, table.backend.bind_lock(name))
+        return self._client.inspect(name)
+
+    def join(self) -> None:
+        """Keep all shared fixtures of the run alive, until this worker has had its last test."""
+        if self.has_shared_fixtures:
+            with suppress(FencedLockError):  # the tests that need the server tell what is wrong
+                self._presence = self._hold(self._prefix, _SHARED)
+
+    def close(self) -> None:
+        """Release everything."""
+        if "_client" in vars(self):
+            self._client.close()
+
+    # --- the resources of a test
+
+    def before(self, item: pytest.Item) -> None:
+        """Wait for what the test needs. An error is kept for :meth:`set_up`."""
+        self._item, self._failure = item, ""
+        if item.get_closest_marker("skip"):
+            return
+        fixtures = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {})
+        needs = [
+            getattr(each.func, "fencedlock_need", None) for of in fixtures.values() for each in of
+        ]
+        try:
+            for mark in item.iter_markers("fencedlock"):
+                needs += fencedlock(*mark.args, **mark.kwargs)
+            # Of two needs for one name, the exclusive one comes first, and counts.
+            for need in sorted(filter(None, needs), key=lambda need: need[:2]):
+                self.take(need, item.nodeid)
+        except (FencedLockError, TypeError, ValueError) as error:
+            self._failure = f"this test did not get its resources: {error}"
+
+    def take(self, need: Need, test: str) -> Permit:
+        """Hold this until the end of the test."""
+        if need.name not in self.held:
+            self.held[need.name] = self._hold(*need, note=test[:200])
+        return self.held[need.name]
+
+    def set_up(self, item: pytest.Item) -> None:
+        """Fail if the test lacks a resource. Forget its shared fixtures whose makers have died."""
+        if self._item is None or (self._failure and getattr(item, "execution_count", 1) > 1):
+            self.before(item)  # it is run again
+        if self._failure:
+            pytest.fail(self._failure, pytrace=False)
+        for name, (token, request) in self._borrowed.copy().items():
+            is_used = request.fixturename in getattr(item, "fixturenames", ())
+            if is_used and self._living(name).token != token:
+                request._fixturedef.finish(request)
+
+    def release(self) -> None:
+        """Release the resources of the test."""
+        self._item = None
+        while self.held:
+            _release(self.held.popitem()[1])
+
+    # --- shared fixtures
+
+    def shared(self, request: Any, function: Callable[..., Any], *, pickles: bool) -> Any:
+        """Return the value of a shared fixture, after making it if nobody has."""
+        if hasattr(request, "param"):
+            pytest.fail("a shared fixture has no parameters: write one for each", pytrace=False)
+        name = f"{self._prefix}/{request._fixturedef.baseid}::{request.fixturename}"
+        with ExitStack() as turn:
+            turn.callback(_release, self._hold(f"{name} (turn)", _ALONE))
+            maker = Leader.of(self._living(name))
+            if maker is None:
+                note = self._make(name, request, function, pickles)
+            else:
+                note, use = maker.candidate, self._hold(f"{name} {maker.token}", _SHARED)
+                self._borrowed[name] = int(maker.token), request
+                request.addfinalizer(partial(self._borrowed.pop, name, None))
+                request.addfinalizer(partial(_release, use))
+        outcome, _, text = note.partition(" ")
+        if outcome == "skipped":
+            pytest.skip(text)
+        if outcome == "failed":
+            pytest.fail(f"the set-up of {request.fixturename!r} failed:\n{text}", pytrace=False)
+        return pickle.loads(base64.b64decode(text)) if pickles else json.loads(text)  # noqa: S301
+
+    def _make(self, name: str, request: Any, function: Callable[..., Any], pickles: bool) -> str:
+        teardown = ExitStack()
+        try:
+            parameters = inspect.signature(function).parameters.values()
+            wanted = [each.name for each in parameters if each.default is each.empty]
+            arguments = {
+                each: request if each == "request" else request.getfixturevalue(each)
+                for each in wanted
+            }
+            note = "made " + _written(
+                teardown.enter_context(_fixture(function, arguments)), pickles
+            )
+        except pytest.skip.Exception as skipped:
+            note = f"skipped {skipped.msg}"
+        except (Exception, pytest.fail.Exception):
+            note = f"failed {traceback.format_exc()[-MAX_VALUE_CHARACTERS:]}"
+        request.addfinalizer(teardown.close)
+        made = self._hold(name, _ALONE, note=note.encode(errors="backslashreplace").decode())
+        request.addfinalizer(partial(self._take_down, made, teardown))
+        return note
+
+    def _take_down(self, made: Permit, teardown: ExitStack) -> None:
+        """Wait until all workers are done, without keeping any of them from that."""
+        # This runs in the teardown of the last test, whose time limits are not meant for it.
+        cancel_timer = getattr(self._config.hook, "pytest_timeout_cancel_timer", None)
+        if cancel_timer is not None and self._item is not None:
+            cancel_timer(item=self._item)
+        faulthandler.cancel_dump_traceback_later()
+        self.release()
+        if self._presence is not None:
+            _release(self._presence)
+        users = f"{made.name} {made.token}"
+        with ExitStack() as turn:
+            while True:
+                if not self._living(self._prefix).locked:
+                    turn.callback(_release, self._hold(f"{made.name} (turn)", _ALONE))
+                    if not self._living(users).locked:
+                        break
+                    turn.close()
+                time.sleep(LOOK_SECONDS)
+            _release(made)
+            teardown.close()
+
+
+def _release(hold: Permit) -> None:
+    with suppress(FencedLockError):  # a loss is logged
+        hold.release()
+
+
+def _written(value: object, pickles: bool) -> str:
+    try:
+        text = base64.b64encode(pickle.dumps(value)).decode() if pickles else json.dumps(value)
+    except TypeError as error:
+        error.add_note("the value goes to other processes: yield an address, or use pickle=True")
+        raise
+    if len(text) > MAX_VALUE_CHARACTERS:
+        raise ConfigurationError(
+            "the value is above 100 kB: write it to a file, and yield its path"
+        )
+    return text
+
+
+@contextmanager
+def _fixture(function: Callable[..., Any], arguments: dict[str, Any]) -> Generator[Any]:
+    """Run any kind of function as pytest runs a fixture."""
+    if inspect.isgeneratorfunction(function):
+        yield from function(**arguments)
+    elif not (inspect.isasyncgenfunction(function) or inspect.iscoroutinefunction(function)):
+        yield function(**arguments)
+    else:
+        import asyncio
+
+        value: Future[Any] = Future()
+        done: Future[None] = Future()
+
+        async def serve() -> None:
+            async with AsyncExitStack() as stack:
+                value.set_result(
+                    await (
+                        stack.enter_async_context(asynccontextmanager(function)(**arguments))
+                        if inspect.isasyncgenfunction(function)
+                        else function(**arguments)
+                    )
+                )
+                await asyncio.wrap_future(done)
+
+        with ThreadPoolExecutor(1) as thread:
+            served = thread.submit(asyncio.run, serve())
+            try:
+                yield next(as_completed((value, served))).result()
+            finally:
+                done.set_result(None)
+            served.result()

@@ -1,0 +1,319 @@
+"""The plugin in real runs of pytest, which write what they do to a file."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import textwrap
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import eventually
+
+HEAD = """
+import asyncio, contextlib, os, time, pathlib, pytest
+from fencedlock.testing import one_of, shared_fixture
+
+def note(word):
+    with open("notes", "a") as file:
+        file.write(f"{word} {time.monotonic()}\\n")
+
+@contextlib.contextmanager
+def alone(name):
+    os.mkdir(name)
+    time.sleep(0.005)
+    yield
+    os.rmdir(name)
+
+def meet(folder, count):
+    os.makedirs(f"{folder}/{os.getpid()}", exist_ok=True)
+    while len(os.listdir(folder)) < count:
+        time.sleep(0.01)
+
+many = pytest.mark.parametrize("n", range(8))
+"""
+
+
+class Suite:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.runs: list[subprocess.Popen[str]] = []
+        (folder / "notes").touch()
+
+    def write(self, code: str) -> None:
+        (self.folder / "test_it.py").write_text(HEAD + textwrap.dedent(code))
+
+    def start(self, options: str, before: tuple[str, ...] = ()) -> subprocess.Popen[str]:
+        environment = {key: value for key, value in os.environ.items() if "PYTEST" not in key}
+        environment |= {"XDG_RUNTIME_DIR": str(self.folder), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        main = "import signal, pytest; signal.signal(2, signal.default_int_handler); pytest.main()"
+        plugins = ["-pfencedlock", *["-pxdist"] * ("-n" in options)]
+        self.runs.append(
+            subprocess.Popen(
+                [*before, sys.executable, "-c", main, *plugins, *options.split()],
+                cwd=self.folder,
+                env=environment,
+                stdout=subprocess.PIPE,
+                text=True,
+                process_group=0,
+            )
+        )
+        return self.runs[-1]
+
+    def run(self, options: str, code: str) -> str:
+        self.write(code)
+        return self.start(options).communicate()[0]
+
+    def notes(self) -> list[str]:
+        return (self.folder / "notes").read_text().split()[::2]
+
+
+@pytest.fixture
+def suite() -> Iterator[Suite]:
+    with tempfile.TemporaryDirectory(prefix="fl", ignore_cleanup_errors=True) as folder:
+        made = Suite(Path(folder))
+        yield made
+        for run in made.runs:
+            with run, suppress(ProcessLookupError):
+                os.killpg(run.pid, signal.SIGKILL)
+
+
+def slow(*values: str) -> list[object]:
+    return [pytest.param(each, marks=pytest.mark.slow) for each in values]
+
+
+@pytest.mark.parametrize("options", ["-n2", *slow("-n4", "-n4 --dist=worksteal", "-n0", "")])
+def test_a_shared_fixture_is_made_once_and_outlives_its_users(options: str, suite: Suite) -> None:
+    said = suite.run(
+        options,
+        """
+        @shared_fixture
+        async def server(tmp_path_factory):
+            note("up")
+            yield {"port": 7}
+            note("down")
+
+        @shared_fixture(pickle=True)
+        def schema(server):
+            return {server["port"]}
+
+        @shared_fixture
+        def broken():
+            note("broken")
+            raise OSError("no room")
+
+        @many
+        def test_broken(broken, n): pass
+
+        @many
+        @pytest.mark.fencedlock("db")
+        def test_it(schema, server, n):
+            with alone("db"):
+                assert schema == {7}
+                note("use")
+        """,
+    )
+    assert "8 passed, 8 errors" in said
+    assert said.count('raise OSError("no room")') >= 8
+    assert sorted(suite.notes()[:-1]) == ["broken", "up", *["use"] * 8]
+    assert suite.notes()[-1] == "down"
+
+
+@pytest.mark.slow
+def test_readers_permits_and_choices(suite: Suite) -> None:
+    said = suite.run(
+        "-n3 --dist=each",
+        """
+        browser = one_of("browser", ["a", "b"])
+
+        @pytest.mark.fencedlock(shared=["db"])
+        def test_read(fencedlock_client):
+            with fencedlock_client.Lock("of this worker").within(0):
+                meet("readers", 3)
+
+        @pytest.mark.fencedlock("gpu", permits=2)
+        def test_two():
+            os.makedirs(f"gpu/{os.getpid()}")
+            meet("two", 2)
+            time.sleep(0.1)
+            assert len(os.listdir("gpu")) <= 2
+            os.rmdir(f"gpu/{os.getpid()}")
+
+        @many
+        def test_browser(browser, n):
+            with alone(browser): pass
+        """,
+    )
+    assert " 30 passed in" in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["set-up", "test", "teardown"])
+def test_the_run_goes_on_when_a_worker_is_killed(where: str, suite: Suite) -> None:
+    said = suite.run(
+        "-n4",
+        f"""
+        def may_die(where):
+            note(where)
+            if where == {where!r}:
+                with contextlib.suppress(FileExistsError):
+                    os.mkdir("killed")
+                    os.kill(os.getpid(), 9)
+
+        @shared_fixture
+        def maker():
+            may_die("set-up")
+            yield os.getpid()
+
+        @many
+        @pytest.mark.fencedlock("db", timeout=25)  # less than a lease
+        def test_it(maker, request, n):
+            request.addfinalizer(lambda: may_die("teardown"))
+            may_die("test")
+        """,
+    )
+    assert f"1 failed, {7 + (where == 'teardown')} passed" in said
+    assert suite.notes().count("set-up") in (
+        2,
+        3,
+    )  # a new worker may come after all others have left
+    times, place = (suite.folder / "notes").read_text().split()[1::2], suite.notes().index(where)
+    print(f"went on after {float(times[place + 1]) - float(times[place]):.2f} s")
+
+
+@pytest.mark.slow
+def test_who_uses_the_value_of_a_dead_maker_gets_a_new_one(suite: Suite) -> None:
+    said = suite.run(
+        "-n2 --dist=each --max-worker-restart=0",
+        """
+        @shared_fixture
+        def maker():
+            return os.getpid()
+
+        def test_first(maker):
+            meet("users", 2)
+            if maker == os.getpid():
+                os.kill(maker, 9)
+            import psutil
+            with contextlib.suppress(psutil.NoSuchProcess):
+                while psutil.Process(maker).num_threads() > 1:
+                    time.sleep(0.01)
+
+        def test_second(maker):
+            assert maker == os.getpid()
+        """,
+    )
+    assert "1 failed, 2 passed" in said
+
+
+@pytest.mark.slow
+def test_two_runs_on_two_hosts_take_turns(suite: Suite) -> None:
+    elsewhere = ("unshare", "--net", "--pid", "--fork", "--mount-proc")
+    if subprocess.run(" ".join((*elsewhere, "true")), shell=True).returncode:
+        pytest.skip("only root can make a second host")
+    suite.write("""
+        @shared_fixture
+        def server():
+            note("up")
+
+        def test_begin(server):
+            meet("workers", 4)
+
+        @many
+        @pytest.mark.fencedlock("db")
+        def test_it(n):
+            with alone("db"): pass
+        """)
+    first = suite.start("-n2 --dist=each --fencedlock-run-id=7")
+    eventually(suite.notes)
+    for run in (suite.start("-n2 --dist=each --fencedlock-run-id=7", elsewhere), first):
+        assert " 18 passed in" in run.communicate()[0]
+    assert suite.notes() == ["up"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["-n2 -x", "-n2", ""])
+def test_a_run_that_ends_early_takes_its_fixtures_down(options: str, suite: Suite) -> None:
+    suite.write("""
+        @shared_fixture
+        def server():
+            yield
+            note("down")
+
+        @many
+        @pytest.mark.fencedlock("db")
+        def test_it(server, pytestconfig, n):
+            note("use")
+            assert not pytestconfig.option.maxfail
+            time.sleep(600)
+        """)
+    run = suite.start(options)
+    if "-x" not in options:
+        eventually(suite.notes)
+        os.killpg(run.pid, signal.SIGINT)
+    run.communicate()
+    assert suite.notes()[-1] == "down"
+
+
+@pytest.mark.slow
+def test_with_other_plugins(suite: Suite) -> None:
+    said = suite.run(
+        "-n2 --dist=each -ptimeout -pasyncio -prerunfailures",
+        """
+        import freezegun, pytest_asyncio
+
+        @shared_fixture
+        def server():
+            note("up")
+
+        @pytest_asyncio.fixture
+        async def connection():
+            with alone("db"):
+                yield
+
+        @pytest.mark.fencedlock("db")
+        @pytest.mark.flaky(reruns=1)
+        @pytest.mark.asyncio
+        async def test_again(connection, request):
+            assert request.node.execution_count == 2
+
+        def test_frozen(request):
+            with freezegun.freeze_time("2000-01-01"):
+                request.getfixturevalue("server")
+            meet("workers", 2)
+
+        @pytest.mark.fencedlock("db")
+        @pytest.mark.timeout(7)
+        def test_the_wait_does_not_count():
+            time.sleep(4)
+        """,
+    )
+    assert " 6 passed, 2 rerun" in said
+    assert suite.notes() == ["up"]
+
+
+@pytest.mark.slow
+def test_a_time_out_names_the_test_that_has_the_resource(suite: Suite) -> None:
+    suite.write("""
+        @pytest.mark.fencedlock("db")
+        def test_holder():
+            note("use")
+            time.sleep(600)
+
+        @pytest.mark.fencedlock("db", timeout=0.1)
+        def test_waiter(): pass
+
+        @pytest.mark.fencedlock(permit=2)
+        def test_wrong(): pass
+        """)
+    suite.start("-k holder")
+    eventually(suite.notes)
+    said = suite.start("-k test_w").communicate()[0]
+    assert "test_it.py::test_holder (host/process/thread) holds 'db'" in said
+    assert "fencedlock() got an unexpected keyword argument 'permit'" in said
