@@ -7,7 +7,7 @@ import concurrent.futures.thread  # noqa: F401
 import logging
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from types import TracebackType
 from typing import Any, NamedTuple, Self, TypedDict, Unpack
@@ -30,6 +30,7 @@ from fencedlock.runtime.lifecycle import LockTable
 from fencedlock.runtime.lines import BATCH_SECONDS, BATCH_TOKENS, QUESTION_SECONDS
 from fencedlock.runtime.process import become_own, own
 from fencedlock.runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock.runtime.statistics import Statistics
 from fencedlock.token import FencingToken
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -195,6 +196,23 @@ class Client:
         lock = self.Lock(name, **options)
         lock.attach(secret)
         return lock
+
+    def statistics(self, groups: Iterable[str] = ()) -> Statistics:
+        """Count what the locks of this client do from the first call on, and return the counts.
+
+        ``groups`` are patterns such as ``"orders/*"``. The first one that matches the name of a
+        lock is its label ``group``, and otherwise that is ``other``. Names are never labels.
+        Raises ConfigurationError if an earlier call had other groups.
+        """
+        table, wanted = (
+            self._table,
+            (groups,) if isinstance(groups, str) else tuple(map(checked_name, groups)),
+        )
+        with table.mutex:
+            found = table.statistics = table.statistics or Statistics(table, wanted)
+        if wanted and wanted != found.groups:
+            raise ConfigurationError(f"this client counts the groups {found.groups} already")
+        return found
 
     def ping(self) -> float:
         """Send one request to the server, and return how many seconds its answer took.

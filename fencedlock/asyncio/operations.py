@@ -67,7 +67,8 @@ async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
     """
     state = settings.state
     state.raise_if_closed()
-    patient, ended = timeout_seconds > 0, ""
+    patient, ended, statistics = timeout_seconds > 0, "", state.statistics
+    began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     while True:
         session = session_of(state)
@@ -82,6 +83,8 @@ async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
         claim.loop = session.loop_reference
         if patient:
             claim.give_up_at = deadline
+        if began_at:
+            claim.began_at = began_at
         answer: Outcome | None = None
         try:
             if detached:
@@ -118,12 +121,16 @@ async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
             withdrawn = _give_up(session, claim)
             if withdrawn is not None:
                 await asyncio.wait((withdrawn,), timeout=WITHDRAW_SECONDS)
-        except BaseException:
+        except BaseException as error:
             leave(settings, claim)
             _give_up(session, claim)
+            if statistics is not None:
+                statistics._failed(claim, error)
             raise
         if grant is None and (detached or not claim.spent or now_seconds() >= deadline):
             if claim.rival == ended or not holder_has_ended(state, claim):
+                if statistics is not None:
+                    statistics._failed(claim, None)
                 return False
             await session.in_thread(claim.bound, take_over, state, claim.bound)
             ended, patient = claim.rival, False

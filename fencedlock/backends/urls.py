@@ -227,10 +227,8 @@ def nodes_of(
 ) -> tuple[list[Place], Callable[[Place], Any]]:
     """Return the nodes of a ``redis+cluster://`` URL, and a function that makes a node's client.
 
-    Raises what :func:`client_of` raises, and ConfigurationError if the URL names a database.
+    Raises what :func:`client_of` raises. Only Valkey 9 has other databases than 0 in a cluster.
     """
-    if address.path.strip("/") not in ("", "0") or address.options.get("db", "0") != "0":
-        raise address.error("names a database, and a cluster has none but 0: leave it out")
 
     def client_at(place: Place) -> Any:
         return servers_of(replace(address, hosts=(Host(*place),)), timeout_seconds)[0]

@@ -4,19 +4,124 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 import signal
 import sys
 from collections.abc import Sequence
 from importlib import import_module
+from typing import Any
 
 from fencedlock import FencedLockError, __version__
 
-COMMANDS = ("demo", "doctor")
-"""The names of the subcommands.
+EXAMPLES = """examples, with FENCEDLOCK_URL=redis://host:6379/0 or --url:
+  fencedlock run backup --no-wait -- ./backup.sh
+  fencedlock ls orders/
+  fencedlock show orders/42
+  fencedlock top
+  fencedlock break orders/42
+  fencedlock wait backup --timeout 60
+  fencedlock doctor
+  fencedlock demo"""
 
-Each is a module of this package with ``HELP``, ``DESCRIPTION``, ``add_arguments(parser)`` and
-``main(options)``.
-"""
+COMMANDS = {
+    "run": (
+        "run.run",
+        "run a command while a lock is held",
+        (
+            "The command never outlives the lock, and finds the token in FENCEDLOCK_TOKEN. Exit "
+            "status: the command's; 75 if the lock is busy; 74 if it was lost; 125 for other "
+            "errors; 126 or 127 if the command can't be run."
+        ),
+    ),
+    "ls": ("locks.ls", "list the locks that are held or waited for", ""),
+    "show": ("locks.show", "tell who holds a lock, and who waits", "Exit status 1 if it is free."),
+    "top": ("locks.top", "watch the locks, the busiest first", ""),
+    "break": ("locks.break_", "take a lock from its holder", "Exit status 1 if nothing was done."),
+    "wait": ("locks.wait", "wait until a lock is free", "Exit status 75 after the timeout."),
+    "doctor": (
+        "doctor.main",
+        "look at a lock server, and tell what has to be mended",
+        (
+            "Uses a lock from two clients, and reads the settings. Exit status 1 if something "
+            "has to be mended, and 2 if the server can't be reached."
+        ),
+    ),
+    "demo": (
+        "demo.main",
+        "show what locks and fences do while processes fail",
+        (
+            "Processes update one account, while one holder is frozen past its lease and one is "
+            "killed. Without --url, it starts a server."
+        ),
+    ),
+}
+"""The function and the help of each command. Only the module of the chosen one is imported."""
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="fencedlock",
+        description="Reentrant, fair, fenced distributed locks.",
+        epilog=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--version", action="version", version=f"fencedlock {__version__}")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    parsers = {
+        name: commands.add_parser(name, help=text, description=f"{text.capitalize()}. {more}")
+        for name, (_, text, more) in COMMANDS.items()
+    }
+
+    def add(to: str, flags: str, text: str, **how: Any) -> None:
+        for name in to.split():
+            parsers[name].add_argument(*flags.split(), help=text, **how)
+
+    time: dict[str, Any] = {"type": seconds, "metavar": "S"}
+    add("demo", "--url", "the lock server (default: %(default)s)", default="embedded://")
+    add("demo", "--unsafe", "check no tokens, and see updates get lost", action="store_true")
+    add("run ls show top break wait doctor", "--url", "the lock server (default: FENCEDLOCK_URL)")
+    add("ls show top break wait doctor", "--json", "print JSON", action="store_true")
+    add("ls top", "prefix", "how the names begin", nargs="?", default="")
+    add("show break wait", "name", "the name of the lock")
+    add("top", "--interval", "seconds between two looks (default: 1)", default=1, **time)
+    add("top", "--count", "end after so many looks", type=int, metavar="N")
+    add("break", "--token", "only the hold with this token", type=int)
+    add("break", "-y --yes", "do not ask", action="store_true")
+    add("run", "names", "the locks, all of which are held", nargs="+", metavar="NAME")
+    add("run wait", "-w --timeout", "give up after so many seconds", default=-1, **time)
+    add("run", "-n --no-wait", "give up at once", action="store_const", const=0, dest="timeout")
+    add(
+        "run",
+        "-E --conflict-exit-code",
+        "the status then; 0 is silent too",
+        type=int,
+        default=75,
+        metavar="N",
+    )
+    add("run", "--at-least", "keep the lock closed for so long from the start", default=0, **time)
+    add("run", "--ttl", "the length of the lease (default: 30)", **time)
+    add("run", "--grace", "from SIGTERM to SIGKILL (5; at most ttl/3)", default=5, **time)
+    add("run", "--set-limit", "make --permits the limit for everybody", action="store_true")
+    kind = parsers["run"].add_mutually_exclusive_group().add_argument
+    kind("--permits", type=int, metavar="N", help="hold one of N permits of a semaphore")
+    for side in ("read", "write"):
+        kind(
+            f"--{side}",
+            action="store_const",
+            const=side,
+            dest="side",
+            help=f"{side} under an RWLock",
+        )
+    kind("--candidate", metavar="TEXT", help="lead an election, and be known by this text")
+    parsers["run"].usage = "%(prog)s [options] NAME [NAME ...] -- COMMAND [ARGUMENT ...]"
+    return parser
+
+
+def seconds(text: str) -> float:
+    """Return the time that an option gives. Raises ValueError."""
+    if not 0 <= float(text) < 1e9:
+        raise ValueError(text)
+    return float(text)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -25,31 +130,39 @@ def main(arguments: Sequence[str] | None = None) -> int:
     It is 0 if the job is done, 1 if the job found damage, 2 if it could not run, and 130 if it was
     interrupted.
     """
-    parser = argparse.ArgumentParser(
-        prog="fencedlock", description="Reentrant, fair, fenced distributed locks."
-    )
-    parser.add_argument("--version", action="version", version=f"fencedlock {__version__}")
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    parser, words = _parser(), list(sys.argv[1:] if arguments is None else arguments)
+    end = words.index("--") if "--" in words and words[0] == "run" else len(words)
+    options = _parse(parser, words[:end])
+    options.program = words[end + 1 :]
+    if options.command == "run":
+        if not options.program:
+            parser.error("put -- before the command: fencedlock run NAME -- COMMAND")
+        if options.set_limit if options.permits is None else options.permits < 1:
+            parser.error("pass --permits with a number from 1 on")
+        if not 0 <= options.conflict_exit_code <= 255:
+            parser.error("pass -E with a number from 0 to 255")
+    if not (options.url or os.environ.get("FENCEDLOCK_URL")):
+        advice = "pass --url or set FENCEDLOCK_URL: redis://host, or embedded:// for one host"
+        print(f"fencedlock: no lock server is configured; {advice}", file=sys.stderr)
+        return 125 if options.command == "run" else 2
+    module, _, function = COMMANDS[options.command][0].partition(".")
+    command = getattr(import_module(f"{__name__}.{module}"), function)
+    # The commands themselves say what the log would warn of.
+    logging.getLogger("fencedlock").addHandler(logging.NullHandler())
+    return int(command(options)) if options.command == "run" else _guarded(command, options)
 
-    for name in COMMANDS:
-        command = import_module(f"{__name__}.{name}")
-        its_parser = commands.add_parser(name, help=command.HELP, description=command.DESCRIPTION)
-        command.add_arguments(its_parser)
-        its_parser.set_defaults(main=command.main)
 
-    options = _parse(parser, arguments)
+def _guarded(command: Any, options: argparse.Namespace) -> int:
+    """Run a command, and turn its errors into words."""
     if sys.stdout is None:
         print("fencedlock: the standard output is closed", file=sys.stderr)
         return 2
-
-    # The commands themselves say what the log would warn of.
-    logging.getLogger("fencedlock").addHandler(logging.NullHandler())
     # These signals must not end the process at once, because its workers have to be ended first.
     before = {
         number: signal.signal(number, _interrupt) for number in (signal.SIGTERM, signal.SIGHUP)
     }
     try:
-        return int(options.main(options))
+        return int(command(options))
     except FencedLockError as error:
         print(f"fencedlock: {error}", file=sys.stderr)
         return 2

@@ -24,13 +24,6 @@ from fencedlock.errors import FencedLockError, LockLostError, StaleTokenError
 from fencedlock.fencing.sqlite import SQLiteFence
 from fencedlock.token import FencingToken
 
-HELP = "let processes update one account while one holder is frozen and one is killed"
-DESCRIPTION = (
-    "Several processes update one account under a lock, and check its fencing token in each "
-    "transaction. One holder is frozen past its lease, and one is killed. At the end the frozen "
-    "one wakes up, and writes. Exit status 1 if an update is lost although tokens are checked."
-)
-
 WORKERS = 4
 UPDATES = 25
 """The number of updates between two incidents."""
@@ -48,18 +41,6 @@ PAUSED, WROTE, REFUSED, ENDED = "paused", "wrote", "refused", "ended"
 
 _spawn = multiprocessing.get_context("spawn")
 _say = partial(print, flush=True)
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the demo's arguments."""
-    parser.add_argument(
-        "--url",
-        default="embedded://",
-        help="the lock server (default: %(default)s, a local redis-server started on demand)",
-    )
-    parser.add_argument(
-        "--unsafe", action="store_true", help="do not check tokens, and see what that costs"
-    )
 
 
 def main(options: argparse.Namespace) -> int:

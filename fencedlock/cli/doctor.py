@@ -28,13 +28,6 @@ from fencedlock.core.backend import Backend
 from fencedlock.errors import BackendError, BackendUnavailableError
 from fencedlock.locks import FairLock
 
-HELP = "look at a lock server, and tell what has to be mended"
-DESCRIPTION = (
-    "Uses a lock on the server from two clients, and looks at the server's settings. Each line "
-    "says what was found, and what to do about it. Exit status 1 if something has to be mended, "
-    "and 2 if the server can't be reached."
-)
-
 LOCK_NAME = "fencedlock-doctor"
 ROUNDS = 5
 PATIENCE_SECONDS = 10.0
@@ -55,12 +48,6 @@ class Finding(NamedTuple):
 
     severity: str
     text: str
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the doctor's arguments."""
-    parser.add_argument("--url", help="the lock server (default: the variable FENCEDLOCK_URL)")
-    parser.add_argument("--json", action="store_true", help="print JSON")
 
 
 def main(options: argparse.Namespace) -> int:
@@ -85,13 +72,15 @@ def examine(client: Client) -> Iterator[Finding]:
         yield Finding(OK, text)
     trip = min(client.ping() for _ in range(ROUNDS))
     yield Finding(OK, f"a round trip takes {1000 * trip:.2f} ms")
+    failures = list(_try_scripts(backend))
+    yield from failures
     try:
-        yield from _use(client, trip)
+        yield from () if failures else _use(client, trip)
     except BackendUnavailableError:
         raise
     except BackendError as error:
         yield Finding(ERROR, f"locks can't be used: {error}")
-    for text in (*backend.check_settings(PATIENCE_SECONDS), *_find_gaps(backend)):
+    for text in dict.fromkeys((*backend.check_settings(PATIENCE_SECONDS), *_find_gaps(backend))):
         yield Finding(WARNING, text)
     failover = _failover_seconds(backend)
     if failover is not None:
@@ -105,6 +94,25 @@ def examine(client: Client) -> Iterator[Finding]:
                 WARNING,
                 f"{text}, so a lease of {lease_seconds:g} s may end before another server can "
                 f"renew it: set ttl to more than {needed:g}",
+            )
+
+
+def _try_scripts(backend: Backend) -> Iterator[Finding]:
+    """Yield an error for each Redis server that runs no script. A lock would ask only some."""
+    nodes = (
+        backend.masters()
+        if isinstance(backend, ClusterBackend)
+        else getattr(backend, "_nodes", [backend])
+    )
+    for node in (each for each in nodes if isinstance(each, RedisBackend)):
+        try:
+            with suppress(BackendUnavailableError):  # _find_gaps tells of it
+                node.connections.ask(pack("EVAL", "return 1", "0"), PATIENCE_SECONDS / 4)
+        except BackendError as error:
+            yield Finding(
+                ERROR,
+                f"locks can't be used, because {node.connector.where} runs no Lua script: allow "
+                f"EVAL, and from Valkey 9.1 on load its Lua module ({error})",
             )
 
 
@@ -160,9 +168,21 @@ def _describe(backend: Backend) -> list[str]:
     if isinstance(backend, ClusterBackend):
         masters = backend.masters()
         found = [text for node in masters for text in _describe_redis(node, PATIENCE_SECONDS)]
-        return [f"a cluster of {len(masters)} masters", *dict.fromkeys(found)]
+        return [
+            f"a cluster of {len(masters)} masters",
+            *dict.fromkeys(found),
+            *_databases(masters[0]),
+        ]
     assert isinstance(backend, RedisBackend)
     return _describe_redis(backend, PATIENCE_SECONDS)
+
+
+def _databases(node: RedisBackend) -> list[str]:
+    reply = _ask(node, PATIENCE_SECONDS, "CONFIG", "GET", "cluster-databases")
+    count = int(reply[1]) if reply else 1
+    return [f"it has {count} databases, each with locks of its own: name one in the URL"] * (
+        count > 1
+    )
 
 
 def _describe_redis(server: RedisBackend, timeout_seconds: float) -> list[str]:
@@ -173,6 +193,8 @@ def _describe_redis(server: RedisBackend, timeout_seconds: float) -> list[str]:
     else:
         valkey, replicas = info.get("valkey_version"), int(info.get("connected_slaves", 0))
         name = f"Valkey {valkey}" if valkey else f"Redis {info.get('redis_version', '?')}"
+        if "kvrocks_version" in info:
+            name = f"Kvrocks {info['kvrocks_version']} (a script is not atomic over a crash)"
         found.append(
             f"{name} with {replicas} replica{'s' if replicas > 1 else ''}, which may lag: a "
             "failover may forget the newest grants, whose stale writes only fences refuse"
@@ -226,7 +248,7 @@ def _find_gaps(backend: Backend) -> list[str]:
             "redis-cli --cluster fix"
             for node in backend.masters()
             for slot in re.findall(
-                rb"\[(\d+)->-", _ask(node, PATIENCE_SECONDS, "CLUSTER", "NODES") or b""
+                rb"\[(\d+)-[<>]-", _ask(node, PATIENCE_SECONDS, "CLUSTER", "NODES") or b""
             )
         ]
     sentinels = _sentinels_of(backend)

@@ -234,6 +234,8 @@ class Claim:
     """What it asks of a pool. None if it asks for a lock."""
     shares: Mapping[int, Share] = {}
     """The shares of the grants of a pool that it has heard of, by their tokens."""
+    began_at: float = 0.0
+    """The local time at which its acquisition began, if the client has statistics."""
     has_entered: bool = False
     """True once the claim has had a hold."""
 
@@ -370,6 +372,8 @@ class Hold:
     """
     closed_until: float = 0.0
     """The local time until which the lock stays closed for the successor."""
+    timed: tuple[list[float], float] | None = None
+    """The histogram of its length and the local time of its grant, if there are statistics."""
     returned: int = 0
     """How many of its permits were released before the others."""
     passed_to: str = ""

@@ -23,7 +23,7 @@ One rule holds for all of them: **check first, read after**, in one transaction.
 from __future__ import annotations
 
 from fencedlock.errors import ConfigurationError, StaleTokenError
-from fencedlock.runtime.client_state import holds_named
+from fencedlock.runtime.client_state import all_states, holds_named
 from fencedlock.token import FencingToken
 
 MAX_RESOURCE_BYTES = 2600
@@ -92,6 +92,7 @@ def _check_name(what: str, name: str) -> None:
 
 def stale_token(token: FencingToken, resource: str, stored: int | None) -> StaleTokenError:
     """Return the error for a token that is lower than the highest one the resource has seen."""
+    count_refusal(token)
     seen = "a higher one" if stored is None else str(stored)
     return StaleTokenError(
         f"token {token} of lock {token.lock!r} is stale: resource {resource!r} has seen {seen}, so "
@@ -118,6 +119,13 @@ def other_lock(token: FencingToken, resource: str, lock_name: str) -> Configurat
     )
     error.lock, error.token = token.lock, token
     return error
+
+
+def count_refusal(token: FencingToken) -> None:
+    """Count a stale token in the statistics of this process."""
+    for state in all_states:
+        if state.statistics is not None:
+            state.statistics._count("stale_tokens", token.lock)
 
 
 def accepted(token: FencingToken) -> None:

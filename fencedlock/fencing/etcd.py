@@ -18,7 +18,7 @@ from fencedlock.errors import (
     ConfigurationError,
     StaleTokenError,
 )
-from fencedlock.fencing import accepted, checked_resource
+from fencedlock.fencing import accepted, checked_resource, count_refusal
 from fencedlock.token import FencingToken
 
 
@@ -116,6 +116,7 @@ class EtcdFence:
 
         It asks etcd, and tells with which token the lock is held now.
         """
+        count_refusal(token)
         now = None
         try:
             now = self._bind(token.lock).inspect(self._timeout).token

@@ -107,7 +107,8 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
         raise_if_ended(state, settings.resource.name, None)
     elif state.closed:
         state.raise_if_closed()
-    patient, ended = timeout_seconds > 0, ""
+    patient, ended, statistics = timeout_seconds > 0, "", state.statistics
+    began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     if cancel is not None:
         cancel.raise_if_cancelled(settings.resource.name)
@@ -120,6 +121,8 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
             settings.fair,
             patient,
         )
+        if began_at:
+            claim.began_at = began_at
         answer: Outcome | None = None
         try:
             if detached:
@@ -152,9 +155,13 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
         except BaseException as error:
             leave(settings, claim)
             give_up(state, claim, reachable=not isinstance(error, BackendUnavailableError))
+            if statistics is not None:
+                statistics._failed(claim, error)
             raise
         if grant is None and (detached or not claim.spent or now_seconds() >= deadline):
             if claim.rival == ended or not holder_has_ended(state, claim):
+                if statistics is not None:
+                    statistics._failed(claim, None)
                 return False
             take_over(state, claim.bound)
             ended, patient = claim.rival, False
@@ -187,7 +194,7 @@ def ask(
         raise
 
 
-def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) -> bool:  # noqa: C901
+def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
     """Make the grant a hold. False if it lapsed on its way to us, and must not be used."""
     state = settings.state
     token, deadline, abandoned, brief = grant
@@ -231,6 +238,8 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
         if claim.logged_at:
             log_end_of_wait(claim, "has got")
     settings.latest = hold
+    if state.statistics is not None and claim.began_at:
+        state.statistics._entered(settings, hold, now)
     return True
 
 

@@ -26,6 +26,7 @@ from fencedlock.runtime.threads import SharedWeakSet
 if TYPE_CHECKING:
     from fencedlock.asyncio.session import Session
     from fencedlock.runtime.heartbeat import Heartbeat
+    from fencedlock.runtime.statistics import Statistics
 
 REQUEST_SHARE_OF_LEASE = 0.3
 """The share of a lease that a request about it may wait for its answer.
@@ -69,6 +70,7 @@ class ClientState:
         self.callbacks: Callbacks = callbacks
         self.make_handle: weakref.WeakMethod[Callable[[str], Any]] = make_handle
         self._make_backend = make_backend
+        self.statistics: Statistics | None = None
         self.closed: bool = False
         self.at_exit: bool = False
         """True once everything was released because the interpreter ends.
@@ -280,6 +282,8 @@ class Resource:
 
     spare_variables: ClassVar[list[ContextVar[tuple[str, int]]]] = []
     """They are used again, because a context keeps each variable that was ever set in it."""
+    rows: tuple[Any, ...] | None = None
+    """Where the statistics count this lock."""
 
     def __init__(self, state: ClientState, name: str) -> None:
         self.state: ClientState = state
@@ -318,6 +322,8 @@ class Resource:
         ]
         if held and own[0]:
             self.state.heartbeat.collect(held)
+            if held[0].successor:
+                return  # it was meant to outlast its handle
             warnings.warn(
                 f"the last handle of held lock {self.name!r} was collected; it is released",
                 ResourceWarning,

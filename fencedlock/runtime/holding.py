@@ -37,6 +37,7 @@ from fencedlock.runtime.interrupts import Event, make_mutex
 from fencedlock.runtime.owners import TaskOwner
 from fencedlock.runtime.process import in_child
 from fencedlock.runtime.reporting import logger
+from fencedlock.runtime.statistics import add_time
 
 _HELD, _LOST, _RELEASED = LeaseState.HELD, LeaseState.LOST, LeaseState.RELEASED
 # Reentrant, because a destructor that the garbage collector runs inside may use a lock too.
@@ -95,6 +96,8 @@ def end_here(hold: Hold, keep_seconds: float = 0.0) -> bool:
         return False
     if hold.state is not _LOST:  # twin of Hold.happened, because each release runs this
         hold.state = _RELEASED
+    if hold.timed is not None:
+        add_time(hold.timed[0], now_seconds() - hold.timed[1])
     if keep_seconds:
         hold.leave_to(KEPT, keep_seconds, now_seconds())
     return True
@@ -262,7 +265,8 @@ def release_collected(state: ClientState, hold: Hold) -> None:
     """Release a hold whose last handle was collected. The heartbeat calls this."""
     if hold.wants_beats():
         text = "the last handle of held lock %r was collected; it is released"
-        logger.warning(text, hold.bound.name)
+        if not hold.successor:
+            logger.warning(text, hold.bound.name)
         forget(state, hold)
         release_later(state, hold)
 
@@ -314,6 +318,8 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
     state.heartbeat.discard(hold)
     if hold.claim.lines is not None:
         hold.claim.lines.leave(hold.claim)
+    if state.statistics is not None:
+        state.statistics._lost(hold)
     logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
     if reason == NOT_OURS_REASON and hold.unconfirmed is not None:
         _report_batch(state, hold)
@@ -364,6 +370,8 @@ def report_owner_ended(state: ClientState, hold: Hold) -> None:
 
 def beat_failed(state: ClientState, hold: Hold) -> None:
     """Record that a beat was not answered or refused, and tell ``on_at_risk`` of the first one."""
+    if state.statistics is not None:
+        state.statistics._count("renewal_failures", hold.bound.name)
     call = None if hold.told_at_risk else _callback(state, hold, "on_at_risk")
     with hold.changing:
         hold.happened(LeaseEvent.BEAT_FAILED)
@@ -378,6 +386,8 @@ def beat_failed(state: ClientState, hold: Hold) -> None:
 def beat_answered(state: ClientState, hold: Hold, answer: Renewed, operation: int) -> None:
     """Record an answer to a beat or a nested operation, and tell ``on_safe`` if one had failed."""
     hold.extend(answer.deadline, operation)
+    if state.statistics is not None:
+        state.statistics._count("renewals", hold.bound.name)
     if hold.told_at_risk:
         tell_safe(state, hold)
 

@@ -66,6 +66,8 @@ class LockTable(ClientState):
         """In a forked child, hold nothing, and be a client of its own."""
         for hold in self.heartbeat.holds():
             hold.happened(LeaseEvent.FORKED, "the process was forked, and the parent holds it")
+        if self.statistics is not None:
+            self.statistics.begin()
         waiting = list(self.claims.values())
         self.backend.forget_connections()
         self._begin_again()

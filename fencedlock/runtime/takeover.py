@@ -30,6 +30,10 @@ ASK_SECONDS = 0.5
 """How long the server has to say who holds a lock, and to free it."""
 
 
+deputy_pid: int = 0
+"""The process whose end frees the locks of this one, if that is another: see ``cli/run.py``."""
+
+
 def holder_has_ended(state: ClientState, claim: Claim) -> bool:
     """Return True if the server has told the claim of a holder whose process has ended."""
     holder = neighbour_of(claim.rival, state.client_id)
@@ -96,8 +100,9 @@ def identity() -> str:
 
     It is ``_place_pid_start``, or empty if the system does not tell that. Only Linux does.
     """
+    pid = deputy_pid or os.getpid()
     try:
-        return f"_{_place()}_{os.getpid()}_{int(_status(os.getpid())[_START])}"
+        return f"_{_place()}_{pid}_{int(_status(pid)[_START])}"
     except (OSError, LookupError, ValueError) as error:
         raise_if_handlers(error)
         return ""

@@ -74,7 +74,7 @@ REFUSED = [
     "unix://joe:S3cret@h/run/p.sock",
     "unix://joe:S3cret@",
     "redis+sentinel://a/service?sentinel_password=S3cret&sentinel_db=one",
-    "redis+cluster://:S3cret@a/3",
+    "redis+cluster://:S3cret@a/x",
     "redis+quorum://:S3cret@a,a,b",
     "etcd://joe:S3cret@h1,,h2",
     "etcd://:S3cret@h",

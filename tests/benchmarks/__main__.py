@@ -16,6 +16,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 from tests.benchmarks import (
+    extras,
     handoff,
     holds,
     link,
@@ -40,6 +41,7 @@ from tests.benchmarks.contestants import (
     PLAIN,
     PROCESS,
     REDIS_PY,
+    SEMAPHORES,
     WIRE,
 )
 from tests.benchmarks.tables import Table
@@ -264,6 +266,31 @@ def on_redis_tasks(server: RedisServer, report: Report, rounds: int, seconds: fl
     report.add(tasks.table("tasks-one", title, measured, fifo or [tasks.FAIR]))
 
 
+def on_redis_extras(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
+    for table in extras.measure(server.url, rounds):
+        report.add(table)
+
+
+def on_redis_permits(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
+    labels = list(SEMAPHORES)
+    for section_seconds in (0.0, 0.001):
+        measured = handoff.measure(
+            server.port,
+            labels,
+            8,
+            rounds,
+            seconds,
+            section_seconds=section_seconds,
+            with_messages=False,
+        )
+        section = "1ms" if section_seconds else "empty"
+        report.add(
+            handoff.table(
+                f"permits-{section}", f"8 processes, 4 permits, {section}", measured, labels[0]
+            )
+        )
+
+
 def on_link(folder: Path, report: Report, rounds: int, seconds: float) -> None:
     """Run what needs several servers, at the end of a link that takes time."""
     binary, servers = find_redis_server(any_redis_server()), []
@@ -331,6 +358,8 @@ PARTS: dict[str, Callable[[Path, Report, int, float], None]] = {
     "server": with_redis(on_redis_server),
     "start": with_redis(on_redis_start),
     "tasks": with_redis(on_redis_tasks),
+    "extras": with_redis(on_redis_extras),
+    "permits": with_redis(on_redis_permits),
     "link": on_link,
     "etcd": on_etcd,
 }

@@ -5,10 +5,12 @@ Peers are imported where they are used, so that each process imports only the on
 
 from __future__ import annotations
 
+import importlib
 import logging
 import multiprocessing
 import socket
 import threading
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -239,7 +241,41 @@ ETCD_OURS: dict[str, Make] = {
 ETCD_PEER = "recipe of etcd's Go client"
 ETCD_WIRE = "two bare transactions"
 
+
+def permits(port: int, name: str) -> Lock:
+    semaphore = fencedlock.connect(f"redis://127.0.0.1:{port}").Semaphore(name, 4)
+    return Lock(semaphore.acquire, semaphore.release)
+
+
+def their_permits(port: int, name: str) -> Lock:
+    """Two distributions have this module: py-redis-semaphore, and redis-semaphore."""
+    module: Any = importlib.import_module("redis_semaphore")
+    if hasattr(module, "SemaphoreConfig"):
+        made = module.Semaphore(_client(port), module.SemaphoreConfig(name=name, limit=4))
+    else:
+        made = module.Semaphore(_client(port), 4, name, stale_client_timeout=LEASE_SECONDS)
+    return Lock(made.acquire, made.release)
+
+
+def permits_of_locks(port: int, name: str) -> Lock:
+    """Tries four locks of redis-py, and again after a millisecond."""
+    locks = [_client(port).lock(f"{name}/{slot}", timeout=LEASE_SECONDS) for slot in range(4)]
+
+    def acquire() -> None:
+        while not any(lock.acquire(blocking=False) for lock in locks):
+            time.sleep(0.001)
+
+    return Lock(acquire, lambda: next(lock for lock in locks if lock.local.token).release())
+
+
+SEMAPHORES: dict[str, Make] = {
+    "fencedlock": permits,
+    "redis_semaphore": their_permits,
+    "four locks of redis-py": permits_of_locks,
+}
+
 CONTESTANTS: dict[str, Make] = {
+    **SEMAPHORES,
     **OURS,
     **PEERS,
     WIRE: two_round_trips,

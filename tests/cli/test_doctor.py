@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+import fencedlock
 from fencedlock.cli import main
-from tests.conftest import eventually
-from tests.servers import LockServer, RedisServer, free_port
+from tests.conftest import Connect, eventually
+from tests.servers import LockServer, RedisServer, free_port, start_server
 
 
 def lines(output: str) -> dict[str, list[str]]:
@@ -113,3 +117,43 @@ def test_a_server_that_is_not_there(
     monkeypatch.delenv("FENCEDLOCK_URL", raising=False)
     assert main(["doctor"]) == 2
     assert "FENCEDLOCK_URL" in capsys.readouterr().err
+
+
+def test_a_server_without_scripts_is_not_fit(
+    own_server: Callable[..., Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    server = own_server()
+    with server.client() as raw:
+        raw.execute_command("ACL SETUSER default -eval")
+    assert main(["doctor", "--url", server.url]) == 1
+    assert "runs no Lua script" in lines(capsys.readouterr().out)["error"][0]
+
+
+@pytest.mark.slow
+def test_kvrocks(tmp_path: Path, connect: Connect, capsys: pytest.CaptureFixture[str]) -> None:
+    program = shutil.which("kvrocks") or pytest.skip("there is no kvrocks: conda-forge has one")
+    port = free_port()
+    client = connect(url := f"redis://127.0.0.1:{port}")
+    semaphore = fencedlock.asyncio.Semaphore("y", 2, client=client)
+
+    async def turn() -> int:
+        async with semaphore.permit() as permit:
+            await permit.renew()
+            return permit.slot
+
+    async def crowd() -> set[int]:
+        return set(await asyncio.gather(*(turn() for _ in range(20))))
+
+    with start_server(
+        [program, "--port", str(port), "--dir", str(tmp_path)], tmp_path / "log"
+    ) as server:
+        try:
+            with client.RLock("x"):
+                assert [each.name for each in client.locks()] == ["x"]
+            assert asyncio.run(crowd()) == {0, 1}
+            main(["doctor", "--url", url])
+        finally:
+            server.kill()
+    found = lines(capsys.readouterr().out)
+    assert found["ok"][0].startswith("Kvrocks")
+    assert not found["error"]

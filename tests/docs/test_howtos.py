@@ -149,8 +149,10 @@ def test_the_readme_runs(
     assert said.count(b"mine, with token") == 2
 
 
-@pytest.mark.parametrize("page", ["semaphores"])
-def test_a_guide_runs(page: str, server: RedisServer, tmp_path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("page", ["semaphores", "metrics", "migrating", "frameworks"])
+def test_a_guide_runs(page: str, own_server: Callable[[], RedisServer], tmp_path: Path) -> None:
+    server = own_server()
     (tmp_path / "guide.py").write_text(code_of(FOLDER.parent / f"{page}.rst"))
     environment = os.environ | {"FENCEDLOCK_URL": server.url, "REDIS_URL": server.url}
     assert subprocess.run([sys.executable, tmp_path / "guide.py"], env=environment).returncode == 0

@@ -26,7 +26,7 @@ from fencedlock.backends.redis.lock import (
     mode_of,
 )
 from fencedlock.backends.redis.scripts import lacks_script, with_text
-from fencedlock.backends.redis.wire import NOT_NOW, SIGNS, Wire
+from fencedlock.backends.redis.wire import NOT_NOW, SIGNS, Wire, as_lines
 from fencedlock.backends.thread_calls import ThreadCalls
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
@@ -485,7 +485,7 @@ class Pipe:
 
     def _take_in(self, wire: Wire | None, data: bytes) -> None:
         assert wire is not None
-        *lines, self._unread = (self._unread + data).split(b"\r\n")
+        *lines, self._unread = as_lines(self._unread + data).split(b"\r\n")
         if len(self._unread) > _MAX_UNREAD_BYTES:
             raise GarbledError("a line without an end")
         for line in lines:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import _socket
 import codecs
+import re
 import socket
 import ssl
 import struct
@@ -113,6 +114,14 @@ class BoundedSocket:
         return getattr(self.sock, name)
 
 
+_BULK = re.compile(rb"(?m)^\$\d+\r\n")
+
+
+def as_lines(received: bytes) -> bytes:
+    """Turn bulk strings into lines. Kvrocks 2.14 sends the status reply of a script as one."""
+    return _BULK.sub(b"+", received) if b"$" in received else received
+
+
 class Wire:
     """One connection, used by one thread at a time."""
 
@@ -196,11 +205,12 @@ class Wire:
     def _rest_of_lines(self, received: bytes, count: int) -> bytes:
         sock = self._connection._sock
         sock.allow(self.timeout_seconds, _MAX_LINE_BYTES * count)
+        received = as_lines(received)
         while not received.endswith(b"\r\n") or received.count(b"\r\n") < count:
             more = sock.recv(_CHUNK_BYTES)
             if not more:
                 raise ConnectionResetError("Connection closed by server.")
-            received += more
+            received = as_lines(received + more)
         return received
 
     def reply(self, line: bytes) -> Any:

@@ -19,7 +19,7 @@ from redis.crc import key_slot
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import ConfigurationError
-from fencedlock.cli import main
+from fencedlock.cli import doctor, main
 from fencedlock.cli.doctor import examine
 from fencedlock.errors import BackendUnavailableError
 from tests.conftest import (
@@ -324,10 +324,16 @@ def test_a_cluster_that_is_away(connect: Connect) -> None:
         client.RLock("x").acquire()
 
 
-@pytest.mark.parametrize("url", ["redis+cluster://h1/3", "redis+cluster://h1?db=2"])
-def test_a_cluster_has_no_databases(url: str, connect: Callable[..., Any]) -> None:
-    with pytest.raises(ConfigurationError, match="a cluster has none but 0"):
-        connect(url)
+@pytest.mark.slow
+def test_each_database_of_a_valkey_cluster_has_its_own_locks(
+    own_server: Callable[..., Any], connect: Connect
+) -> None:
+    url = own_server("cluster/valkey", cluster_databases="2").url.removesuffix("/0")
+    with connect(url).Lock("x"), connect(f"{url}/1").Lock("x").within(0):
+        assert connect(f"{url}/1").inspect("x").locked
+    assert "it has 2 databases" in str(doctor._describe(connect(url)._table.backend))
+    with pytest.raises(fencedlock.BackendMisconfiguredError, match="database of this number"):
+        connect(f"{url}/2").Lock("x").acquire()
 
 
 @pytest.mark.parametrize("keys_have_moved", [False, True])

@@ -1,0 +1,1 @@
+"""Locks for other packages, one module for each. Each imports its package."""

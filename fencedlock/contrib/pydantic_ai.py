@@ -1,0 +1,25 @@
+"""A limit on the runs of pydantic-ai's agents, or the requests to a model, across all hosts."""
+
+from __future__ import annotations
+
+from typing import Unpack
+
+from pydantic_ai.concurrency import AbstractConcurrencyLimiter
+
+from fencedlock.asyncio import BoundedSemaphore
+from fencedlock.client import Client, LockOptions
+
+
+class Limiter(AbstractConcurrencyLimiter):
+    """For ``Agent(..., max_concurrency=Limiter("llm", 5))``. See :class:`fencedlock.Semaphore`."""
+
+    def __init__(
+        self, name: str, value: int, *, client: Client | None = None, **options: Unpack[LockOptions]
+    ) -> None:
+        self.semaphore: BoundedSemaphore = BoundedSemaphore(name, value, client=client, **options)
+
+    async def acquire(self, source: str) -> None:  # noqa: ARG002
+        await self.semaphore.acquire()
+
+    def release(self) -> None:
+        self.semaphore.release()

@@ -1,0 +1,187 @@
+"""``run``, and the commands of an operator. ``FENCEDLOCK_RUNS=100`` lets shells count further."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+import fencedlock
+from fencedlock.cli import COMMANDS, EXAMPLES, main
+from tests.conftest import Connect, NewRedis, eventually
+from tests.servers import LockServer, RedisServer
+
+RUNS = int(os.environ.get("FENCEDLOCK_RUNS", "2"))
+RUN = f"{shlex.quote(sys.executable)} -m fencedlock run"
+Shell = Callable[[str], Any]
+
+
+@pytest.fixture
+def server(own_server: NewRedis) -> RedisServer:
+    return own_server(appendonly="yes")
+
+
+@pytest.fixture
+def shell(server: RedisServer, tmp_path: Path) -> Iterator[Shell]:
+    started: list[subprocess.Popen[str]] = []
+
+    def start(script: str) -> Any:
+        environment = os.environ | {"FENCEDLOCK_URL": server.url}
+        started.append(
+            subprocess.Popen(
+                script,
+                shell=True,
+                cwd=tmp_path,
+                env=environment,
+                stdout=subprocess.PIPE,
+                text=True,
+                start_new_session=True,
+            )
+        )
+        return started[-1]
+
+    yield start
+    for each in started:
+        with each, suppress(ProcessLookupError):
+            os.killpg(each.pid, signal.SIGKILL)
+
+
+def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
+    shell: Shell, client: fencedlock.Client
+) -> None:
+    run = shell(f"echo in | {RUN} x --at-least 600 -- sh -c 'cat; echo $FENCEDLOCK_TOKEN; exit 3'")
+    assert run.stdout.read().split() == ["in", str(client.inspect("x").token)]
+    assert (run.wait(), shell(f"{RUN} -n x -- true").wait()) == (3, 75)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        ("x -- sh -c 'kill -9 $$'", 137),
+        ("x -- nowhere", 127),
+        ("x -- /", 126),
+        ("x true", 2),
+        ("x --permits 0 -- true", 2),
+        ("x -E 256 -- true", 2),
+        ("x --permits 1 -- RUN x --permits 2 --set-limit -- true", 0),
+        ("x -- sh -c '(sleep 0.2; : >log) &' && test -e log", 0),
+        ("x -- RUN x -- true", 125),
+        ("x -n --url redis://127.0.0.1:1 -- true", 125),
+        ("x --read --at-least 1 -- true", 125),
+        ("x y -- sh -c 'sleep 600 &'", 0),
+        ("x --permits 2 -- RUN x --permits 2 -- sh -c 'exit $FENCEDLOCK_SLOT'", 1),
+    ],
+)
+def test_exit_statuses(words: str, status: int, shell: Shell, client: fencedlock.Client) -> None:
+    assert shell(f"{RUN} {words.replace('RUN', RUN)}").wait() == status
+    assert not list(client.locks())
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120 + 8 * RUNS)
+def test_eight_shells_count(shell: Shell, tmp_path: Path) -> None:
+    (tmp_path / "n").write_text("0")
+    count = f"{RUN} x -- sh -c 'n=$(cat n); : >n; sleep 0.05; echo $((n + 1)) >n'"
+    shells = [shell(" && ".join([count] * RUNS)) for _ in range(8)]
+    assert [each.wait() for each in shells] == [0] * 8
+    assert int((tmp_path / "n").read_text()) == 8 * RUNS
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a command has started")
+@pytest.mark.parametrize(
+    ("fault", "status"),
+    [
+        ("kill", -9),
+        *(
+            pytest.param(*each, marks=pytest.mark.slow)
+            for each in [("term", 143), ("stop", 74), ("child", 137), ("server", 74)]
+        ),
+    ],
+)
+def test_nothing_of_a_command_is_left_for_the_next_holder(
+    fault: str, status: int, shell: Shell, server: RedisServer, client: fencedlock.Client
+) -> None:
+    ttl = 3 if status == 74 else 600
+    run = shell(f"exec {RUN} x --ttl {ttl} -- sh -c 'setsid sleep 600 & echo $$ $!; wait'")
+    family = list(map(int, run.stdout.readline().split()))
+    if fault == "server":
+        server.kill()
+        eventually(lambda: not psutil.pid_exists(family[1]))
+        server.start()
+    elif fault == "child":
+        os.kill(family[0], signal.SIGKILL)
+    else:
+        run.send_signal(getattr(signal, f"SIG{fault.upper()}"))
+    with client.Lock("x"):
+        assert list(map(psutil.pid_exists, family)) == [False, False]
+    run.send_signal(signal.SIGCONT)
+    assert run.wait() == status
+
+
+@pytest.mark.slow
+def test_a_signal_is_for_the_command_and_not_for_its_workers(shell: Shell) -> None:
+    script = 'sleep 600 & trap "sleep 0.2; kill -USR2 $!; wait $!; exit \\$?" TERM; echo; wait'
+    run = shell(f"exec {RUN} x -- sh -c '{script}'")
+    run.stdout.readline()
+    run.terminate()
+    assert run.wait() == 128 + signal.SIGUSR2
+
+
+@pytest.mark.slow
+def test_the_recipes_of_the_page(shell: Shell, client: fencedlock.Client, tmp_path: Path) -> None:
+    pytest.importorskip("celery")
+    page = (Path(__file__).parents[2] / "docs" / "commands.rst").read_text().splitlines()
+    *once, beat = (
+        line.replace("fencedlock run", RUN) for line in page if line.startswith("   fencedlock run")
+    )
+    said = shell(" && ".join([*once, once[-1]])).stdout.read()
+    assert said.splitlines()[1:] == ["GPU 0", "backup"]
+    (tmp_path / "shop.py").write_text("import celery\napp = celery.Celery(broker='memory://')")
+    beat = "exec" + beat.replace("celery", f"{shlex.quote(sys.executable)} -um celery")
+    first = shell(beat)
+    assert "celery beat" in first.stdout.readline()
+    second = shell(beat)
+    eventually(lambda: client.inspect("beat").waiters)
+    first.kill()
+    assert "celery beat" in second.stdout.readline()
+
+
+def test_an_operator_finds_a_lock_and_breaks_it(
+    backend: LockServer, connect: Connect, name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def call(*words: str) -> tuple[int, str]:
+        return main([*words, "--url", backend.url]), capsys.readouterr().out
+
+    client = connect(backend.url)
+    with (
+        pytest.raises(fencedlock.LockLostError),
+        client.RLock(name) as token,
+        client.Semaphore(f"{name}\x1b", 3),
+    ):
+        table = call("top", name, "--count", "1")[1]
+        assert "1 of 3" in table
+        assert all(len(line) <= 80 and line.isprintable() for line in table.splitlines())
+        assert [each["kind"] for each in json.loads(call("ls", name, "--json")[1])] == [
+            "lock",
+            "semaphore",
+        ]
+        assert f"token {token}" in call("show", name)[1]
+        assert call("wait", name, "-w0")[0] == 75
+        assert (call("break", name)[0], call("break", name, "-y", "--token=1")[0]) == (2, 1)
+        assert json.loads(call("break", name, "-y", "--json")[1])["broken"] == [int(token)]
+    assert (call("wait", name)[0], call("show", name)[0]) == (0, 1)
+
+
+def test_the_help_has_an_example_of_each_command() -> None:
+    assert [line.split()[1] for line in EXAMPLES.splitlines()[1:]] == list(COMMANDS)

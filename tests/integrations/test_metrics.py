@@ -1,0 +1,196 @@
+"""Statistics, and what Prometheus and OpenTelemetry make of them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+import fencedlock
+from fencedlock import Client
+from fencedlock.fencing.memory import MonotonicFence
+from fencedlock.runtime import statistics
+from tests.conftest import Connect, NewRedis, eventually
+from tests.contenders import visit
+from tests.servers import free_port, start_server
+
+FOLDER = Path(__file__).parents[2] / "docs" / "metrics"
+
+
+def total(client: Client, name: str, **labels: str) -> float:
+    found = [
+        each
+        for each in client.statistics().samples()
+        if each.name == name and labels.items() <= each.labels.items()
+    ]
+    return sum(each.buckets[-1] if each.buckets else each.value for each in found)
+
+
+def test_threads_tasks_and_permits_are_counted_by_group(client: Client, name: str) -> None:
+    visit(client.RLock(name))
+    client.statistics(["gpu/*"])
+
+    async def in_vain() -> bool:
+        return await fencedlock.asyncio.RLock(name, client=client).acquire(False)
+
+    with client.RLock(name), client.RLock(name), client.Semaphore(f"gpu/{name}"):
+        assert not asyncio.run(in_vain())
+        assert total(client, "held") == 2
+    assert [
+        total(client, "acquire_duration_seconds", outcome=each) for each in ("acquired", "busy")
+    ] == [2, 1]
+    assert total(client, "hold_duration_seconds", kind="semaphore", group="gpu/*") == 1
+    assert name not in repr(client.statistics().samples())
+
+
+def test_an_observer_that_locks_blocks_and_raises_harms_nothing(
+    client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(statistics, "MAX_EVENTS", 2)
+
+    def observer(_event: object) -> None:
+        visit(client.FairLock(name))
+        raise SystemExit
+
+    client.statistics().observe(observer)
+    with client.Lock(name):
+        for _ in range(6):
+            assert not client.Lock(name).acquire(timeout=0.002)
+    eventually(lambda: total(client, "observer_errors") == 6)
+    assert total(client, "lost") == 0
+
+
+def test_opentelemetry_gets_counters_and_a_span_for_a_wait(client: Client, name: str) -> None:
+    from opentelemetry.sdk.metrics import MeterProvider
+    from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    from fencedlock.contrib.opentelemetry import instrument
+
+    reader: Any = InMemoryMetricReader()
+    spans, tracers = InMemorySpanExporter(), TracerProvider()
+    tracers.add_span_processor(SimpleSpanProcessor(spans))
+    instrument(client, meter_provider=MeterProvider([reader]), tracer_provider=tracers)
+    with tracers.get_tracer("test").start_as_current_span("request") as request, client.Lock(name):
+        client.Lock(name).acquire(timeout=0.02)
+        (span,) = eventually(spans.get_finished_spans)
+    assert (span.parent, span.attributes["fencedlock.outcome"]) == (
+        request.get_span_context(),
+        "busy",
+    )
+    assert span.end_time - span.start_time > 0.019e9
+    metrics = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    assert {each.name: each.data.data_points[0].value for each in metrics}[
+        "fencedlock.hold.duration.count"
+    ] == 1
+
+
+@pytest.fixture
+def prometheus(tmp_path: Path) -> Iterator[Callable[..., Any]]:
+    """Starts a Prometheus that scrapes a job for each client. A long wait is one of 20 s there."""
+    from prometheus_client import CollectorRegistry, start_http_server
+
+    from fencedlock.contrib.prometheus import Collector
+
+    program = shutil.which("prometheus") or pytest.skip("the system has no prometheus")
+
+    def start(**clients: Client) -> Any:
+        jobs, address = [], f"127.0.0.1:{free_port()}"
+        for job, client in clients.items():
+            (registry := CollectorRegistry()).register(Collector(client))
+            served = stack.enter_context(start_http_server(0, "127.0.0.1", registry)[0])
+            stack.callback(served.shutdown)
+            jobs.append(
+                {
+                    "job_name": job,
+                    "static_configs": [{"targets": [f"127.0.0.1:{served.server_port}"]}],
+                }
+            )
+        (tmp_path / "rules").write_text((FOLDER / "alerts.yml").read_text().replace("> 60", "> 20"))
+        each_second = {"scrape_interval": "1s", "evaluation_interval": "1s"}
+        settings = {"global": each_second, "rule_files": ["rules"], "scrape_configs": jobs}
+        (tmp_path / "settings").write_text(json.dumps(settings))
+        options = [
+            "--config.file=settings",
+            "--storage.tsdb.path=data",
+            f"--web.listen-address={address}",
+        ]
+        stack.callback(
+            stack.enter_context(
+                start_server([program, *options], tmp_path / "log", cwd=tmp_path)
+            ).kill
+        )
+        http = stack.enter_context(
+            httpx.Client(base_url=f"http://{address}", trust_env=False, timeout=60)
+        )
+
+        def query(text: str) -> Any:
+            threading.Event().wait(0.1)
+            with suppress(httpx.TransportError, json.JSONDecodeError):  # it is starting
+                return http.get("/api/v1/query", params={"query": text}).json()["data"]["result"]
+            return []
+
+        return query
+
+    with ExitStack() as stack:
+        yield start
+
+
+@pytest.mark.slow
+def test_each_alert_fires_in_trouble_only_and_each_panel_has_data(
+    prometheus: Callable[..., Any],
+    client: Client,
+    connect: Connect,
+    own_server: NewRedis,
+    name: str,
+) -> None:
+    server, fence = own_server(), MonotonicFence()
+    troubled = connect(server.url, ttl=5)
+    query = prometheus(healthy=client, troubled=troubled)
+
+    def firing(job: str) -> set[str]:
+        visit(client.RLock(name))
+        return {each["metric"]["alertname"] for each in query(f'ALERTS{{job="{job}"}}')}
+
+    eventually(
+        lambda: (
+            not firing("healthy")
+            and len(query("count_over_time(fencedlock_lost_total[1m]) > 3")) == 2
+        )
+    )
+    assert not query("ALERTS")
+    lock = troubled.RLock("x")
+    with suppress(fencedlock.LockLostError), lock as stale:
+        troubled.force_release("x")
+    with (
+        suppress(fencedlock.StaleTokenError, fencedlock.LockLostError),
+        ThreadPoolExecutor() as other,
+        lock as token,
+    ):
+        other.submit(visit, lock)
+        eventually(lambda: "LockWaitIsLong" in firing("troubled"))
+        server.freeze()
+        lock.lost.wait()
+        server.thaw()
+        assert not firing("healthy")  # a refusal counts for all clients of its process
+        fence.check(token)
+        fence.check(stale)
+    eventually(
+        lambda: (
+            firing("troubled")
+            >= {"LockLost", "LockAbandoned", "LockRenewalsFail", "StaleTokenRefused"}
+        )
+    )
+    for panel in json.loads((FOLDER / "dashboard.json").read_text())["panels"]:
+        assert query(panel["targets"][0]["expr"]), panel["title"]
