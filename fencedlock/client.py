@@ -27,7 +27,7 @@ from fencedlock.pools import Semaphore as _Semaphore
 from fencedlock.runtime import lifecycle
 from fencedlock.runtime.holding import is_secret, tell_depth
 from fencedlock.runtime.lifecycle import LockTable
-from fencedlock.runtime.lines import BATCH_SECONDS, BATCH_TOKENS, QUESTION_SECONDS
+from fencedlock.runtime.lines import BATCH_SECONDS, BATCH_TOKENS, ENTRY_SECONDS, QUESTION_SECONDS
 from fencedlock.runtime.process import become_own, own
 from fencedlock.runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock.runtime.statistics import Statistics
@@ -288,8 +288,8 @@ class Client:
     def force_release(self, name: str, token: int | None = None) -> FencingToken | None:
         """Take the lock from its holder, and return the token of that hold; None if it was free.
 
-        With ``token``, only the hold with this number is ended. Without it, all permits of a
-        semaphore and all readers are, and the oldest token is returned.
+        With ``token``, only the hold with this number is ended, or the rest of its batch. Without
+        it, all permits of a semaphore and all readers are, and the oldest token is returned.
 
         The holder learns of it at its next beat and goes on working until then, so check tokens in
         the store. The ``abandoned`` attribute of the next holder's lock is True. Raises
@@ -320,7 +320,7 @@ class Client:
 
         An operator should call it by hand. Never call it in a handler of that error, because a
         holder that is really stale must not become the newest one. The present holder of the lock
-        keeps its token. The call waits up to a second, until that holder can hand the lock to no
+        keeps its token. The call waits up to 1.25 s, until that holder can hand the lock to no
         other thread with a token below the floor.
 
         Raises ConfigurationError if the token's value is not an int from 0 to ``2**52``, which
@@ -345,7 +345,7 @@ class Client:
         backend = self._table.backend
         bound, seconds = backend.bind_lock(token.lock), backend.request_timeout_seconds
         bound.raise_floor(int(token), seconds)
-        batches_end = Deadline(QUESTION_SECONDS + BATCH_SECONDS)
+        batches_end = Deadline(QUESTION_SECONDS + ENTRY_SECONDS)
         while backend.has_batches and batches_end.left():
             present = bound.inspect(seconds).token
             if present is None or present >= int(token):

@@ -302,7 +302,7 @@ def assert_held(name: str) -> FencingToken:
     holds = holds_named(name)
     # Whoever has lost its own hold must not get the token of another handle.
     own = [each for each in holds if (each[1].acquirer or each[1].owner) is owner]
-    for resource, hold in own or holds:
+    for resource, hold in own or [each for each in holds if each[1].permits < 1]:
         is_ours = hold.owner in (owner, owner.thread) or hold.owner.kind == "handle"
         if is_ours and resource.is_callers(hold):
             try:

@@ -378,7 +378,7 @@ class Handle:
             become_own()
         now = now_seconds()
         for hold in list(self._settings.resource.holds.values()):
-            if hold.state is not LeaseState.LOST and now < hold.deadline:
+            if hold.state is not LeaseState.LOST and now < hold.deadline and hold.owner.alive():
                 return hold
         return None
 

@@ -26,6 +26,7 @@ from fencedlock.errors import (
     FencedLockError,
     LockLostError,
     NotOwnedError,
+    StaleTokenError,
     WouldDeadlockError,
 )
 from fencedlock.handle import Handle, SelfOwned
@@ -75,6 +76,11 @@ class PermitBase(Part):
     """What a permit has besides the methods of a Lock."""
 
     _demand = Demand("semaphore", 1, 1)
+    _in_statement = False
+
+    def _rank(self) -> tuple[bool, bool]:
+        """Others release last what a fork has left to the parent, and what a statement has."""
+        return self._handle_owner.id not in self._settings.resource.holds, self._in_statement
 
     @property
     def slots(self) -> tuple[int, ...]:
@@ -185,8 +191,11 @@ class SemaphoreBase(Pool[_Permit]):
                 raise ValueError("Semaphore released too many times")
             while n and taken:
                 place, n = len(taken) - 1, n - 1
-                while place and taken[place][0] is not caller:
+                while place >= 0 and taken[place][0] is not caller:
                     place -= 1
+                if place < 0:
+                    ranks = [each._rank() for _, each in taken]
+                    place = ranks.index(min(ranks))
                 permit = taken.pop(place)[1]
                 hold = permit._settings.latest
                 if hold is not None and hold.permits > 1:
@@ -285,6 +294,7 @@ class Semaphore(SemaphoreBase[Permit]):
 
     def __enter__(self) -> FencingToken:
         permit = self.permit()
+        permit._in_statement = True
         self._take(permit, 1, None)
         return token_of(permit)
 
@@ -411,6 +421,7 @@ class RWLock(Pool[ReadLock]):
         self.write._raise_unless_single()
         with self.read:
             self.write.renew()  # so it was still held when the reader was granted
+            self.read._owned().lost_signal = lost_event(self.write._owned())
             self.write.release()
             self.read.acquire()
         Writer._downgraded[self.read._owned()] = weakref.ref(self.read)
@@ -440,6 +451,7 @@ class TermBase(Part):
     """What the terms of threads and of tasks have in common."""
 
     _demand = Demand("election", 0, WRITE)
+    _is_run = False
 
     def _is_reserved(self) -> bool:
         return self._settings.latest is not None
@@ -478,12 +490,12 @@ class ElectionBase(Pool[_Term]):
         return self._handle._another(TermBase._demand, timeout, self.candidate)
 
     def _to_resign(self) -> _Term | None:
-        """Return the present term, after telling whoever works in it that it ends."""
+        """Tell whoever works in the term that it ends. Return it, unless ``run`` ends it."""
         term = self._term
         if term is None or (hold := term._hold()) is None:
             return None
         lost_event(hold).set()
-        return term
+        return None if term._is_run else term
 
 
 def was_lost(term: TermBase | None) -> bool:
@@ -528,15 +540,16 @@ class Election(ElectionBase[Term]):
             term = None
             try:
                 with self.campaign(cancel=cancel) as term:
+                    term._is_run = True
                     result = function(term)
                 if not was_lost(term):
                     return result
-            except (LockLostError, BackendUnavailableError):
+            except (LockLostError, StaleTokenError, BackendUnavailableError):
                 if term is not None and not was_lost(term):
                     raise  # it is about another lock
 
     def resign(self) -> None:
-        """End this candidate's term now, if it has one, and set ``term.lost``."""
+        """Set ``term.lost``, and end the term: now, or under ``run`` after its function."""
         term = self._to_resign()
         if term is not None:
             term.release()

@@ -163,6 +163,16 @@ def new_server(family: str, own_server: Callable[..., LockServer]) -> NewServer:
     return lambda: own_server(any_etcd() if family == "etcd" else None)
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Give the plugin a folder of this run. The usual one may have the data of a newer server."""
+    if "SUITE_LOCKS" not in os.environ:  # workers inherit it
+        folder = tempfile.mkdtemp(prefix="fl", dir="/tmp")
+        config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
+        os.environ["SUITE_LOCKS"] = folder
+    config.option.fencedlock_url = f"embedded://{os.environ['SUITE_LOCKS']}"
+
+
 def _shared_database(kind: str) -> Any:
     @shared_fixture(name=f"_{kind}", pickle=True)
     def serve() -> Iterator[DatabaseServer]:

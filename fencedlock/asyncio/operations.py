@@ -156,7 +156,7 @@ async def _wait_in_line(session: Session, claim: Claim, deadline: float) -> Clai
         raise_if_client_closed(state, claim.bound.name)
         now = now_seconds()
         is_over = claim.predecessor is not None or now >= deadline
-        if is_over or state.is_away(claim.bound) or not lines.stays(claim, now):
+        if is_over or state.is_away(claim.bound) or not lines.stays(claim, now, deadline):
             return lines.step_out(claim, now, deadline)
         await wakeup.wait(deadline - now)
 

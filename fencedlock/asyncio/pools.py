@@ -10,7 +10,12 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 from fencedlock.asyncio.locks import Answer, FairLock, Lock
 from fencedlock.asyncio.operations import Release
-from fencedlock.errors import BackendUnavailableError, FencedLockError, LockLostError
+from fencedlock.errors import (
+    BackendUnavailableError,
+    FencedLockError,
+    LockLostError,
+    StaleTokenError,
+)
 from fencedlock.pools import (
     ElectionBase,
     Leader,
@@ -25,6 +30,7 @@ from fencedlock.pools import (
     token_of,
     was_lost,
 )
+from fencedlock.runtime.holding import lost_event
 from fencedlock.runtime.owners import Owner, current_owner
 from fencedlock.token import FencingToken
 
@@ -93,6 +99,7 @@ class Semaphore(SemaphoreBase[Permit]):
 
     async def __aenter__(self) -> FencingToken:
         permit = self.permit()
+        permit._in_statement = True
         await self._take(permit, 1, current_owner())
         return token_of(permit)
 
@@ -152,6 +159,7 @@ class RWLock(Pool[ReadLock]):
         self.write._raise_unless_single()
         async with self.read:
             await self.write.renew()
+            self.read._owned().lost_signal = lost_event(self.write._owned())
             await self.write.release()
             await self.read.acquire()
         Writer._downgraded[self.read._owned()] = weakref.ref(self.read)
@@ -199,19 +207,20 @@ class Election(ElectionBase[Term]):
         """
         while True:
             term = self.campaign()
+            term._is_run = True
             try:
                 async with term.cancelling():
                     result = await function(term)
                 if not was_lost(term):
                     return result
-            except (LockLostError, BackendUnavailableError):
+            except (LockLostError, StaleTokenError, BackendUnavailableError):
                 if term._is_reserved() and not was_lost(term):
                     if term.lost.is_set():
                         return None
                     raise  # it is about another lock
 
     async def resign(self) -> None:
-        """End this candidate's term now, if it has one, and set ``term.lost``."""
+        """Set ``term.lost``, and end the term: now, or under ``run`` after its function."""
         term = self._to_resign()
         if term is not None:
             await term.release()

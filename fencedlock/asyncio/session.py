@@ -17,7 +17,7 @@ from fencedlock.runtime.acquiring import give_up
 from fencedlock.runtime.client_state import ClientState
 from fencedlock.runtime.heartbeat import Schedules
 from fencedlock.runtime.interrupts import Event
-from fencedlock.runtime.lines import FIRST_LOOK_SECONDS, Lines
+from fencedlock.runtime.lines import ENTRY_SECONDS, FIRST_LOOK_SECONDS, LOOK_SECONDS, Lines
 from fencedlock.runtime.owners import this_thread
 from fencedlock.runtime.process import become_own, own
 
@@ -155,6 +155,18 @@ class Session:
         if self._look_timer is None and self.lines.waiting:
             seconds = FIRST_LOOK_SECONDS + len(self.lines.waiting) / 1000
             self._look_timer = self.loop.call_later(seconds, self._look)
+            self.state.maintain_by(now_seconds() + LOOK_SECONDS)
+
+    def take_back(self, now: float) -> bool:
+        """Release what was passed to a task that does not run. Return True to be called again."""
+        leaders = list(self.lines.leaders.values())
+        handed = [each for each in leaders if each.predecessor and not each.has_entered]
+        for claim in handed:
+            # Whoever removes the claim decides: this, or the task that enters.
+            is_late = now > claim.batch_until + ENTRY_SECONDS
+            if is_late and self.state.claims.pop(claim.id, None) is not None:
+                give_up(self.state, claim, reachable=False)
+        return bool(handed or self.lines.waiting)
 
     def _look(self) -> None:
         self._look_timer = None

@@ -117,23 +117,28 @@ class MemoryLock:
         self._backend = backend
         self._entry = backend.entries.setdefault(name, _Entry())
 
-    def _serve(self) -> None:
+    def _serve(self, *, looks: bool = False) -> None:
         """End what is over, and grant to the waiters for which there is room."""
-        entry, served, now = self._entry, [], now_seconds()
+        entry, served, ended, now = self._entry, [], [], now_seconds()
         with _mutex:
             for owner, grant in list(entry.grants.items()):
                 if grant.until <= now:
                     entry.end(owner, abandoned=owner != KEPT)
+                elif looks and 0 <= time.time() - grant.since < grant.lease_seconds / 3:
+                    pass  # an ended thread's lock looks held until its first beat, as on a server
+                elif grant.until == math.inf and _has_ended(grant.claim):
+                    ended.append(_backend_of(grant.claim))
+                    grant.until = now + ended[-1].lock_delay_seconds
+                    if grant.until == now:
+                        entry.end(owner, abandoned=True)
             for claim in itertools.takewhile(entry.has_room, list(entry.queue.values())):
                 entry.grant(claim)
                 served.append(entry.queue.pop(claim.id))
-            held = [each.claim for each in entry.grants.values() if each.until == math.inf]
         for claim in served:
             claim.must_ask = True
             claim.wake()
-        for claim in held:
-            if not claim.owner.alive():
-                _backend_of(claim).beat_holds()
+        for backend in ended:
+            backend.beat_holds()
 
     def _terms(self, claim: Claim) -> Terms:
         entry = self._entry
@@ -202,7 +207,7 @@ class MemoryLock:
         self._serve()
 
     def inspect(self, timeout_seconds: float) -> LockInfo:
-        self._serve()
+        self._serve(looks=True)
         entry, terms = self._entry, self._entry.terms
         with _mutex:
             waiters = [
@@ -276,10 +281,31 @@ class MemoryBackend(Backend):
     def check_settings(self, timeout_seconds: float) -> list[str]:
         return []
 
-    def _nothing(self, *args: Any, **kwargs: Any) -> None:
-        """There are no connections."""
+    def inherit(self, parent: Backend) -> None:
+        pass
 
-    inherit = listen = maintain = ping = close = forget_connections = _nothing
+    def listen(self, listener: Listener, timeout_seconds: float) -> None:
+        pass
+
+    def maintain(self, now: float) -> None:
+        pass
+
+    def ping(self, timeout_seconds: float) -> None:
+        pass
+
+    def close(self, timeout_seconds: float) -> None:
+        pass
+
+    def forget_connections(self) -> None:
+        pass
+
+
+def _has_ended(claim: Claim) -> bool:
+    """Return True if nobody can release a grant. A handle that is collected releases its own."""
+    if claim.loop is not None and not claim.has_entered:
+        loop = claim.loop()
+        return loop is None or loop.is_closed()
+    return claim.owner.kind != "handle" and not claim.owner.alive()
 
 
 def _backend_of(claim: Claim) -> MemoryBackend:

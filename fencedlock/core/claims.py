@@ -378,6 +378,10 @@ class Hold:
     """How many of its permits were released before the others."""
     passed_to: str = ""
     """The id of the claim of this process that has the lock after this hold, by the same grant."""
+    is_returned: bool = False
+    """True once its release was sent, because that claim did not take it."""
+    is_muted: bool = False
+    """True while a test keeps beats from it."""
     unconfirmed: Hold | None = None
     """The hold before this one in its batch, until the server says that the grant still stands."""
     acquirer: Owner | None = None

@@ -41,17 +41,17 @@ from fencedlock.runtime.client_state import (
 from fencedlock.runtime.holding import (
     detached_by,
     forget,
-    release_later,
+    release_unused,
     report_lost,
     report_owner_ended,
 )
 from fencedlock.runtime.interrupts import wait_without_mutexes
 from fencedlock.runtime.lines import (
     BATCH_SECONDS,
+    ENTRY_SECONDS,
     FIRST_LOOK_SECONDS,
     LOOK_SECONDS,
     QUESTION_SECONDS,
-    inherited,
 )
 from fencedlock.runtime.owners import (
     Owner,
@@ -203,6 +203,8 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     if brief:
         if claim.may_exist:
             state.backend.saw(claim.bound.name, token, now)
+        elif now > claim.batch_until + ENTRY_SECONDS or state.claims.pop(claim.id, None) is None:
+            return False  # it was passed on too long ago: see Session.take_back
         beat_after = min(SOON_SECONDS, (deadline - now) / 3)
     if deadline <= now:
         return False
@@ -223,9 +225,6 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     if settings.max_hold_seconds is not None:
         hold.limit(settings.max_hold_seconds, now, beat_after if brief else 0.0)
         beat_after = min(beat_after, hold.next_beat_seconds(now))
-    # It is a claim or a hold, but never both. If it were both, whoever closes the client would
-    # withdraw the claim while the hold is still good.
-    state.claims.pop(claim.id, None)
     holds[owner.id] = hold
     state.heartbeat.begin(hold, beat_after, now + beat_after)
     # Whoever closes the client sets this first, and looks for holds then. So one of us sees the
@@ -233,6 +232,7 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     if state.closed:
         forget(state, hold)
         return False
+    state.claims.pop(claim.id, None)  # only now, so that who closes finds the claim or the hold
     if claim.wakeup is not None:  # it has waited, so the heartbeat may know it
         state.heartbeat.discard(claim)
         if claim.logged_at:
@@ -309,7 +309,8 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
     try:
         with state.mutex:
             claim.closed = True
-            state.claims.pop(claim.id, None)
+            if not state.closed:  # else who closes has to find it, before the connections end
+                state.claims.pop(claim.id, None)
         state.heartbeat.discard(claim)
         leave_line(state, claim)
         log_end_of_wait(claim, "has stopped waiting for")
@@ -325,6 +326,8 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
         leave_line(state, claim)
         withdraw_later(state, claim)
         raise
+    finally:
+        state.claims.pop(claim.id, None)
     withdraw_later(state, claim)
     return False
 
@@ -333,8 +336,9 @@ def leave_line(state: ClientState, claim: Claim) -> None:
     """Take a claim that was given up out of its line, and release what was passed to it."""
     if claim.lines is not None:
         claim.lines.leave(claim)
-        if claim.predecessor is not None and inherited(claim):
-            release_later(state, claim.predecessor)
+        before = claim.predecessor
+        if before is not None and before.passed_to == claim.id:
+            release_unused(state, before)
 
 
 def withdraw_later(state: ClientState, claim: Claim) -> None:
@@ -422,7 +426,11 @@ class ThreadWait:
                     self._raise_if_ended()
                 now = now_seconds()
                 left = self._deadline - now
-                if left <= 0 or state.is_away(claim.bound) or not lines.stays(claim, now):
+                if (
+                    left <= 0
+                    or state.is_away(claim.bound)
+                    or not lines.stays(claim, now, self._deadline)
+                ):
                     return lines.step_out(claim, now, self._deadline)
                 if looks == 0:
                     self._wakeup.sleep(min(left, FIRST_LOOK_SECONDS + more_seconds))

@@ -81,8 +81,8 @@ class ClientState:
             weakref.WeakValueDictionary()
         )
         """The locks by their names, and the parts of pools by name and part."""
-        all_states.add(self)
         self._begin()
+        all_states.add(self)  # last, because a fork must not meet a client that could not be made
 
     def _begin(self) -> None:
         """Make everything that belongs to this process alone. A forked child makes it again."""

@@ -283,6 +283,8 @@ class Heartbeat:
                     self._warn_of_settings()
                 self._state.close_ended_sessions()
                 maintain_at = self._state.backend.maintain(now_seconds())
+                if True in [each.take_back(now) for each in list(self._state.sessions.values())]:
+                    maintain_at = min(maintain_at or math.inf, now + MAX_RETRY_SECONDS)
                 if now >= self._watch_at:
                     self._watch_at = float("inf")  # first, because a claim may begin to wait now
                     look_at = self._watch.look(now_seconds(), self._spare_seconds)
@@ -422,7 +424,7 @@ class Heartbeat:
                 report_owner_ended(self._state, hold)
             elif now >= hold.deadline:
                 report_deadline_passed(self._state, hold, now)
-            elif now > hold.renew_until:
+            elif now > hold.renew_until or hold.is_muted:
                 self.add(hold, hold.deadline - now)
             else:
                 holds.append(hold)

@@ -224,6 +224,18 @@ def release_later(state: ClientState, hold: Hold) -> None:
     _clean_up(state, hold, partial(hold.bound.release, hold))
 
 
+def release_unused(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat release a hold that was passed to a claim in vain, and tell of a loss."""
+
+    def release(timeout_seconds: float) -> None:
+        is_first, hold.is_returned = not hold.is_returned, True
+        answer = hold.bound.release(hold, timeout_seconds)
+        if is_first:
+            error_of_answer(state, hold, answer)
+
+    _clean_up(state, hold, release)
+
+
 def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
     """Have the heartbeat release the hold by this action, until its lease has ended."""
     expires_at = state.expires_at(hold)

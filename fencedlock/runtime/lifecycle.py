@@ -148,11 +148,14 @@ class LockTable(ClientState):
             self.closed = True
         self._end(deadline)
 
-    def _end(self, deadline: Deadline) -> None:
+    def _end(self, deadline: Deadline) -> None:  # noqa: C901 - one order of steps
         if self._ended:
             return
         silent = set()
         for claim in list(self.claims.values()):
+            for hold in self.heartbeat.holds() if claim.has_entered else ():
+                if hold.claim is claim:  # it must not be believed in after the withdrawal
+                    self._take_away(hold)
             server = self.backend.server_of(claim.bound)
             if give_up(self, claim, reachable=server not in silent):
                 deadline.restart()

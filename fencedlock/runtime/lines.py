@@ -26,6 +26,9 @@ BATCH_SECONDS = 0.005
 QUESTION_SECONDS = 1.0
 """The same from the leader's first question, because the grant may have been long on its way."""
 
+ENTRY_SECONDS = 0.25
+"""How long after the end of its batch a hold that was passed on may still be entered."""
+
 FIRST_LOOK_SECONDS = 0.1
 LOOK_SECONDS = 1.0
 """The times after which a claim in a line looks whether its leader is still of use."""
@@ -50,7 +53,7 @@ class Lines:
             line[claim] = None
         return len(line) / 1000
 
-    def stays(self, claim: Claim, now: float) -> bool:
+    def stays(self, claim: Claim, now: float, deadline: float) -> bool:
         """Return True if a claim in the line should sleep on. Replaces a leader of no use."""
         name = claim.bound.name
         leader = self.leaders.get(name)
@@ -61,6 +64,14 @@ class Lines:
                 self.leave(leader)
             elif now >= leader.alive_until:
                 return False  # the server is silent, and each caller has its own patience
+        elif (
+            deadline - now < 2 * LOOK_SECONDS
+            and leader.may_exist
+            and not (leader.has_entered or leader.issued is not None)
+        ):
+            asked_at = leader.batch_until - QUESTION_SECONDS
+            if now >= asked_at + FIRST_LOOK_SECONDS:
+                return False  # a question at the deadline would be answered too late
         return claim in self.waiting.get(name, ())
 
     def step_out(self, claim: Claim, now: float, deadline: float) -> Grant | Gone | None:
@@ -86,6 +97,9 @@ class Lines:
                     following is not None
                     and following.lease_seconds == hold.lease_seconds
                     and self.leaders.get(name) is claim
+                    # A signal handler may have waited here. None runs after the last call.
+                    and name in self.waiting
+                    and following in self.waiting[name]
                 ):
                     following.predecessor, following.batch_until = hold, claim.batch_until
                     hold.passed_to = following.id  # this one step decides, whatever interrupts

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -12,7 +13,7 @@ from fencedlock.connecting import default_client
 from fencedlock.core.backend import Renewed
 from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent
 from fencedlock.errors import ConfigurationError, NotOwnedError
-from fencedlock.handle import Handle
+from fencedlock.handle import Handle, SelfOwned
 from fencedlock.runtime.client_state import ClientState, holds_named
 from fencedlock.runtime.holding import beat_answered, beat_failed, report_lost
 from fencedlock.token import FencingToken
@@ -44,13 +45,14 @@ def at_risk(lock: Any) -> Iterator[None]:
     """
     holds = _holds(lock)
     for state, hold in holds:
-        state.heartbeat.discard(hold)
+        hold.is_muted = True
         beat_failed(state, hold)
         _wait_for_callbacks(state, hold)
     try:
         yield
     finally:
         for state, hold in holds:
+            hold.is_muted = False
             beat_answered(state, hold, Renewed(hold.deadline), hold.operation)
             state.heartbeat.add(hold, 0.0)
             _wait_for_callbacks(state, hold)
@@ -74,7 +76,8 @@ def _holds(lock: Any) -> list[tuple[ClientState, Hold]]:
     found = [each for each in holds_named(name) if each[1].wants_beats()]
     if isinstance(lock, Handle):
         own, resource = lock._hold(), lock._settings.resource
-        found = [(of, hold) for of, hold in found if of is resource and own in (hold, None)]
+        takes_all = own is None and not isinstance(lock, SelfOwned)
+        found = [(of, hold) for of, hold in found if hold is own or (takes_all and of is resource)]
     if not found:
         raise NotOwnedError(f"nobody in this process holds lock {name!r}", lock=name)
     return [(resource.state, hold) for resource, hold in found]
@@ -108,6 +111,8 @@ def shared_fixture(
         raise ConfigurationError(f"a shared fixture lasts for the session, not for a {scope}")
     if function is None:
         return lambda function: shared_fixture(function, name=name, autouse=autouse, pickle=pickle)
+    if "self" in inspect.signature(function).parameters:
+        raise ConfigurationError("a shared fixture is no method: move it out of its class")
     from fencedlock.testing.run import Run
 
     def share(request: pytest.FixtureRequest) -> Any:

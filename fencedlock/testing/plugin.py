@@ -46,6 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers",
         "fencedlock(*names, shared=(), permits={}, timeout=None): take turns for these resources",
     )
+    if config.option.fencedlock_url.startswith("memory") and config.getoption("numprocesses", 0):
+        raise pytest.UsageError("memory:// is for one process: leave out --fencedlock-url")
     given = getattr(config, "workerinput", {}).get("testrunuid")
     config.option.fencedlock_run_id = config.option.fencedlock_run_id or given or uuid.uuid4().hex
 
@@ -81,8 +83,7 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object
     """Fail a test that has lost a resource."""
     result = yield
     if _is_used():
-        for held in _run(item.config).held.values():
-            held.ensure_held()
+        _run(item.config).ensure_held()
     return result
 
 

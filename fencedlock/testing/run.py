@@ -10,6 +10,7 @@ import base64
 import faulthandler
 import inspect
 import json
+import os
 import pickle
 import time
 import traceback
@@ -32,6 +33,7 @@ from fencedlock.runtime.takeover import take_over
 LOOK_SECONDS = 0.05
 """The interval at which the maker of a fixture looks whether the others are done."""
 
+OUTAGE_SECONDS = 10.0
 MAX_VALUE_CHARACTERS = 100_000
 
 _SHARED, _ALONE = Reader._demand, Writer._demand
@@ -70,6 +72,10 @@ def fencedlock(
     ]
 
 
+class _Hold(Permit):
+    _part = "pytest"  # so that lose() and assert_held() of the tests do not see it
+
+
 class Run:
     """One worker's part of a run."""
 
@@ -85,7 +91,7 @@ class Run:
         if not hasattr(config.option, "fencedlock_url"):
             raise pytest.UsageError("the plugin of fencedlock is not loaded: pass -p fencedlock")
         self.held: dict[str, Permit] = {}
-        self._config = config
+        self._config, self._pid = config, os.getpid()
         self._prefix = f"runs/{config.option.fencedlock_run_id}"
         self._handles: dict[str, Permit] = {}
         self._item: pytest.Item | None = None
@@ -96,13 +102,17 @@ class Run:
 
     @cached_property
     def _client(self) -> Client:
-        return connect(self._config.option.fencedlock_url, namespace="fencedlock-pytest")
+        return connect(
+            self._config.option.fencedlock_url,
+            namespace="fencedlock-pytest",
+            outage_timeout=OUTAGE_SECONDS,
+        )
 
     def _hold(
         self, name: str, demand: Demand, timeout: float | None = None, note: str = ""
     ) -> Permit:
         if name not in self._handles:
-            self._handles[name] = Permit(name, client=self._client)
+            self._handles[name] = _Hold(name, client=self._client)
         hold = self._handles[name]._another(demand, timeout, note)
         if not hold.acquire(timeout=hold._timeout):
             raise hold._not_in_time(hold._timeout)
@@ -118,7 +128,7 @@ class Run:
         """Keep all shared fixtures of the run alive, until this worker has had its last test."""
         if self.has_shared_fixtures:
             with suppress(FencedLockError):  # the tests that need the server tell what is wrong
-                self._presence = self._hold(self._prefix, _SHARED)
+                self._presence = self._hold(self._prefix, _SHARED, OUTAGE_SECONDS)
 
     def close(self) -> None:
         """Release everything."""
@@ -162,6 +172,11 @@ class Run:
             if is_used and self._living(name).token != token:
                 request._fixturedef.finish(request)
 
+    def ensure_held(self) -> None:
+        """Raise LockLostError if the test has lost a resource."""
+        for held in self.held.values() if os.getpid() == self._pid else ():
+            held.ensure_held()
+
     def release(self) -> None:
         """Release the resources of the test."""
         self._item = None
@@ -172,9 +187,12 @@ class Run:
 
     def shared(self, request: Any, function: Callable[..., Any], *, pickles: bool) -> Any:
         """Return the value of a shared fixture, after making it if nobody has."""
-        if hasattr(request, "param"):
-            pytest.fail("a shared fixture has no parameters: write one for each", pytrace=False)
-        name = f"{self._prefix}/{request._fixturedef.baseid}::{request.fixturename}"
+        if os.getpid() != self._pid:
+            pytest.fail(
+                "a shared fixture would end with its test: leave out --forked", pytrace=False
+            )
+        file = os.path.relpath(inspect.getfile(function), self._config.rootpath)
+        name = f"{self._prefix}/{file}::{request.fixturename}"
         with ExitStack() as turn:
             turn.callback(_release, self._hold(f"{name} (turn)", _ALONE))
             maker = Leader.of(self._living(name))
@@ -188,6 +206,8 @@ class Run:
         outcome, _, text = note.partition(" ")
         if outcome == "skipped":
             pytest.skip(text)
+        if outcome == "xfailed":
+            pytest.xfail(text)
         if outcome == "failed":
             pytest.fail(f"the set-up of {request.fixturename!r} failed:\n{text}", pytrace=False)
         return pickle.loads(base64.b64decode(text)) if pickles else json.loads(text)  # noqa: S301
@@ -201,16 +221,20 @@ class Run:
                 each: request if each == "request" else request.getfixturevalue(each)
                 for each in wanted
             }
+            _refuse_parameters(request, [request.fixturename, *wanted])
             note = "made " + _written(
                 teardown.enter_context(_fixture(function, arguments)), pickles
             )
         except pytest.skip.Exception as skipped:
             note = f"skipped {skipped.msg}"
+        except pytest.xfail.Exception as expected:
+            note = f"xfailed {expected.msg}"
         except (Exception, pytest.fail.Exception):
             note = f"failed {traceback.format_exc()[-MAX_VALUE_CHARACTERS:]}"
         request.addfinalizer(teardown.close)
         made = self._hold(name, _ALONE, note=note.encode(errors="backslashreplace").decode())
         request.addfinalizer(partial(self._take_down, made, teardown))
+        request.addfinalizer(self.ensure_held)
         return note
 
     def _take_down(self, made: Permit, teardown: ExitStack) -> None:
@@ -234,6 +258,16 @@ class Run:
                 time.sleep(LOOK_SECONDS)
             _release(made)
             teardown.close()
+
+
+def _refuse_parameters(request: Any, names: list[str]) -> None:
+    """Raise ConfigurationError if one of these fixtures, or one that it uses, has a parameter."""
+    given = getattr(getattr(request._pyfuncitem, "callspec", None), "params", {})
+    for name in names:
+        fixture = request._fixture_defs.get(name)
+        if name in given or getattr(fixture, "params", None):
+            raise ConfigurationError(f"{name!r} has parameters: write a shared fixture for each")
+        names += set(getattr(fixture, "argnames", ())) - set(names)
 
 
 def _release(hold: Permit) -> None:

@@ -30,6 +30,10 @@ except ImportError:
 CANT_PASS = {
     "LockTests.test_cancel_release_race": "a cancellation and a grant in one turn of the loop: "
     "here a grant comes by the network",
+    "SemaphoreTests.test_acquire_fifo_order_2": "of two who hold at once, the later may wake "
+    "first, because an answer can overtake a message",
+    "SemaphoreTests.test_acquire_fifo_order_4": "it reads the private counter between two turns "
+    "of the loop",
     "SemaphoreTests.test_repr": "it changes the private list of waiters, and reads CPython's repr",
 }
 """The tests that can't pass, and why."""

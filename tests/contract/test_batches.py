@@ -204,3 +204,32 @@ def test_tasks_pass_the_lock_on_also_if_one_gives_up(end: str, client: Client, n
 
     asyncio.run(main())
     eventually(lambda: is_free(client, name))
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_what_was_passed_to_a_stopped_loop_is_released(
+    is_lost: bool, client: Client, name: str
+) -> None:
+    told = threading.Event()
+    lock = fencedlock.asyncio.RLock(name, client=client)
+    client._table.callbacks = client._table.callbacks._replace(on_lost=lambda *_: told.set())
+
+    async def turn() -> FencingToken:
+        async with lock as token:
+            return token
+
+    async def main() -> None:
+        async with lock:
+            following = asyncio.create_task(turn())
+            await asyncio.sleep(0)
+            client._table.heartbeat.discard(lock._owned())
+            if is_lost:
+                client.force_release(name)
+        (claim,) = client._table.claims.values()
+        claim.batch_until = 0
+        eventually(lambda: claim.closed and (told.is_set() or not is_lost))  # the loop stands still
+        meanwhile = visit(client.FairLock(name))
+        assert await following > meanwhile
+        assert told.is_set() is is_lost
+
+    asyncio.run(main())

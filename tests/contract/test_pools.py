@@ -291,3 +291,42 @@ def test_the_same_for_tasks(client: Client, name: str) -> None:
 
     asyncio.run(main())
     assert not list(client.locks(name))
+
+
+def test_who_needs_more_than_a_lowered_limit_is_refused(
+    client: Client, name: str, queued: Queue
+) -> None:
+    semaphore = client.Semaphore(name, 4, ttl=5)
+    with semaphore.permit(2):
+        large = queued(semaphore.acquire, n=3)
+        semaphore.set_limit(2)
+        assert isinstance(large.exception(60), ConfigurationError)
+
+
+def test_another_thread_does_not_release_the_permit_of_a_statement(
+    client: Client, name: str
+) -> None:
+    semaphore = client.Semaphore(name, 2)
+    with semaphore as token, ThreadPoolExecutor() as other:
+        semaphore.acquire()
+        other.submit(semaphore.release).result()
+        assert fencedlock.assert_held(name) == token
+        assert other.submit(fencedlock.assert_held, name).exception()
+
+
+def test_a_term_lasts_until_its_function_ends_or_a_fence_refuses_it(
+    client: Client, name: str
+) -> None:
+    election, fence = client.Election(name), MonotonicFence()
+
+    def lead(term: fencedlock.Term) -> object:
+        if not fence._highest:
+            client.force_release(name)
+            with client.Election(name).campaign() as later:
+                fence.check(later.token)
+        fence.check(term.token)
+        election.resign()
+        return election.leader()
+
+    assert election.run(lead)
+    assert election.leader() is None

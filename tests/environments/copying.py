@@ -508,9 +508,9 @@ class _notifications:  # noqa: N801 - a context manager
     def __enter__(self) -> list[str]:
         notification = self._table.notify
 
-        def hear(claim_id: str, token: int, abandoned: bool) -> None:
+        def hear(claim_id: str, *grant: object) -> None:
             self.heard.append(claim_id)
-            notification(claim_id, token, abandoned)
+            notification(claim_id, *grant)
 
         self._table.notify = hear
         return self.heard

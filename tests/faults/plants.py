@@ -177,7 +177,7 @@ def past_the_deadline() -> None:
 
 def asks_from_the_line() -> None:
     """A claim stays in the line while it asks the server."""
-    lines.Lines.stays = lambda self, claim, now: False  # type: ignore[method-assign]
+    lines.Lines.stays = lambda self, claim, now, deadline: False  # type: ignore[method-assign]
     lines.Lines.step_out = lambda self, claim, now, deadline: None  # type: ignore[method-assign]
 
 
@@ -210,7 +210,7 @@ PLANTS: dict[str, Plant] = {
     "grant to the dead": Plant(grant_to_the_dead, ("kill-client",), ("progress", "recovery")),
     "deadline from the reply": Plant(deadline_from_the_reply, ("delay",), ("deadlines",)),
     "retry counts twice": Plant(retry_counts_twice, ("lose-replies",), ("counts",)),
-    "depth of another": Plant(depth_of_another, ("late-packets", "delay"), ("counts",)),
+    "depth of another": Plant(depth_of_another, ("late-packets", "delay"), ("counts", "deadlines")),
     "last come, first served": Plant(last_come_first_served, ("step-client-clock",), ("fairness",)),
     "any secret attaches": Plant(any_secret_attaches, ("step-client-clock",), ("passing",)),
     "floor as a number": Plant(

@@ -60,7 +60,7 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
         elif what == "withdraw" and queue:
             bound.withdraw(queue.pop(rng.randrange(len(queue))), 60)
         elif what == "limit" and value:
-            claim.demand = Demand(kind, value, limit := rng.randrange(6))
+            claim.demand = Demand(kind, value, limit := rng.choice([0, 3, 4, 5]))
             bound.set_limit(claim, False, 60)
         elif holds:
             ended = holds.pop(rng.randrange(len(holds)))

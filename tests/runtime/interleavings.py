@@ -33,6 +33,7 @@ class Target:
     """Something that gets beats."""
 
     schedule = None
+    deadline = 0.0
 
     def wants_beats(self) -> bool:
         return True

@@ -302,22 +302,25 @@ def test_closing_ends_an_acquisition_whose_grant_is_on_its_way(
     leaving = connect(server.url)
     leaving._table.listen(5)
     lock = leaving.RLock(name)
-    where = type(leaving._table.resource(name).bound) if when == "acquire" else Heartbeat
-    original = getattr(where, when)
+    bound = type(leaving._table.resource(name).bound)
+    where = bound if when == "acquire" else Heartbeat
+    original, withdraw, believed = getattr(where, when), bound.withdraw, list[Any]()
 
     def overtaken(*arguments: Any, **options: Any) -> object:
         answer = original(*arguments, **options)
-        claims, holds = leaving._table.claims, leaving._table.heartbeat.holds()
-        assert len(claims) + len(holds) == 1, (
-            "who closes would end the claim while the hold is believed in"
-        )
         leaving.close()
         return answer
 
+    def withdrawing(*arguments: Any) -> None:
+        believed.extend(each for each in leaving._table.heartbeat.holds() if each.wants_beats())
+        withdraw(*arguments)
+
     with monkeypatch.context() as patch:
+        patch.setattr(bound, "withdraw", withdrawing)
         patch.setattr(where, when, overtaken)
         with pytest.raises(fencedlock.AcquireCancelledError, match="closed"):
             lock.acquire()
+    assert not believed, "who closes has ended the claim while the hold was believed in"
     assert not lock._is_owned()
     with client.RLock(name):
         pass
@@ -447,6 +450,16 @@ def test_a_destructor_that_locks_may_run_in_the_middle_of_anything(
         doomed = _LocksWhenCollected(lock)
         del doomed
     assert not lock._is_owned()
+
+
+def test_closing_while_a_grant_becomes_a_hold_leaves_nothing(
+    server: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = connect(server.url)
+    monkeypatch.setattr(client._table.heartbeat, "begin", lambda *_: client.close())
+    with pytest.raises(fencedlock.AcquireCancelledError):
+        client.RLock(name).acquire()
+    assert not connect(server.url).inspect(name).locked
 
 
 @pytest.mark.parametrize("kind", ["thread", "task"])

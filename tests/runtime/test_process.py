@@ -32,3 +32,21 @@ def test_a_child_of_python_s_own_fork_lets_go_of_threads() -> None:
     There their end would kill the child.
     """
     assert subprocess.run([sys.executable, "-c", FORKED], check=False, timeout=60).returncode == 0
+
+
+REFUSED = """
+import os, fencedlock
+
+try:
+    fencedlock.connect(object())
+except fencedlock.ConfigurationError:  # its traceback keeps the half-made client alive
+    if not os.fork():
+        os._exit(0)
+    print(os.wait()[1], end="")
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork()")
+def test_a_fork_does_not_meet_a_client_that_could_not_be_made() -> None:
+    command = [sys.executable, "-c", REFUSED]
+    assert subprocess.check_output(command, stderr=subprocess.STDOUT, timeout=60) == b"0"

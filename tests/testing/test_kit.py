@@ -50,6 +50,8 @@ def test_trouble_comes_when_the_test_asks_for_it(
     with pytest.raises(fencedlock.LockLostError), lock as token:
         with at_risk(lock):
             assert told == ["on_at_risk"]
+        with pytest.raises(fencedlock.NotOwnedError):
+            lose(client.Lock(name))
         lose(name)
     assert told == ["on_at_risk", "on_safe", "on_lost"]
     with hold_elsewhere(name, client=client) as later:

@@ -311,9 +311,14 @@ def test_a_time_out_names_the_test_that_has_the_resource(suite: Suite) -> None:
 
         @pytest.mark.fencedlock(permit=2)
         def test_wrong(): pass
+
+        engine = pytest.fixture(lambda: 1, scope="session", params="ab", name="engine")
+        url = shared_fixture(lambda engine: engine, name="url")
+        def test_with_parameters(engine, url): pass
         """)
     suite.start("-k holder")
     eventually(suite.notes)
     said = suite.start("-k test_w").communicate()[0]
     assert "test_it.py::test_holder (host/process/thread) holds 'db'" in said
+    assert "'engine' has parameters" in said
     assert "fencedlock() got an unexpected keyword argument 'permit'" in said

@@ -106,7 +106,7 @@ class EtcdBackend(Backend):
             answer = self.connections.call(RANGE, request, self.request_timeout_seconds)
             for kv in answer.kvs:
                 name = name_of(self._namespace, kv.key)
-                if name is not None and name != last:
+                if name is not None and name != last and kv.lease:  # not the terms of a pool
                     last = name
                     yield name
             if not answer.more:

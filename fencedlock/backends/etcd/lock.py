@@ -87,7 +87,16 @@ class _GivenUpError(Exception):
 class EtcdLock:
     """Implements :class:`fencedlock.core.backend.BoundLock`."""
 
-    __slots__ = ("_transactions", "changing", "cluster", "idle", "keys", "last_grant", "name")
+    __slots__ = (
+        "_transactions",
+        "asking",
+        "changing",
+        "cluster",
+        "idle",
+        "keys",
+        "last_grant",
+        "name",
+    )
 
     def __init__(self, cluster: EtcdBackend, name: str, keys: LockKeys) -> None:
         self.name: str = name
@@ -99,6 +108,8 @@ class EtcdLock:
         """
         self.last_grant: int = 0
         """The revision of the last grant to a claim of this client."""
+        self.asking: Any = make_mutex()
+        """Held while a claim asks for a share of a pool of this name."""
         self.idle: pool.View | None = None
         """What a pool of this name is like without holders, if it had no others of late."""
         self.cluster: EtcdBackend = cluster

@@ -105,7 +105,7 @@ def locks_prefix(namespace: str, prefix: str) -> bytes:
 def name_of(namespace: str, key: bytes) -> str | None:
     """Return the name of the lock whose holder or place this key is; None for its other keys."""
     name, _, kind = key[len(locks_prefix(namespace, "")) :].decode(errors="replace").partition("/")
-    return unquote(name) if kind == "holder" or kind.startswith("queue/") else None
+    return unquote(name) if kind == "holder" or kind.startswith(("queue/", "permits/")) else None
 
 
 def after(prefix: bytes) -> bytes:

@@ -1,0 +1,62 @@
+"""Claims on a pool whose transactions come late."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from fencedlock.backends.etcd.lock import EtcdLock
+from tests.conftest import Connect
+from tests.contenders import visit
+from tests.etcd_servers import EtcdServer
+
+
+def test_a_floor_is_above_a_writer_that_came_and_went(
+    etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ours, theirs = (connect(etcd_server.url).RWLock(name) for _ in "12")
+    ask, written = EtcdLock._ask_for, []
+
+    def late(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        theirs.read.release()
+        written.append(visit(theirs.write).value)
+        return ask(*arguments)
+
+    theirs.read.acquire()
+    monkeypatch.setattr(EtcdLock, "_ask_for", late)
+    assert visit(ours.read).floor > written[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["semaphore", "rwlock"])
+def test_a_slow_client_does_not_starve(
+    kind: str, etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow, fast = connect(etcd_server.url), connect(etcd_server.url)
+    ours: Any = slow.Semaphore(name, 100) if kind == "semaphore" else slow.RWLock(name).write
+    theirs: Any = fast.Semaphore(name, 100) if kind == "semaphore" else fast.RWLock(name).read
+    ask, done = EtcdLock._ask_for, threading.Event()
+
+    def late(lock: EtcdLock, *arguments: Any) -> Any:
+        time.sleep(0.4 * (lock.cluster is slow._table.backend))
+        return ask(lock, *arguments)
+
+    def hammer() -> None:
+        while not done.is_set():
+            with theirs:
+                time.sleep(0.02)
+
+    monkeypatch.setattr(EtcdLock, "_ask_for", late)
+    with ThreadPoolExecutor() as threads:
+        others = [threads.submit(hammer) for _ in range(4)]
+        try:
+            assert ours.acquire(timeout=40)
+            ours.release()
+        finally:
+            done.set()
+    assert not any(each.exception() for each in others)
