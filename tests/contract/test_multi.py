@@ -149,7 +149,7 @@ def test_ctrl_c_at_any_moment_leaves_none_held(locks: list[fencedlock.RLock]) ->
         left = [after]
 
         def interrupt(frame: Any, _event: str, _argument: object, left: list[int] = left) -> Any:
-            if "fencedlock" in frame.f_code.co_filename:
+            if frame.f_globals.get("__name__", "").startswith("fencedlock."):
                 frame.f_trace_opcodes = False
                 left[0] -= 1
                 if left[0] == 0:
