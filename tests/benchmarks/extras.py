@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import statistics
 import subprocess
@@ -64,6 +65,7 @@ def suite(mark: str, *options: str) -> float:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "test_it.py").write_text(TESTS.format(mark=mark))
         Path(folder, "conftest.py").write_text(CLOCK)
+        own = os.environ | {"XDG_RUNTIME_DIR": folder}  # for the embedded server
         words = [
             sys.executable,
             "-m",
@@ -75,7 +77,9 @@ def suite(mark: str, *options: str) -> float:
         ]
         return (
             float(
-                re.findall(r"took (\S+)", subprocess.check_output(words, cwd=folder, text=True))[0]
+                re.findall(
+                    r"took (\S+)", subprocess.check_output(words, cwd=folder, env=own, text=True)
+                )[0]
             )
             / 200
         )
