@@ -207,6 +207,19 @@ class SemaphoreBase(Pool[_Permit]):
                     whole.append(permit)
         return whole, list(partly), n
 
+    def _give_back(self, whole: list[Any], partly: list[_Permit], more: int) -> None:
+        """Tell the server what :meth:`_to_release` has decided. Raises the first error last."""
+        errors = []
+        for permit in whole + partly:
+            try:
+                self._shrink(permit) if permit in partly else permit.release()
+            except FencedLockError as error:
+                errors.append(error)
+        if more:
+            self._set_limit(more, adds=True)
+        if errors:
+            raise errors.pop(0)
+
     def _shrink(self, permit: _Permit) -> None:
         """Tell the server that a hold has fewer permits. If it is away, a beat does."""
         hold, state = permit._hold(), permit._settings.state
@@ -280,17 +293,7 @@ class Semaphore(SemaphoreBase[Permit]):
         If it has too few, the limit rises by the rest, for everybody and for good. That raises
         BackendError if the server is away. Raises LockLostError if a lease had ended.
         """
-        whole, partly, more = self._to_release(n)
-        errors = []
-        for permit in whole + partly:
-            try:
-                self._shrink(permit) if permit in partly else permit.release()
-            except FencedLockError as error:
-                errors.append(error)
-        if more:
-            self._set_limit(more, adds=True)
-        if errors:
-            raise errors.pop(0)
+        self._give_back(*self._to_release(n))
 
     def __enter__(self) -> FencingToken:
         permit = self.permit()

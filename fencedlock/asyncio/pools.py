@@ -32,6 +32,7 @@ from fencedlock.pools import (
 )
 from fencedlock.runtime.holding import lost_event
 from fencedlock.runtime.owners import Owner, current_owner
+from fencedlock.runtime.reporting import logger
 from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
@@ -56,6 +57,12 @@ class Permit(PermitBase, _Statement):
     """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
 
 
+class _Releases(list[Release]):
+    def __await__(self) -> Generator[Any, None, None]:
+        for release in self:
+            yield from release.__await__()
+
+
 class Semaphore(SemaphoreBase[Permit]):
     """:class:`fencedlock.Semaphore` for tasks. The two share the permits of their name."""
 
@@ -76,26 +83,26 @@ class Semaphore(SemaphoreBase[Permit]):
     def release(self, n: int = 1) -> Awaitable[None]:
         """Give back ``n`` permits. That begins at once. Await it to learn of LockLostError."""
         whole, partly, more = self._to_release(n)
-        ends: list[Awaitable[None]] = [permit.release() for permit in whole]
-        if len(ends) == 1 and not (partly or more):
-            return ends[0]
+        ends = [permit.release() for permit in whole]
+        if partly or more:
+            session = self._handle._session()
+            told = Release(session)
+            ends.append(told)
+            if session is None:
+                self._tell_server(partly, more, told)
+            else:  # in no task, which the end of the loop would cancel
+                bound = self._handle._settings.resource.bound
+                session.submit(bound, self._tell_server, partly, more, told)
+        return ends[0] if len(ends) == 1 else _Releases(ends)
 
-        def tell_server() -> None:
-            if more:
-                self._set_limit(more, adds=True)
-            for permit in partly:
-                self._shrink(permit)
-
-        async def finish() -> None:
-            await self._handle._in_thread(tell_server)
-            for end in ends:
-                await end
-
-        session = self._handle._session()
-        if session is None:
-            tell_server()
-            return Release.ended(None)
-        return asyncio.shield(session.start(finish()))
+    def _tell_server(self, partly: list[Permit], more: int, told: Release) -> None:
+        try:
+            self._give_back([], partly, more)
+        except Exception as error:
+            told.end(error)
+            logger.warning("a release of semaphore %r failed: %s", self.name, error)
+        else:
+            told.end(None)
 
     async def __aenter__(self) -> FencingToken:
         permit = self.permit()

@@ -7,7 +7,7 @@ import itertools
 import math
 import weakref
 from collections.abc import AsyncGenerator, Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from fencedlock.clock import now_seconds
@@ -137,11 +137,18 @@ class Session:
         self, bound: BoundLock, function: Callable[..., Any], *arguments: Any
     ) -> Any:
         """Make a blocking call about this lock in another thread, and return its result."""
+        return await asyncio.wrap_future(self.submit(bound, function, *arguments))
+
+    def submit(
+        self, bound: BoundLock, function: Callable[..., Any], *arguments: Any
+    ) -> Future[Any]:
+        """Begin such a call. It goes on if the loop ends."""
         try:
-            call = self.calls.threads_of(bound).submit(function, *arguments)
+            return self.calls.threads_of(bound).submit(function, *arguments)
         except RuntimeError:  # pools refuse calls once the main thread has ended
-            return function(*arguments)
-        return await asyncio.wrap_future(call)
+            done: Future[Any] = Future()
+            done.set_result(function(*arguments))
+            return done
 
     def finish(self, future: asyncio.Future[None]) -> None:
         """Wake whoever awaits this future. Called in any thread."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import sys
 import unittest
 from types import SimpleNamespace
 from typing import Any
@@ -152,11 +151,13 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
 def test_suite(
     case: str, backend: LockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(test_locks, "asyncio", adapter(connect(backend.url, ttl=10)))
-    loader = unittest.defaultTestLoader
-    cls = getattr(test_locks, case)
-    names = [each for each in loader.getTestCaseNames(cls) if f"{case}.{each}" not in CANT_PASS]
-    suite = unittest.TestSuite(map(cls, names))
-    result = unittest.TextTestRunner(stream=sys.stderr, verbosity=2).run(suite)
-    assert result.wasSuccessful(), [*result.failures, *result.errors]
+    client, cls = connect(backend.url, ttl=10), getattr(test_locks, case)
+    names = unittest.defaultTestLoader.getTestCaseNames(cls)
+    names = [each for each in names if f"{case}.{each}" not in CANT_PASS]
+    result = unittest.TestResult()
+    for name in names:
+        # Each test has a loop of its own, and must not await what an earlier one has begun.
+        monkeypatch.setattr(test_locks, "asyncio", adapter(client))
+        cls(name).run(result)
+    assert result.wasSuccessful(), "".join(text for _, text in result.failures + result.errors)
     assert result.testsRun == len(names) > 8

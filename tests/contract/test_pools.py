@@ -330,3 +330,18 @@ def test_a_term_lasts_until_its_function_ends_or_a_fence_refuses_it(
 
     assert election.run(lead)
     assert election.leader() is None
+
+
+@pytest.mark.parametrize("n", [1, 2, 3])
+def test_a_release_that_nobody_awaits_outlasts_its_loop(client: Client, name: str, n: int) -> None:
+    semaphore = fencedlock.asyncio.Semaphore(name, 2, client=client)
+
+    async def main() -> None:
+        await semaphore.acquire(n=2)
+        semaphore.release(n)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()  # as the shutdown of a service does
+
+    asyncio.run(main())
+    eventually(lambda: client.Semaphore(name, 2).value == n)
+    client.close()
