@@ -23,12 +23,13 @@ from fencedlock.runtime.acquiring import (
     LISTENING_SECONDS,
     WITHDRAW_SECONDS,
     enter,
+    give_up,
     leave,
-    leave_line,
     no_such_hold,
     raise_if_client_closed,
     raise_if_held_by_thread_of_loop,
     record_failure,
+    stop_waiting,
     tell_who_holds,
     withdraw_later,
 )
@@ -50,7 +51,6 @@ from fencedlock.runtime.holding import (
 )
 from fencedlock.runtime.lines import QUESTION_SECONDS
 from fencedlock.runtime.owners import Owner, new_claim_id
-from fencedlock.runtime.reporting import log_end_of_wait
 from fencedlock.runtime.takeover import holder_has_ended, take_over
 
 _NEVER = float("inf")
@@ -294,22 +294,17 @@ def _give_up(session: Session, claim: Claim) -> asyncio.Future[None] | None:
     Return a future that tells when the server has answered. None if it is not asked.
     """
     state = session.state
-    with state.mutex:
-        claim.closed = True
-        state.claims.pop(claim.id, None)
     session.discard(claim)
-    leave_line(state, claim)
-    log_end_of_wait(claim, "has stopped waiting for")
-    if not claim.may_exist:
+    if not claim.may_exist or session.closed or session.loop.is_closed():
+        give_up(state, claim, reachable=False)
         return None
-    if session.closed or session.loop.is_closed():
-        withdraw_later(state, claim)
-        return None
+    stop_waiting(state, claim)
     ended = session.loop.create_future()
 
     def on_end(done: bool) -> None:
         if not done:
             withdraw_later(state, claim)
+        state.leaving.discard(claim)
         session.finish(ended)
 
     seconds = min(WITHDRAW_SECONDS, state.request_seconds(claim.lease_seconds))

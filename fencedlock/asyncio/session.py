@@ -169,9 +169,8 @@ class Session:
         leaders = list(self.lines.leaders.values())
         handed = [each for each in leaders if each.predecessor and not each.has_entered]
         for claim in handed:
-            # Whoever removes the claim decides: this, or the task that enters.
-            is_late = now > claim.batch_until + ENTRY_SECONDS
-            if is_late and self.state.claims.pop(claim.id, None) is not None:
+            # A task that enters from now on reads a later time, so it refuses the hold.
+            if now > claim.batch_until + ENTRY_SECONDS:
                 give_up(self.state, claim, reachable=False)
         return bool(handed or self.lines.waiting)
 

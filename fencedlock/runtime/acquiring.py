@@ -198,19 +198,19 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     """Make the grant a hold. False if it lapsed on its way to us, and must not be used."""
     state = settings.state
     token, deadline, abandoned, brief = grant
+    claim.has_entered = True  # before the clock is read: see Session.take_back
     now = now_seconds()
     beat_after = claim.lease_seconds / 3
     if brief:
         if claim.may_exist:
             state.backend.saw(claim.bound.name, token, now)
-        elif now > claim.batch_until + ENTRY_SECONDS or state.claims.pop(claim.id, None) is None:
-            return False  # it was passed on too long ago: see Session.take_back
+        elif now > claim.batch_until + ENTRY_SECONDS:
+            return False  # it was passed on too long ago
         beat_after = min(SOON_SECONDS, (deadline - now) / 3)
     if deadline <= now:
         return False
     holds = settings.resource.holds
     hold = Hold(claim, token, deadline, abandoned, settings.handle, holds)
-    claim.has_entered = True
     if claim.predecessor is not None and not claim.may_exist:
         hold.follow(claim.predecessor)
     elif claim.batch_until > now + BATCH_SECONDS:
@@ -227,9 +227,9 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
         beat_after = min(beat_after, hold.next_beat_seconds(now))
     holds[owner.id] = hold
     state.heartbeat.begin(hold, beat_after, now + beat_after)
-    # Whoever closes the client sets this first, and looks for holds then. So one of us sees the
-    # other.
-    if state.closed:
+    # Whoever closes the client, or the claim at the exit, sets this first, and looks for holds
+    # then. So one of us sees the other.
+    if state.closed or claim.closed:
         forget(state, hold)
         return False
     state.claims.pop(claim.id, None)  # only now, so that who closes finds the claim or the hold
@@ -307,29 +307,35 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
     """
     seconds = state.request_seconds(claim.lease_seconds)
     try:
-        with state.mutex:
-            claim.closed = True
-            if not state.closed:  # else who closes has to find it, before the connections end
-                state.claims.pop(claim.id, None)
-        state.heartbeat.discard(claim)
-        leave_line(state, claim)
-        log_end_of_wait(claim, "has stopped waiting for")
+        stop_waiting(state, claim)
         if not claim.may_exist:
             return reachable
         if reachable:
             claim.bound.withdraw(claim, min(WITHDRAW_SECONDS, seconds))
             return True
+        withdraw_later(state, claim)
     except FencedLockError:
-        pass  # the background tries it again
+        withdraw_later(state, claim)
     except BaseException:
         claim.closed = True
+        state.claims.pop(claim.id, None)
         leave_line(state, claim)
         withdraw_later(state, claim)
         raise
     finally:
-        state.claims.pop(claim.id, None)
-    withdraw_later(state, claim)
+        state.leaving.discard(claim)
     return False
+
+
+def stop_waiting(state: ClientState, claim: Claim) -> None:
+    """End a claim here. The caller withdraws it, and then removes it from ``state.leaving``."""
+    with state.mutex:
+        claim.closed = True
+        state.leaving.add(claim)
+        state.claims.pop(claim.id, None)
+    state.heartbeat.discard(claim)
+    leave_line(state, claim)
+    log_end_of_wait(claim, "has stopped waiting for")
 
 
 def leave_line(state: ClientState, claim: Claim) -> None:

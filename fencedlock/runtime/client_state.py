@@ -99,6 +99,8 @@ class ClientState:
         )
         self.claims: dict[str, Claim] = {}
         """The claims by their ids that a message may come for."""
+        self.leaving: set[Claim] = set()
+        """The claims that are being withdrawn. Closing the client must not cut that short."""
         self.lines: Lines = Lines()
         self.calls: Calls = Calls()
         self.sessions: dict[Any, Session] = {}

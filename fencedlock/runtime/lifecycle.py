@@ -97,7 +97,7 @@ class LockTable(ClientState):
         for session in list(self.sessions.values()):
             if session.is_here():  # this loop runs no more until everything is closed
                 session.close_from_outside(0.0)
-        if self.heartbeat.started or self.claims:
+        if self.heartbeat.started or self.claims or self.leaving:
             try:
                 self.heartbeat.close_client(deadline)
                 self.heartbeat.start()
@@ -152,7 +152,7 @@ class LockTable(ClientState):
         if self._ended:
             return
         silent = set()
-        for claim in list(self.claims.values()):
+        for claim in [*self.claims.values(), *self.leaving]:
             for hold in self.heartbeat.holds() if claim.has_entered else ():
                 if hold.claim is claim:  # it must not be believed in after the withdrawal
                     self._take_away(hold)

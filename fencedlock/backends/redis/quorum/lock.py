@@ -97,7 +97,9 @@ class QuorumLock:
         ballot: Ballot = claim.ticket
         if not ballot.votes:
             parts = id_parts(claim.id, self._client_id, self._server_us())
-            ballot.votes = [Vote(ballot, claim, lock, parts) for lock in self._locks]
+            votes = [Vote(ballot, claim, lock, parts) for lock in self._locks]
+            with self._mutex:  # whoever closes the client may have made and ended them meanwhile
+                ballot.votes = ballot.votes or votes
         return ballot
 
     def _server_us(self) -> int:
@@ -356,7 +358,7 @@ class QuorumLock:
         ballot = self.ballot_of(claim)
         with self._mutex:
             for vote in ballot.votes:
-                vote.ended = True
+                vote.ended = vote.claim.closed = True
 
         def end(place: int) -> Steps[ReleaseAnswer | None]:
             lock, vote = self._locks[place], ballot.votes[place]

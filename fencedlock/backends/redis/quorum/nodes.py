@@ -20,7 +20,14 @@ from fencedlock.backends.redis.lock import RedisLock, RedisTicket, mode_of, rele
 from fencedlock.backends.redis.scripts import keys_of, lock_key, pack
 from fencedlock.backends.redis.wire import Connector, Wire
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import BackendSettings, ClaimAnswer, Listener, NotOurs, ReleaseAnswer
+from fencedlock.core.backend import (
+    BackendSettings,
+    ClaimAnswer,
+    Gone,
+    Listener,
+    NotOurs,
+    ReleaseAnswer,
+)
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.acquiring import Wakeup
@@ -81,6 +88,8 @@ class LockAtServer(RedisLock):
         before_us = ticket.not_after_us
         not_after_us = int((asked_at + timeout_seconds) * 1e6 + self._server.ahead_us)
         ticket.not_after_us = max(not_after_us, before_us)
+        if claim.closed:
+            return Gone()
         reply = yield self.pack_acquire(claim, not_after_us, mode_of(claim, join))
         if reply is not None:
             ticket.not_after_us = before_us
