@@ -165,7 +165,7 @@ def new_server(family: str, own_server: Callable[..., LockServer]) -> NewServer:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Give the plugin a folder of this run. The usual one may have the data of a newer server."""
+    """Give the plugin a folder of this run. A run must not change the usual one."""
     if "SUITE_LOCKS" not in os.environ:  # workers inherit it
         folder = tempfile.mkdtemp(prefix="fl", dir="/tmp")
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))

@@ -1,6 +1,6 @@
 """The guardian of an embedded server. It runs redis-server until the last user has left.
 
-The first process that needs the server runs ``python guardian.py FOLDER REDIS-SERVER``. The script
+The first process that needs the server runs ``python guardian.py FOLDER SERVER...``. The script
 uses only the standard library. It prints "ready", or a line that says why there is no server.
 
 Each user holds a shared ``flock`` on the folder, which the kernel releases when the process dies.
@@ -44,18 +44,18 @@ _SETTINGS = {
 }
 
 
-def main(folder: Path, redis_server: str) -> None:
+def main(folder: Path, programs: list[str]) -> None:
     """Start the server, tell the caller the result, and restart the server if it crashes."""
     if os.fork():
         return  # so that no client is the parent of the guardian, which would leave a zombie
     users = os.open(folder, os.O_RDONLY)
     reserved = _reserve(folder)
-    server = _start(folder, redis_server, reserved)
+    server = _start(folder, programs, reserved)
     threading.Thread(target=_end_after_last_user, args=(users,)).start()
     print("ready", flush=True)
     server.wait()
     while _has_data(folder):
-        _start(folder, redis_server, reserved).wait()
+        _start(folder, programs, reserved).wait()
     # The leases are forgotten. The thread keeps this process, and thereby the place of the server,
     # until all who may hold a lock have left.
 
@@ -96,8 +96,8 @@ def _reserve(folder: Path) -> tuple[int, int]:
             return lock, name.detach()
 
 
-def _start(folder: Path, redis_server: str, reserved: tuple[int, int]) -> subprocess.Popen[bytes]:
-    """Return the server when it answers. If it ends instead, exit with the reason."""
+def _start(folder: Path, programs: list[str], reserved: tuple[int, int]) -> subprocess.Popen[bytes]:
+    """Return the first of these servers that answers. If all end instead, exit with the reason."""
     settings = {**_SETTINGS, "dir": str(folder), "unixsocket": str(folder / "redis.sock")}
     if (folder / "appendonlydir").exists():
         # Servers before Redis 7 would overlook the data there. They refuse this setting.
@@ -105,7 +105,7 @@ def _start(folder: Path, redis_server: str, reserved: tuple[int, int]) -> subpro
     log = folder / "redis.log"
     with log.open("ab") as output:
         server = subprocess.Popen(  # noqa: S603 - the binary was found by embedded.py
-            [redis_server, *(word for key in settings for word in (f"--{key}", settings[key]))],
+            [programs[0], *(word for key in settings for word in (f"--{key}", settings[key]))],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -115,6 +115,8 @@ def _start(folder: Path, redis_server: str, reserved: tuple[int, int]) -> subpro
         )
     while not answers(folder):
         if server.poll() is not None:
+            if programs[1:]:  # Redis 6 can't read what a newer server has left
+                return _start(folder, programs[1:], reserved)
             said = " | ".join(log.read_text(errors="replace").splitlines()[-3:])
             sys.exit(
                 f"it ended with status {server.returncode}: {said}; if it can't read the data that "
@@ -154,4 +156,4 @@ def answers(folder: Path) -> bool:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2])
+    main(Path(sys.argv[1]), sys.argv[2:])

@@ -82,7 +82,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 def binary(server_kind: str, monkeypatch: pytest.MonkeyPatch) -> str:
     """The program of each kind of server."""
     found = find_redis_server(server_kind)
-    monkeypatch.setattr(embedded, "find_redis_server", lambda: found)
+    monkeypatch.setattr(embedded, "find_servers", lambda: [found])
     return found
 
 
@@ -173,7 +173,7 @@ def test_what_a_crashed_server_has_granted_is_known_to_a_server_of_another_versi
         with redis.Redis(unix_socket_path=str(folder / "redis.sock")) as raw:
             raw.bgrewriteaof()  # so the file begins with a dump by this version
             eventually(lambda: not raw.info("persistence")["aof_rewrite_in_progress"])
-        monkeypatch.setattr(embedded, "find_redis_server", lambda: after)
+        monkeypatch.setattr(embedded, "find_servers", lambda: [after])
         later = connect(f"embedded://{folder}", **PATIENT).RLock("x")
         (server,) = servers(folder)
         kill_guardian(server)
@@ -183,9 +183,10 @@ def test_what_a_crashed_server_has_granted_is_known_to_a_server_of_another_versi
                 match=r"Bad directive.* newer server.* delete the folder when no process",
             ):
                 later.acquire(False)
-        else:
-            assert later.acquire(False) is False
-            assert later.info().token == int(token)
+            monkeypatch.setattr(embedded, "find_servers", lambda: [after, binary])
+            later = connect(f"embedded://{folder}", **PATIENT).RLock("x")
+        assert later.acquire(False) is False
+        assert later.info().token == int(token)
 
 
 def test_a_killed_guardian_takes_the_server_with_it(folder: Path, connect: Connect) -> None:
@@ -248,7 +249,7 @@ def test_a_server_in_a_folder_that_path_lacks_is_found(
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
     monkeypatch.setattr(embedded, "_SYSTEM_FOLDERS", [str(sbin)])
-    assert embedded.find_redis_server() == str(program)
+    assert embedded.find_servers()[0] == str(program)
 
 
 def test_without_a_system_server_the_one_of_the_extra_is_taken(
@@ -258,7 +259,7 @@ def test_without_a_system_server_the_one_of_the_extra_is_taken(
     monkeypatch.undo()
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(embedded, "_SYSTEM_FOLDERS", [])
-    assert embedded.find_redis_server() == carried
+    assert embedded.find_servers()[0] == carried
 
 
 def test_a_missing_server_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
