@@ -98,7 +98,7 @@ PLANTS = {
     "a reader beside a writer": ("rwlock", "and writer == '' ", ""),
     "a starved writer": ("rwlock", "not is_blocked and ", ""),
     "two leaders": ("election", " and tokens == '' or", " or"),
-    "a floor that is too low": ("semaphore", "'^%d+') or '0'", "'^%d') or '0'"),
+    "a floor that is too low": ("semaphore", "'^%d+') or '0'\n", "'^%d') or '0'\n"),
 }
 
 

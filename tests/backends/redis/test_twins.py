@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import random
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
@@ -568,3 +569,62 @@ def test_a_standing_clock_is_what_the_scripts_read(server: RedisServer, name: st
         )
         with pytest.raises(redis.ResponseError):
             raw.eval("return redis.call('TIME', 1)", 0)
+
+
+def check_pool(raw: Any, name: str, kind: str, old: str = "", new: str = "") -> None:
+    """Take the same random steps with and without the ordinary cases, by a clock of our own."""
+    rng, now_us, pool = random.Random(1), NOW_US, scripts_of().pool
+    held: list[tuple[str, bytes]] = []
+
+    def call(script: Any, *arguments: object) -> Any:
+        clock = "{ table.remove(ARGV, 1), table.remove(ARGV, 1) }"
+        text, outcomes = script.text.replace("call('TIME')", clock), []
+        given = [*divmod(now_us, 10**6), *arguments]
+        general = text.replace("if writer == '' and at_us", "if false and at_us")
+        assert general != text
+        for side, each in enumerate((text.replace(old, new, 1), general)):
+            keys = keys_of(lock_key("fencedlock", f"{name}/{side}"))
+            outcomes.append((raw.eval(each, 4, *keys, *given), raw.hgetall(keys[0])))
+            if step % 20 == 0:
+                raw.delete(*keys[1:])  # as their time to live would
+        assert outcomes[0] == outcomes[1]
+        return outcomes[0][0].split()
+
+    for step in range(1500):  # noqa: B007 - call() reads it
+        now_us += rng.choice([-50, 1, 15, 16, 5000, *[200] * 10])
+        if held and rng.random() < 0.45:
+            claim, token = held.pop(rng.randrange(len(held)))
+            tombstone_us = rng.choice([now_us + 10**9, *[0] * 9])  # it expires by the real clock
+            call(pool.release, claim, rng.choice([1, *[token] * 9]), tombstone_us, CHANNELS)
+            continue
+        demands = ["3,1"] * 8 + ["3,2", "4,1"] if kind == "semaphore" else ["0,0"] * 5 + ["0,-1"]
+        claim, floor = f"c/{rng.randrange(9)}/1", rng.choice([now_us, *[0] * 9])
+        holder = f"{rng.choice([1, 9, 30])}ms {kind},{rng.choice(demands)} host"
+        mode, place = f"{rng.choice('tttqqb')}1 {CHANNELS}", f"{claim} 2 0 {holder}"
+        answer = call(pool.acquire, claim, floor, now_us, holder, mode, place)
+        if answer[0] == b"granted":
+            held.append((claim, answer[2]))
+
+
+@pytest.mark.parametrize("kind", ["semaphore", "rwlock"])
+def test_the_ordinary_cases_of_a_pool_do_what_its_functions_do(
+    kind: str, server: RedisServer, name: str
+) -> None:
+    with server.client() as raw:
+        check_pool(raw, name, kind)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("used + 1 <=", "used + 0 <="),
+        ("+ BATCH <= now_us", "<= now_us"),
+        ("at_us <= now_us", "true"),
+        ("now_us < tonumber(soonest_us)", "true"),
+        ("call('EXISTS', queue, withdrawn) == 0", "true"),
+        ("token == ARGV[2] and", "token and"),
+    ],
+)
+def test_a_mutant_of_a_pool_is_caught(old: str, new: str, server: RedisServer, name: str) -> None:
+    with server.client() as raw, pytest.raises(AssertionError):
+        check_pool(raw, name, "semaphore", old, new)

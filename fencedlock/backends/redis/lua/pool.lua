@@ -14,18 +14,50 @@
 --                   permits, the writer's claim or '', 1 or 0 for each slot, and the held tokens in order
 --@include keys
 --@include now
---@include queue
 local OPERATION, claim, format = '@operation@', ARGV[1], string.format
 local HOLD = '^(%d+) (%S+) (%S+) (%d+) (%d+) (.*)$'
 local DEMAND = '^(%d+)ms (%a+),(%d+),(%S+) (.*)$'
 local has_demand = OPERATION == 'acquire' or OPERATION == 'set_limit'
-local lease_ms, wanted_kind, value, wanted = string.match(has_demand and ARGV[4] or '', DEMAND)
+local lease_ms, wanted_kind, value, wanted, who = string.match(has_demand and ARGV[4] or '', DEMAND)
 if has_demand and now_us > tonumber(ARGV[3]) or OPERATION == 'renew' and now_us > tonumber(ARGV[4]) then
   return { ok = 'late ' .. now }
 end
 local kind, limit, issued, ahead_us, abandoned, pool, own, is_known = unpack(call(
   'HMGET', lock, 'kind', 'limit', 'token', 'ahead', 'abandoned', 'pool', 'held ' .. (claim or ''), 'value ' .. (value or '')))
+local at_us, soonest_us, used, writer, slots, tokens = string.match(pool or '0 0 0   ', '^([^ ]+) ([^ ]+) ([^ ]+) ([^ ]*) ([^ ]*) (.*)')
+at_us = tonumber(at_us)
 
+-- The ordinary grant and release of one permit or a reader, spelt out as in acquire.lua: nobody waits
+-- or writes, no lease has ended, and the last call was in this period.
+if writer == '' and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and (tokens == '' or now_us < tonumber(soonest_us)) then
+  if OPERATION == 'acquire' and kind == wanted_kind and is_known and not (own or ahead_us) and string.sub(ARGV[5], 1, 1) ~= 'b'
+    and (wanted == '0' or wanted == '1' and used + 1 <= tonumber(limit)) and math.max(issued, ARGV[2]) + BATCH <= now_us
+    and call('EXISTS', queue, withdrawn) == 0 then
+    local share, until_us = string.match(tokens, '^%d+') or '0', format('%d', now_us + lease_ms * 1000)
+    if wanted == '1' then
+      local free = string.find(slots, '0', 1, true) or #slots + 1
+      slots = string.sub(slots, 1, free - 1) .. '1' .. string.sub(slots, free + 1)
+      share, used = share .. format(',%d', free - 1), format('%d', used + 1)
+    end
+    soonest_us = (tokens == '' or until_us - soonest_us < 0) and until_us or soonest_us
+    call('HSET', lock, 'token', now, 'held ' .. claim, now .. ' ' .. share .. ' ' .. wanted .. ' ' .. until_us .. ' 0 ' .. who,
+      'pool', now .. ' ' .. soonest_us .. ' ' .. used .. '  ' .. slots .. ' ' .. tokens .. now .. ' ')
+    return { ok = 'granted ' .. now .. ' ' .. now .. ' ' .. lease_ms .. ' ' .. abandoned .. ' ' .. share }
+  elseif OPERATION == 'release' and own and ARGV[3] == '0' then
+    local token, slot = string.match(own, '^([^ ]+) %d+,?(%d*) ')
+    if token == ARGV[2] and call('EXISTS', queue) == 0 then
+      local from, to = string.find(tokens, token, 1, true)
+      if slot ~= '' then
+        slots, used = string.sub(slots, 1, slot) .. '0' .. string.sub(slots, slot + 2), format('%d', used - 1)
+      end
+      call('HDEL', lock, 'held ' .. claim)
+      call('HSET', lock, 'pool', now .. ' ' .. soonest_us .. ' ' .. used .. '  ' .. slots .. ' ' .. string.sub(tokens, 1, from - 1) .. string.sub(tokens, to + 2))
+      return { ok = 'released' }
+    end
+  end
+end
+
+--@include queue
 if not kind and has_demand then
 --@include lease
   local held = call('HMGET', lock, 'owner', 'holder', 'beat')
@@ -40,8 +72,7 @@ elseif not has_demand then
   call('HDEL', lock, 'nothing') -- after this write, the others are allowed at maxmemory
 end
 limit, issued, ahead_us, wanted = tonumber(limit), issued or '0', tonumber(ahead_us) or 0, tonumber(wanted)
-local at_us, soonest_us, used, writer, slots, tokens = string.match(pool or '0 0 0   ', '^(%d+) (%d+) (%d+) (%S*) (%d*) (.*)$')
-at_us, soonest_us, used = tonumber(at_us), tonumber(soonest_us), tonumber(used)
+soonest_us, used = tonumber(soonest_us), tonumber(used)
 
 -- Frees all but the first slots of a share, and returns what is left of it.
 local function keep_slots(share, count)
