@@ -5,11 +5,12 @@ Each permit, reader, writer and term is a handle of ``locks.py`` whose claims ca
 
 from __future__ import annotations
 
+import inspect
 import operator
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVar, Unpack
@@ -18,9 +19,10 @@ from urllib.parse import quote, unquote
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import LockInfo
 from fencedlock.core.checks import MAX_TTL_SECONDS, checked_seconds
-from fencedlock.core.claims import Claim, Hold
-from fencedlock.core.pools import READ, WRITE, Demand
+from fencedlock.core.claims import Claim, Hold, LeaseState
+from fencedlock.core.pools import READ, WRITE, Demand, Share
 from fencedlock.errors import (
+    AcquireCancelledError,
     BackendUnavailableError,
     ConfigurationError,
     FencedLockError,
@@ -29,12 +31,12 @@ from fencedlock.errors import (
     StaleTokenError,
     WouldDeadlockError,
 )
-from fencedlock.handle import Handle, SelfOwned
-from fencedlock.locks import FairLock, Lock
+from fencedlock.handle import Handle, SelfOwned, seconds_to_wait
+from fencedlock.locks import FairLock, Lock, WithStatement
 from fencedlock.runtime.acquiring import Cancellation
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import lost_event, raise_if_lost, tell_depth
-from fencedlock.runtime.owners import Owner, current_owner, new_claim_id
+from fencedlock.runtime.owners import Dropped, Owner, current_owner, new_claim_id
 from fencedlock.runtime.process import become_own
 from fencedlock.token import FencingToken
 
@@ -63,7 +65,7 @@ class Part(SelfOwned):
             made, old.resource, old.lease_seconds, old.max_hold_seconds, True, demand
         )
         if timeout is not None:
-            made._timeout = max(0, timeout)  # as in threading.Semaphore
+            made._timeout = timeout
         if note:
             made._handle_owner.note = " " + quote(note, safe="/:[]=,@")
         return made
@@ -77,10 +79,21 @@ class PermitBase(Part):
 
     _demand = Demand("semaphore", 1, 1)
     _in_statement = False
+    _is_asking = False
 
-    def _rank(self) -> tuple[bool, bool]:
-        """Others release last what a fork has left to the parent, and what a statement has."""
-        return self._handle_owner.id not in self._settings.resource.holds, self._in_statement
+    @contextmanager
+    def _asking(self, blocking: bool, timeout: float) -> Iterator[float]:
+        """Refuse a second hold beside the first. Yield the timeout that counts."""
+        with Hold.changing:
+            if self._is_asking or self.owned():
+                raise ConfigurationError(
+                    f"this permit of {self.name!r} is in use: call permit() for each statement"
+                )
+            self._is_asking = True
+        try:
+            yield self._timeout if blocking and timeout == -1 else timeout
+        finally:
+            self._is_asking = False
 
     @property
     def slots(self) -> tuple[int, ...]:
@@ -116,6 +129,13 @@ class _Statement(Part, Lock):
 
 class Permit(PermitBase, _Statement):
     """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
+
+    def acquire(
+        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+    ) -> bool:
+        """Do what :meth:`Lock.acquire` does. Raises ConfigurationError if the permit is in use."""
+        with self._asking(blocking, timeout) as seconds:
+            return super().acquire(blocking, seconds, cancel=cancel)
 
 
 _Handle = TypeVar("_Handle", bound=Handle)
@@ -180,23 +200,22 @@ class SemaphoreBase(Pool[_Permit]):
             raise ValueError("can't specify timeout for non-blocking acquire")
         if blocking is not True and blocking not in (0, 1):
             raise TypeError(f"the first argument is blocking: write acquire(n={blocking!r})")
-        return self.permit(n, timeout=timeout if blocking else 0)
+        # A negative timeout is one try, as in threading.Semaphore.
+        return self.permit(n, timeout=timeout and max(0, timeout) if blocking else 0)
 
-    def _to_release(self, n: int) -> tuple[list[_Permit], list[_Permit], int]:
+    def _to_release(
+        self, n: int, ends_statement: bool = False, entered: Hold | None = None
+    ) -> tuple[list[_Permit], list[_Permit], int]:
         """Forget n permits. Return the handles to release, those that keep some, and the rest."""
-        caller, taken, whole, partly = current_owner(), self._taken, [], {}
+        taken, whole, partly = self._taken, [], {}
         n = n if n == 1 else checked_count("n", n, 1, MAX_VALUE)
         with Hold.changing:
+            if not ends_statement or len(taken) > len(self._handle._settings.resource.holds):
+                self._forget_interrupted()
             if n > len(taken) and self._is_bounded:
                 raise ValueError("Semaphore released too many times")
             while n and taken:
-                place, n = len(taken) - 1, n - 1
-                while place >= 0 and taken[place][0] is not caller:
-                    place -= 1
-                if place < 0:
-                    ranks = [each._rank() for _, each in taken]
-                    place = ranks.index(min(ranks))
-                permit = taken.pop(place)[1]
+                permit, n = taken.pop(self._next_place(ends_statement, entered))[1], n - 1
                 hold = permit._settings.latest
                 if hold is not None and hold.permits > 1:
                     hold.returned += 1
@@ -206,6 +225,34 @@ class SemaphoreBase(Pool[_Permit]):
                     partly.pop(permit, None)
                     whole.append(permit)
         return whole, list(partly), n
+
+    def _forget_interrupted(self) -> None:
+        """Forget the permits that were released for statements after an interrupt."""
+        for entry in [each for each in self._taken if each[1]._in_statement]:
+            if hold_of(entry[1]).state is LeaseState.RELEASED and not self._handle._client.closed:
+                self._taken.remove(entry)
+
+    def _next_place(self, ends_statement: bool, entered: Hold | None) -> int:
+        """Return which entry a release gives back, or a statement that has entered this hold."""
+        if len(self._taken) == 1:
+            return 0
+        caller, every = current_owner(), list(enumerate(self._taken))
+        own = [
+            (place, entry)
+            for place, entry in every
+            if entry[0] is caller or entry[1]._settings.latest is entered
+        ]
+        ranks: list[tuple[int, ...]] = []
+        # If a statement does not find its hold, its body has released it and acquired another.
+        is_any_statement = ends_statement and entered is None
+        for place, (_, permit) in own[::-1] or every:
+            hold = hold_of(permit)
+            is_void = hold.owner.id not in permit._settings.resource.holds  # as after a fork
+            # A lost permit goes first. Otherwise it would stay for ever below those that take
+            # turns.
+            is_kept = permit._in_statement != is_any_statement, ends_statement or not hold.reason
+            ranks.append((hold is not entered, is_void, *is_kept, len(ranks), place))
+        return min(ranks)[-1]
 
     def _give_back(self, whole: list[Any], partly: list[_Permit], more: int) -> None:
         """Tell the server what :meth:`_to_release` has decided. Raises the first error last."""
@@ -252,7 +299,7 @@ class SemaphoreBase(Pool[_Permit]):
         return f"<{cls} at {id(self):#x} {self.name!r}: value={value}{bound}>"
 
 
-class Semaphore(SemaphoreBase[Permit]):
+class Semaphore(WithStatement, SemaphoreBase[Permit]):
     """Lets ``value`` holders in at once, across all hosts, like ``threading.Semaphore``.
 
     Each permit has a lease, so a crash gives it back. Waiters that can be reached are served in the
@@ -282,13 +329,13 @@ class Semaphore(SemaphoreBase[Permit]):
         return self._take(self._for_acquire(blocking, timeout, n), n, cancel)
 
     def _take(self, permit: Permit, n: int, cancel: Cancellation | None) -> bool:
-        if not permit.acquire(True, permit._timeout, cancel=cancel):
+        if not Lock.acquire(permit, True, permit._timeout, cancel=cancel):
             return False
         self._taken.extend([(current_owner(), permit)] * n)
         return True
 
     def release(self, n: int = 1) -> None:
-        """Give back ``n`` permits of this object: the caller's latest ones, or else the oldest.
+        """Give back ``n`` permits of this object: the caller's lost or latest ones first.
 
         If it has too few, the limit rises by the rest, for everybody and for good. That raises
         BackendError if the server is away. Raises LockLostError if a lease had ended.
@@ -298,12 +345,29 @@ class Semaphore(SemaphoreBase[Permit]):
     def __enter__(self) -> FencingToken:
         permit = self.permit()
         permit._in_statement = True
-        self._take(permit, 1, None)
-        return token_of(permit)
-
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         try:
-            self.release()
+            self._take(permit, 1, None)
+            token = hold_of(permit).fencing_token
+            entering, current_owner().entering = current_owner().entering, None
+            if entering is not None and entering() is not None:
+                entering.hold = hold_of(permit)
+        except BaseException:  # an interrupt, after which there will be no __exit__
+            with suppress(NotOwnedError):
+                permit.release()
+            raise
+        return token
+
+    @property
+    def _settings(self) -> HandleSettings:  # type: ignore[override]
+        return self._handle._settings
+
+    def _leave(
+        self, exit_: list[Dropped], _kind: object, error: BaseException | None, _trace: object
+    ) -> None:
+        """End a ``with`` statement. After an interrupt, the heartbeat releases its permit."""
+        try:
+            self._give_back(*self._to_release(1, True, exit_[0].hold if exit_ else None))
+            exit_.clear()
         except FencedLockError as ours:
             if error is None:
                 raise
@@ -333,10 +397,10 @@ class BoundedSemaphore(Semaphore):
     _is_bounded = True
 
 
-def token_of(handle: Handle) -> FencingToken:
-    """Return the token of a handle's hold, which somebody else may have released by now."""
+def hold_of(handle: Handle) -> Hold:
+    """Return a handle's latest hold, which somebody else may have released by now."""
     assert handle._settings.latest is not None
-    return handle._settings.latest.fencing_token
+    return handle._settings.latest
 
 
 def checked_count(what: str, count: int, least: int, most: int) -> int:
@@ -356,8 +420,15 @@ class Writer(Handle):
     """The side of an RWLock that is exclusive."""
 
     _part, _demand = "write", Demand("rwlock", 0, WRITE)
-    _downgraded: ClassVar[weakref.WeakKeyDictionary[Hold, Any]] = weakref.WeakKeyDictionary()
-    """The holds that a downgrade has made, each with a weak reference to its reader."""
+    _downgraded: ClassVar[weakref.WeakSet[Hold]] = weakref.WeakSet()
+
+    def _became(self, reader: Reader) -> FencingToken:
+        """Note that the caller has downgraded, and return a token that fences its old one."""
+        hold = reader._owned()
+        hold.claim.shares = {hold.token: Share(0, ())}
+        self._downgraded.add(hold)
+        self._settings.resource.reader = reader
+        return hold.fencing_token
 
     def _read_hold(self) -> Hold | None:
         """Return the caller's hold as a reader, if it does not write too."""
@@ -383,12 +454,25 @@ class Writer(Handle):
 
         def release(self, *, keep: float = 0.0) -> Any:
             hold = self._read_hold()
-            reader = self._downgraded.pop(hold)() if hold in self._downgraded else None
-            return (reader or super()).release(keep=keep)
+            if hold not in self._downgraded:
+                return super().release(keep=keep)
+            self._downgraded.discard(hold)
+            return self._settings.resource.reader.release(keep=keep)
 
 
 class ReadLock(Reader, FairLock):
     """The ``read`` of an :class:`RWLock`."""
+
+    def acquire(
+        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+    ) -> bool:
+        """Do what :meth:`RLock.acquire` does."""
+        # The server lets the writer's thread read, but that may serve another request by now.
+        writers = self._settings.state.resources.get((self._name, "write"))
+        hold = writers.holds.get(current_owner().id) if writers and writers.holds else None
+        if writers and hold and not writers.is_callers(hold):
+            return self._refuse_other_work(hold, seconds_to_wait(blocking, timeout))
+        return super().acquire(blocking, timeout, cancel=cancel)
 
 
 class WriteLock(Writer, FairLock):
@@ -427,8 +511,7 @@ class RWLock(Pool[ReadLock]):
             self.read._owned().lost_signal = lost_event(self.write._owned())
             self.write.release()
             self.read.acquire()
-        Writer._downgraded[self.read._owned()] = weakref.ref(self.read)
-        return self.read.token
+        return self.write._became(self.read)
 
 
 @dataclass(frozen=True, slots=True)
@@ -488,12 +571,16 @@ class ElectionBase(Pool[_Term]):
             raise TypeError(f"a candidate is a str, not {type(candidate).__name__}")
         self.candidate: str = candidate
         self._term: _Term | None = None
+        self._runs: set[Callable[[], object]] = set()
+        """A function for each call of ``run``, which keeps it from campaigning any longer."""
 
     def _new_term(self, timeout: float | None) -> _Term:
         return self._handle._another(TermBase._demand, timeout, self.candidate)
 
     def _to_resign(self) -> _Term | None:
         """Tell whoever works in the term that it ends. Return it, unless ``run`` ends it."""
+        for end in self._runs.copy():
+            end()
         term = self._term
         if term is None or (hold := term._hold()) is None:
             return None
@@ -505,6 +592,18 @@ def was_lost(term: TermBase | None) -> bool:
     """Return True if the term has ended without a resignation."""
     hold = None if term is None else term._settings.latest
     return hold is not None and hold.reason != ""
+
+
+def may_be_loss(error: Exception) -> bool:
+    """Return True if the end of a term explains this error, or all errors of this group."""
+    kinds = LockLostError, StaleTokenError, BackendUnavailableError
+    return ExceptionGroup("", [error]).split(kinds)[1] is None
+
+
+class _Resignation(Cancellation):
+    """A cancellation that another one can wake, as it wakes a thread."""
+
+    wake = Cancellation.cancel
 
 
 def checked_interval(interval: float) -> float:
@@ -527,29 +626,50 @@ class Election(ElectionBase[Term]):
 
         Raises AcquireTimeoutError after ``timeout`` seconds, and what :meth:`Lock.acquire` raises.
         """
-        term = self._new_term(timeout)
+        return self._campaign(self._new_term(timeout), cancel)
+
+    def _campaign(self, term: Term, cancel: Cancellation | None) -> Term:
         if not term.acquire(timeout=term._timeout, cancel=cancel):
             raise term._not_in_time(term._timeout)
         self._term = term
         return term
 
-    def run(self, function: Callable[[Term], _R], *, cancel: Cancellation | None = None) -> _R:
+    def run(
+        self, function: Callable[[Term], _R], *, cancel: Cancellation | None = None
+    ) -> _R | None:
         """Call the function once this candidate leads. Then resign, and return its result.
 
         The function has to return when ``term.lost`` is set. After a loss the candidate campaigns
-        again, through any outage, and the function is called again in its next term.
+        again, through any outage, and the function is called again in its next term. That ends
+        with :meth:`resign`. The result is None if it came while the candidate did not lead.
+
+        Raises ConfigurationError for a coroutine function or a generator.
         """
-        while True:
-            term = None
-            try:
-                with self.campaign(cancel=cancel) as term:
-                    term._is_run = True
-                    result = function(term)
-                if not was_lost(term):
-                    return result
-            except (LockLostError, StaleTokenError, BackendUnavailableError):
-                if term is not None and not was_lost(term):
-                    raise  # it is about another lock
+        cancel, resigned = cancel or Cancellation(), _Resignation()
+        try:
+            self._runs.add(resigned.cancel)
+            cancel._attach(resigned)
+            while not (cancel.cancelled or resigned.cancelled):
+                term = self._new_term(None)
+                term._is_run = True
+                try:
+                    with self._campaign(term, resigned):
+                        if resigned.cancelled:
+                            break
+                        result = _finished(function(term))
+                    if not was_lost(term):
+                        return result
+                except Exception as error:
+                    if term._is_reserved() and not was_lost(term):
+                        raise  # it is about something else
+                    is_cancelled = resigned.cancelled and isinstance(error, AcquireCancelledError)
+                    if not (is_cancelled or may_be_loss(error)):
+                        raise
+        finally:
+            cancel._detach(resigned)
+            self._runs.discard(resigned.cancel)
+        cancel.raise_if_cancelled(self.name)
+        return None
 
     def resign(self) -> None:
         """Set ``term.lost``, and end the term: now, or under ``run`` after its function."""
@@ -573,3 +693,13 @@ class Election(ElectionBase[Term]):
                 if (leader := self.leader()) != known:
                     yield (known := leader)
             time.sleep(seconds)
+
+
+def _finished(result: _R) -> _R:
+    if inspect.iscoroutine(result) or inspect.isgenerator(result):
+        result.close()
+        raise ConfigurationError(
+            "the body of this function would run after its term: pass a plain function, or use "
+            "fencedlock.asyncio.Election"
+        )
+    return result

@@ -181,7 +181,7 @@ async def _ask_and_sleep(
         if state.closed or state.outage.since:
             return False
         try:
-            raise_if_held_by_thread_of_loop(resource)
+            raise_if_held_by_thread_of_loop(resource, claim)
         except WouldDeadlockError:
             return False  # the task is told by _wait
         state.heartbeat.watch_soon()
@@ -232,8 +232,8 @@ async def _wait(
         claim.spent = True
         return None
     state = session.state
-    if claim.patient and resource.holds and not claim.detached:
-        raise_if_held_by_thread_of_loop(resource)
+    if claim.patient and (resource.holds or claim.demand) and not claim.detached:
+        raise_if_held_by_thread_of_loop(resource, claim)
     claim.wakeup = wakeup = TaskWakeup(session)
     state.claims[claim.id] = claim
     if claim.patient:

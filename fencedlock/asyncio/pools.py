@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 from fencedlock.asyncio.locks import Answer, FairLock, Lock
@@ -13,8 +13,6 @@ from fencedlock.asyncio.operations import Release
 from fencedlock.errors import (
     BackendUnavailableError,
     FencedLockError,
-    LockLostError,
-    StaleTokenError,
 )
 from fencedlock.pools import (
     ElectionBase,
@@ -27,11 +25,12 @@ from fencedlock.pools import (
     TermBase,
     Writer,
     checked_interval,
-    token_of,
+    hold_of,
+    may_be_loss,
     was_lost,
 )
 from fencedlock.runtime.holding import lost_event
-from fencedlock.runtime.owners import Owner, current_owner
+from fencedlock.runtime.owners import Owner, acting_for, current_owner
 from fencedlock.runtime.reporting import logger
 from fencedlock.token import FencingToken
 
@@ -56,6 +55,11 @@ class _Statement(Part, Lock):
 class Permit(PermitBase, _Statement):
     """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
 
+    async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: ASYNC109
+        """Do what :meth:`Lock.acquire` does. Raises ConfigurationError if the permit is in use."""
+        with self._asking(blocking, timeout) as seconds:
+            return await super().acquire(blocking, seconds)
+
 
 class _Releases(list[Release]):
     def __await__(self) -> Generator[Any, None, None]:
@@ -75,14 +79,17 @@ class Semaphore(SemaphoreBase[Permit]):
         return self._take(self._for_acquire(blocking, timeout, n), n, current_owner())
 
     async def _take(self, permit: Permit, n: int, caller: Owner) -> bool:
-        if not await permit.acquire(True, permit._timeout):
+        if not await Lock.acquire(permit, True, permit._timeout):
             return False
+        hold_of(permit).acquirer = caller  # wait_for() of Python 3.11 has a task of its own
         self._taken.extend([(caller, permit)] * n)
         return True
 
     def release(self, n: int = 1) -> Awaitable[None]:
         """Give back ``n`` permits. That begins at once. Await it to learn of LockLostError."""
-        whole, partly, more = self._to_release(n)
+        return self._release(*self._to_release(n))
+
+    def _release(self, whole: list[Permit], partly: list[Permit], more: int) -> Awaitable[None]:
         ends = [permit.release() for permit in whole]
         if partly or more:
             session = self._handle._session()
@@ -108,11 +115,11 @@ class Semaphore(SemaphoreBase[Permit]):
         permit = self.permit()
         permit._in_statement = True
         await self._take(permit, 1, current_owner())
-        return token_of(permit)
+        return hold_of(permit).fencing_token
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         try:
-            await self.release()
+            await self._release(*self._to_release(1, True))
         except FencedLockError as ours:
             if error is None:
                 raise
@@ -161,19 +168,22 @@ class RWLock(Pool[ReadLock]):
         self.read: ReadLock = self._handle
         self.write: WriteLock = WriteLock(name, client=client, **options)
 
-    async def downgrade(self) -> FencingToken:
-        """Become a reader: see :meth:`fencedlock.RWLock.downgrade`."""
+    def downgrade(self) -> Coroutine[Any, Any, FencingToken]:
+        """Become a reader. Await it. See :meth:`fencedlock.RWLock.downgrade`."""
         self.write._raise_unless_single()
-        async with self.read:
-            await self.write.renew()
-            self.read._owned().lost_signal = lost_event(self.write._owned())
-            await self.write.release()
-            await self.read.acquire()
-        Writer._downgraded[self.read._owned()] = weakref.ref(self.read)
-        return self.read.token
+        return self._downgrade(current_owner())
+
+    async def _downgrade(self, caller: Owner) -> FencingToken:
+        with acting_for(caller):
+            async with self.read:
+                await self.write.renew()
+                self.read._owned().lost_signal = lost_event(self.write._owned())
+                await self.write.release()
+                await self.read.acquire()
+            return self.write._became(self.read)
 
 
-class Term(TermBase, _Statement):
+class Term(TermBase, _Statement, Coroutine[Any, Any, "Term"]):
     """The time for which a candidate leads. Await it, or use it in ``async with``, to campaign."""
 
     _election: Election | None = None
@@ -186,6 +196,20 @@ class Term(TermBase, _Statement):
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self._begin().__await__()
+
+    # With these, asyncio.create_task() takes a term for a coroutine.
+    @cached_property
+    def _steps(self) -> Coroutine[Any, Any, Self]:
+        return self._begin()
+
+    def send(self, value: Any) -> Any:
+        return self._steps.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._steps.throw(*error)
+
+    def close(self) -> None:
+        self._steps.close()
 
     def release(self, *, keep: float = 0.0) -> Release:
         """Resign, unless that was done. Awaiting it raises LockLostError after a loss."""
@@ -210,21 +234,28 @@ class Election(ElectionBase[Term]):
         """Await the function once this candidate leads. Then resign, and return its result.
 
         A loss cancels the function. The candidate campaigns again, through any outage, and calls it
-        again in its next term. :meth:`resign` cancels it too, and the result is None.
+        again in its next term. :meth:`resign` cancels it or the campaign, and the result is None.
         """
-        while True:
-            term = self.campaign()
-            term._is_run = True
-            try:
-                async with term.cancelling():
-                    result = await function(term)
-                if not was_lost(term):
-                    return result
-            except (LockLostError, StaleTokenError, BackendUnavailableError):
-                if term._is_reserved() and not was_lost(term):
-                    if term.lost.is_set():
-                        return None
-                    raise  # it is about another lock
+        resigned = asyncio.Event()
+        self._runs.add(resigned.set)
+        try:
+            while not resigned.is_set():
+                term = self.campaign()
+                term._is_run = True
+                try:
+                    if not await _campaign_until(term, resigned):
+                        break
+                    async with term.cancelling():
+                        result = await function(term)
+                    if not was_lost(term):
+                        return result
+                except Exception as error:
+                    is_about_another = term._is_reserved() and not term.lost.is_set()
+                    if is_about_another or not may_be_loss(error):
+                        raise
+        finally:
+            self._runs.discard(resigned.set)
+        return None
 
     async def resign(self) -> None:
         """Set ``term.lost``, and end the term: now, or under ``run`` after its function."""
@@ -244,3 +275,25 @@ class Election(ElectionBase[Term]):
                 if (leader := await self.leader()) != known:
                     yield (known := leader)
             await asyncio.sleep(seconds)
+
+
+async def _campaign_until(term: Term, resigned: asyncio.Event) -> bool:
+    """Wait for the lead. Return False, without it, once the event is set."""
+
+    async def end() -> None:
+        await resigned.wait()
+        scope.reschedule(0)
+
+    try:
+        async with asyncio.timeout(None) as scope:
+            ending = asyncio.create_task(end())
+            try:
+                await term
+            finally:
+                ending.cancel()
+    except TimeoutError:
+        if not resigned.is_set():
+            raise
+    if resigned.is_set():
+        await term.release()
+    return not resigned.is_set()

@@ -64,7 +64,7 @@ class Terms:
     def check(self, name: str, demand: Demand) -> None:
         """Raise ConfigurationError unless this demand can ever be served."""
         is_known = demand.kind == self.kind and demand.value in self.values
-        if not is_known or demand.permits > (self.limit or demand.value or 1):
+        if not is_known or demand.permits > self.limit > 0:
             raise refusal(name, demand, self.kind, self.limit)
 
     def changed(self, name: str, demand: Demand, *, adds: bool) -> Terms:
@@ -116,7 +116,7 @@ def refusal(name: str, demand: Demand | None, kind: str, limit: int) -> Configur
     if demand is None or demand.kind != kind:
         wanted = "lock" if demand is None else demand.kind
         words = f"{name!r} is of the kind {kind} on the server: give this {wanted} another name"
-    elif demand.permits > (limit or demand.value or 1):
+    elif demand.permits > limit > 0:
         words = f"semaphore {name!r} has {limit} permits, so {demand.permits} would never be free"
     else:
         words = (

@@ -13,7 +13,7 @@ from typing import TypeGuard
 
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import ClaimAnswer, Grant, LockInfo, Waiting
-from fencedlock.core.claims import NOT_OURS_REASON, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock.core.claims import NOT_OURS_REASON, Claim, Hold, LeaseEvent, LeaseState, Waker
 from fencedlock.core.waiting import (
     SLOW_SECONDS,
     Ask,
@@ -255,8 +255,8 @@ def _wait(
         raise_if_ended(settings.state, settings.resource.name, cancel)
         claim.spent = True
         return None
-    if claim.patient and settings.resource.holds and not claim.detached:
-        raise_if_deadlocked(settings.resource, claim.owner)
+    if claim.patient and (settings.resource.holds or claim.demand) and not claim.detached:
+        raise_if_deadlocked(settings.resource, claim)
     if claim.patient:
         settings.state.heartbeat.watch_soon()
     return ThreadWait(settings.state, claim, deadline, cancel).for_grant(outcome)
@@ -441,7 +441,7 @@ class ThreadWait:
                 if looks == 0:
                     self._wakeup.sleep(min(left, FIRST_LOOK_SECONDS + more_seconds))
                 else:
-                    raise_if_deadlocked(resource, claim.owner)
+                    raise_if_deadlocked(resource, claim)
                     if looks == 1 and left == _NEVER:
                         raise_if_held_by_another_client(state, claim)
                     seconds = min(left, LOOK_SECONDS + more_seconds)
@@ -632,7 +632,7 @@ class Cancellation:
 
     def __init__(self) -> None:
         # There is no mutex, because a signal handler may call cancel() at any moment.
-        self._wakeups: set[Wakeup] = set()
+        self._wakeups: set[Waker] = set()
         self._cancelled = False
 
     @property
@@ -654,10 +654,10 @@ class Cancellation:
         if self._cancelled:
             raise AcquireCancelledError(f"the acquisition of {name!r} was cancelled", lock=name)
 
-    def _attach(self, wakeup: Wakeup) -> None:
+    def _attach(self, wakeup: Waker) -> None:
         self._wakeups.add(wakeup)
 
-    def _detach(self, wakeup: Wakeup) -> None:
+    def _detach(self, wakeup: Waker) -> None:
         self._wakeups.discard(wakeup)
 
 
@@ -668,13 +668,15 @@ That may take a request, and most waits are shorter.
 """
 
 
-def raise_if_deadlocked(resource: Resource, owner: Owner) -> None:
+def raise_if_deadlocked(resource: Resource, claim: Claim) -> None:
     """Raise WouldDeadlockError if another owner of this thread holds the lock. No I/O.
 
     Any thread may release a :class:`fencedlock.Lock`, but only tasks release one of
     ``fencedlock.asyncio``, and those of this thread's event loop do not run while the thread waits.
     """
-    for hold in list(resource.holds.values()):
+    owner, demand = claim.owner, claim.demand
+    spare = demand.value - demand.permits if demand and demand.permits > 0 else -1
+    for hold in _holds_against(resource, claim):
         holder = hold.acquirer or hold.owner
         if _is_in_thread(hold, owner) or (
             hold.claim.loop is not None
@@ -682,16 +684,27 @@ def raise_if_deadlocked(resource: Resource, owner: Owner) -> None:
             and holder.thread is current_owner().thread
             and _is_valid(hold)
         ):
-            raise _deadlock(hold, f"{holder.name()} of this thread")
+            spare -= max(0, hold.permits)
+            if spare < 0:  # otherwise the permits that others hold are enough
+                raise _deadlock(hold, f"{holder.name()} of this thread")
 
 
-def raise_if_held_by_thread_of_loop(resource: Resource) -> None:
+def _holds_against(resource: Resource, claim: Claim) -> list[Hold]:
+    """Return the holds of this client that a claim may have to wait for."""
+    if claim.demand is None:
+        return list(resource.holds.values())
+    sides = resource.state.resources_of(resource.name)
+    holds = [hold for side in sides for hold in list(side.holds.values())]
+    return [hold for hold in holds if hold.owner is not claim.owner]  # a writer may read
+
+
+def raise_if_held_by_thread_of_loop(resource: Resource, claim: Claim) -> None:
     """Raise WouldDeadlockError if the thread has acquired the lock before it began to run the loop.
 
     It can't release the lock while the loop runs. Other tasks can, so a task may wait for them.
     """
     thread = this_thread.owner
-    for hold in list(resource.holds.values()):
+    for hold in _holds_against(resource, claim):
         if hold.owner is thread and _is_in_thread(hold, thread):
             raise WouldDeadlockError(
                 f"lock {resource.name!r} is held by {thread.name()}, which runs this event loop "

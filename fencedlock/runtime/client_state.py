@@ -286,6 +286,8 @@ class Resource:
     """They are used again, because a context keeps each variable that was ever set in it."""
     rows: tuple[Any, ...] | None = None
     """Where the statistics count this lock."""
+    reader: object = None
+    """Of the writers of an RWLock: the handle that releases for them after a downgrade."""
 
     def __init__(self, state: ClientState, name: str) -> None:
         self.state: ClientState = state

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import itertools
 import multiprocessing
 import pickle
 import queue
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -19,6 +22,7 @@ from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.testing import lose
 from tests import contenders
 from tests.conftest import Connect, eventually, is_free
+from tests.interrupts import Interrupt
 
 Queue = Callable[..., Future[Any]]
 
@@ -345,3 +349,148 @@ def test_a_release_that_nobody_awaits_outlasts_its_loop(client: Client, name: st
     asyncio.run(main())
     eventually(lambda: client.Semaphore(name, 2).value == n)
     client.close()
+
+
+def test_lost_permits_are_given_back_first(client: Client, name: str) -> None:
+    semaphore = client.BoundedSemaphore(name, 3)
+    for _ in range(3):
+        semaphore.acquire()
+    lose(semaphore)
+    for _ in range(3):
+        with pytest.raises(LockLostError):
+            semaphore.release()
+        semaphore.acquire()
+    assert semaphore.value == 0
+    semaphore.release(3)
+
+
+def test_a_statement_releases_its_own_permit(client: Client, name: str) -> None:
+    semaphore = client.BoundedSemaphore(name, 2)
+
+    def hold() -> Any:
+        with semaphore as token:
+            yield int(token)
+
+    first, second = hold(), hold()
+    _, token = next(first), next(second)
+    first.close()
+    with semaphore:  # its body may give the permit away for a while
+        semaphore.release()
+        semaphore.acquire()
+    assert [each.token for each in client.inspect(name).holders] == [token]
+    second.close()
+
+
+# Python ignores an interrupt in the destructor of a permit, which has been released by then.
+@pytest.mark.filterwarnings("ignore:Exception ignored.*SelfOwned.__del__")
+@pytest.mark.filterwarnings("ignore:the .*handle of held lock:ResourceWarning")
+@pytest.mark.parametrize("server_kind", ["valkey"])
+def test_an_interrupted_statement_keeps_no_permit(client: Client, name: str) -> None:
+    semaphore = client.BoundedSemaphore(name, 2)
+
+    def visit() -> None:
+        with semaphore:
+            pass
+
+    visit()
+    for number in itertools.count(1):
+        interrupt = Interrupt(number, KeyboardInterrupt)
+        with suppress(KeyboardInterrupt):
+            interrupt.run(visit)
+        eventually(lambda: semaphore.value == 2)
+        if not interrupt.came:
+            break
+    assert number > 10
+    with pytest.raises(ValueError, match="too many"):
+        semaphore.release()
+
+
+def test_a_permit_has_one_hold_and_its_timeout(client: Client, name: str) -> None:
+    semaphore = client.Semaphore(name, 2)
+    with semaphore.permit() as permit:
+        with pytest.raises(ConfigurationError, match="in use"):
+            permit.acquire()
+        assert not semaphore.permit(2, timeout=0.01).acquire()
+    semaphore.set_limit(0)
+    assert not semaphore.acquire(False, n=3)  # a pause says nothing of the next limit
+
+
+def test_other_work_of_a_writer_s_thread_does_not_read(client: Client, name: str) -> None:
+    rw = client.RWLock(name)
+    with rw.write:
+        assert not contextvars.Context().run(rw.read.acquire, False)
+
+
+def test_a_downgrade_by_another_handle_fences_the_writer(client: Client, name: str) -> None:
+    async def main() -> None:
+        async with fencedlock.asyncio.RWLock(name, client=client).write as token:
+            downgrade = fencedlock.asyncio.RWLock(name, client=client).downgrade()
+            assert (await asyncio.wait_for(downgrade, 60)).floor > int(token)
+
+    with client.RWLock(name).write as token:
+        assert client.RWLock(name).downgrade().floor > int(token)
+    asyncio.run(main())
+    assert is_free(client, name)
+
+
+def test_only_a_wait_that_cannot_end_is_called_a_deadlock(client: Client, name: str) -> None:
+    rw, semaphore = client.RWLock(name), client.Semaphore(f"{name}/s", 2)
+
+    async def main() -> None:
+        async with fencedlock.asyncio.RWLock(name, client=client).read:
+            with pytest.raises(fencedlock.WouldDeadlockError):
+                rw.write.acquire()
+        async with fencedlock.asyncio.Semaphore(semaphore.name, 2, client=client):
+            assert not semaphore.acquire(timeout=0.01)
+            with pytest.raises(fencedlock.WouldDeadlockError):
+                semaphore.acquire(n=2)
+
+    with rw.write, pytest.raises(fencedlock.WouldDeadlockError):
+        asyncio.run(main())
+    with semaphore:
+        asyncio.run(main())
+
+
+def test_resigning_ends_a_run_that_does_not_lead(client: Client, name: str, queued: Queue) -> None:
+    election, cancel = client.Election(name), fencedlock.Cancellation()
+
+    def lead(term: fencedlock.Term) -> None:
+        lose(term)
+        election.resign()
+
+    assert election.run(lead) is None
+    with client.Election(name).campaign():
+        resigned, cancelled = queued(election.run, repr), queued(election.run, repr, cancel=cancel)
+        cancel.cancel()
+        assert isinstance(cancelled.exception(60), fencedlock.AcquireCancelledError)
+        election.resign()
+        assert resigned.result(60) is None
+    with pytest.raises(ConfigurationError, match="after its term"):
+        _ = election.run(lambda _: asyncio.sleep(0))
+
+
+def test_a_task_s_run_outlasts_a_loss_in_a_group_and_ends_by_resigning(
+    client: Client, name: str
+) -> None:
+    election, other = (fencedlock.asyncio.Election(name, client=client) for _ in "12")
+    terms = []
+
+    async def lead(term: Any) -> int:
+        terms.append(term)
+        if len(terms) == 1:
+            lose(term)
+            with pytest.raises(LockLostError) as lost:
+                term.ensure_held()
+            raise ExceptionGroup("of a TaskGroup", [lost.value])
+        return len(terms)
+
+    async def main() -> None:
+        assert await election.run(lead) == 2
+        async with await asyncio.create_task(other.campaign()):
+            running = asyncio.create_task(election.run(lead))
+            await asyncio.to_thread(eventually, lambda: client.inspect(name).waiters)
+            await election.resign()
+            assert await running is None
+
+    asyncio.run(main())
+    eventually(lambda: is_free(client, name))

@@ -168,7 +168,7 @@ end
 
 if has_demand then
   local is_set = OPERATION == 'set_limit' and ARGV[2] == 'set'
-  if kind ~= wanted_kind or not (is_known or is_set) or OPERATION == 'acquire' and wanted > (limit > 0 and limit or math.max(value, 1)) then
+  if kind ~= wanted_kind or not (is_known or is_set) or OPERATION == 'acquire' and wanted > limit and limit > 0 then
     return { ok = format('refused %s %d', kind, limit) }
   elseif OPERATION == 'acquire' and math.max(issued, ARGV[2]) >= MAX_TOKEN then
     return redis.error_reply('ERR fencedlock: a token of this lock, or the floor, is too great to be counted exactly')
