@@ -132,18 +132,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     parser, words = _parser(), list(sys.argv[1:] if arguments is None else arguments)
     end = words.index("--") if "--" in words and words[0] == "run" else len(words)
+    if words[:1] == ["run"] and not words[end + 1 :] and not {"-h", "--help"} & set(words):
+        parser.error("put -- before the command: fencedlock run NAME -- COMMAND")
     options = _parse(parser, words[:end])
     options.program = words[end + 1 :]
     if options.command == "run":
-        if not options.program:
-            parser.error("put -- before the command: fencedlock run NAME -- COMMAND")
         if options.set_limit if options.permits is None else options.permits < 1:
             parser.error("pass --permits with a number from 1 on")
         if not 0 <= options.conflict_exit_code <= 255:
             parser.error("pass -E with a number from 0 to 255")
-    if not (options.url or os.environ.get("FENCEDLOCK_URL")):
+    url = options.url or os.environ.get("FENCEDLOCK_URL")
+    if not url or url.startswith("memory:"):
+        wrong = "memory:// is for one process" if url else "no lock server is configured"
         advice = "pass --url or set FENCEDLOCK_URL: redis://host, or embedded:// for one host"
-        print(f"fencedlock: no lock server is configured; {advice}", file=sys.stderr)
+        print(f"fencedlock: {wrong}; {advice}", file=sys.stderr)
         return 125 if options.command == "run" else 2
     module, _, function = COMMANDS[options.command][0].partition(".")
     command = getattr(import_module(f"{__name__}.{module}"), function)

@@ -57,7 +57,7 @@ def main(options: argparse.Namespace) -> int:
         findings = list(examine(client))
         if options.json:
             found = [finding._asdict() for finding in findings]
-            print(json.dumps({"server": client.source, "findings": found}, indent=2))
+            print(json.dumps({"server": client.source, "findings": found}))
         else:
             print(client.source)
             for severity, text in findings:

@@ -19,6 +19,7 @@ from fencedlock.core.backend import Holder, LockInfo
 from fencedlock.core.claims import KEPT
 from fencedlock.core.pools import READ
 from fencedlock.errors import BackendUnavailableError, ConfigurationError
+from fencedlock.runtime.takeover import take_over
 
 LOOK_SECONDS = 0.05
 
@@ -99,7 +100,10 @@ def wait(options: argparse.Namespace) -> int:
     """Wait until nobody holds the lock, without taking it."""
     deadline = Deadline(math.inf if options.timeout < 0 else options.timeout)
     with connect(options.url) as client:
-        while (info := client.inspect(options.name)).locked and deadline.left():
+        while True:
+            take_over(client._table, client._table.backend.bind_lock(options.name))
+            if not ((info := client.inspect(options.name)).locked and deadline.left()):
+                break
             time.sleep(min(LOOK_SECONDS, deadline.left()))
     if options.json or info.locked:
         print(json.dumps(_plain(info)) if options.json else _details(info))

@@ -8,6 +8,7 @@ of this process lets the command go on beside the next holder.
 from __future__ import annotations
 
 import argparse
+import errno
 import json
 import math
 import os
@@ -70,7 +71,8 @@ def run(options: argparse.Namespace) -> int:
     except FencedLockError as error:
         is_busy = isinstance(error, AcquireTimeoutError)
         if not is_busy or options.conflict_exit_code:
-            print(f"fencedlock: {error}", file=sys.stderr)
+            words = str(error).replace(f"call set_limit({options.permits})", "pass --set-limit")
+            print(f"fencedlock: {words}", file=sys.stderr)
         return (
             options.conflict_exit_code
             if is_busy
@@ -109,6 +111,10 @@ def _hold(client: Client, options: argparse.Namespace, watchdog: socket.socket) 
     if set(held) & set(above) and options.permits is None:
         raise ConfigurationError("a 'fencedlock run' around this one holds the lock: drop one")
     locks, ttl = [_lock(client, name, options) for name in options.names], client._table.ttl
+    if ttl < 10 * LOOK_SECONDS:
+        raise ConfigurationError(
+            "the lease is too short to stop a command in: pass --ttl 0.5 or more"
+        )
     if options.at_least:
         locks[0]._refuse_unless_plain("--at-least")
         checked_keep(options.at_least, "--at-least")
@@ -190,12 +196,7 @@ def _watch(holder: socket.socket, program: list[str]) -> None:
     news, status = _receive(holder), None
     try:
         if now_seconds() < news["deadline"] - news["grace"]:
-            child = subprocess.Popen(  # noqa: S603
-                program,
-                env=os.environ | news["environment"],
-                close_fds=False,
-                preexec_fn=lambda: _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509
-            )
+            child = _start(program, os.environ | news["environment"])
             status = _supervise(holder, child.pid, news["deadline"], news["grace"])
     except OSError as error:
         print(f"fencedlock: can't run {program[0]!r}: {error.strerror}", file=sys.stderr)
@@ -203,6 +204,21 @@ def _watch(holder: socket.socket, program: list[str]) -> None:
     _send(holder, {"status": status})
     while holder.recv(4096):  # until the lock is released
         pass
+
+
+def _start(program: list[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:
+    try:
+        return subprocess.Popen(  # noqa: S603
+            program,
+            env=environment,
+            close_fds=False,
+            preexec_fn=lambda: _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509
+        )
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+    # A script without "#!" is one of the shell, as for flock(1).
+    return _start(["/bin/sh", "-c", 'exec "$@"', "sh", *program], environment)
 
 
 def _supervise(holder: socket.socket, child: int, deadline: float, grace: float) -> int | None:

@@ -5,7 +5,7 @@ These libraries know a holder by a text that it chooses. Here that is the note o
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
@@ -86,7 +86,7 @@ def release_for(client: Client, name: str, holder: bytes) -> None:
 
 
 @contextmanager
-def translated(not_owned: type[Exception]) -> Iterator[None]:
+def translated(not_owned: Callable[[str], Exception]) -> Iterator[None]:
     """Raise the errors that the program expects in place of ours."""
     try:
         yield
@@ -95,4 +95,6 @@ def translated(not_owned: type[Exception]) -> Iterator[None]:
     except BackendUnavailableError as error:
         raise redis.ConnectionError(str(error)) from error
     except BackendError as error:
+        if "; WRONGPASS: " in str(error) or "; NOAUTH: " in str(error):
+            raise redis.AuthenticationError(str(error)) from error
         raise redis.ResponseError(str(error)) from error

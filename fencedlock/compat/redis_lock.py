@@ -7,11 +7,12 @@ import base64
 import secrets
 import time
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import redis
 
 from fencedlock import locks
+from fencedlock.client import Client
 from fencedlock.clock import Deadline
 from fencedlock.compat import client_of, handle, holder_of, outlast, release_for, translated
 from fencedlock.token import FencingToken
@@ -51,6 +52,9 @@ class Lock:
     the ``id`` can release it, but only this object can extend it.
     """
 
+    client: ClassVar[Client | None] = None
+    """For subclasses: the client to use, if not one for the server of ``redis_client``."""
+
     def __init__(
         self,
         redis_client: Any,
@@ -74,7 +78,7 @@ class Lock:
         self.blocking: bool = blocking
         self._arguments = redis_client, name, expire, self.id, auto_renewal, strict, signal_expire
         self._name, self._expire, self._renews = PREFIX + name, _seconds(expire), auto_renewal
-        self._client, self._is_named = client_of(redis_client), id is not None
+        self._client, self._is_named = self.client or client_of(redis_client), id is not None
         self._lock = handle(
             locks.Lock, self._client, self._name, self.id.encode(), self._expire, auto_renewal
         )

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+import weakref
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import redis.asyncio.lock
 import redis.lock
@@ -33,18 +34,18 @@ class _Base:
         old: Any = self
         self._client = self.client or client_of(old.redis)
         self._name = self._encoded(old.name).decode(errors="backslashreplace")
-        self._held: dict[bytes, Any] = {}
+        self._held: weakref.WeakValueDictionary[bytes, Any] = weakref.WeakValueDictionary()
 
     @property
     def fencing_token(self) -> FencingToken:
         """The token of the hold. Raises LockNotOwnedError if there is none."""
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             token: FencingToken = self._ours().token
         return token
 
     def _ours(self: Any) -> Any:
         if self.local.token not in self._held:
-            raise LockNotOwnedError(f"lock {self._name!r} was not acquired through this object")  # type: ignore[no-untyped-call,unused-ignore]
+            raise self._not_owned(f"lock {self._name!r} was not acquired through this object")
         return self._held[self.local.token]
 
     def _plan(
@@ -65,7 +66,19 @@ class _Base:
     def _note(self: Any, lock: Any, token: bytes) -> bool:
         outlast(lock, self.timeout)
         self._held[token], self.local.token = lock, token
+        # With a timeout, the hold is renewed only until the thread that has the token ends.
+        (self.local if self.timeout else self).fencedlock = lock
         return True
+
+    def _has(self, token: bytes) -> bool:
+        """Return False unless this process has acquired with this token."""
+        lock = self._held.get(token)
+        return lock is not None and (lock.owned() or self._client.closed)
+
+    def _not_owned(self: Any, words: str) -> Exception:
+        error: Any = LockNotOwnedError(words)  # type: ignore[no-untyped-call,unused-ignore]
+        error.lock_name = self.name
+        return cast("Exception", error)
 
     def _renew(self, seconds: float, replaces: bool) -> Any:
         lock = self._ours()
@@ -81,7 +94,7 @@ class _Base:
 
     def _release_for(self, token: bytes) -> None:
         """Release for another process. Beside a bridge, that may have had only the old key."""
-        with suppress(*[LockNotOwnedError] * self.bridges), translated(LockNotOwnedError):
+        with suppress(*[LockNotOwnedError] * self.bridges), translated(self._not_owned):
             release_for(self._client, self._name, token)
 
 
@@ -100,7 +113,7 @@ class Lock(_Base, redis.lock.Lock):
         token: Any = None,
     ) -> bool:
         lock, token, deadline, seconds = self._plan(locks.Lock, blocking, blocking_timeout, token)
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             if not lock.acquire(timeout=seconds):
                 return False
             try:
@@ -111,11 +124,11 @@ class Lock(_Base, redis.lock.Lock):
                     lock.release()
 
     def locked(self) -> bool:
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             return self._client.inspect(self._name).locked or (self.bridges and super().locked())
 
     def owned(self) -> bool:
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             token = self.local.token
             is_ours = token is not None and holder_of(
                 self._client.inspect(self._name)
@@ -128,19 +141,19 @@ class Lock(_Base, redis.lock.Lock):
             if self.bridges:
                 super().do_release(expected_token)
         finally:
-            if token in self._held:
-                with translated(LockNotOwnedError):
+            if self._has(token):
+                with translated(self._not_owned):
                     self._release(token)
             else:
                 self._release_for(token)
 
     def do_extend(self, additional_time: float, replace_ttl: bool) -> Any:
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             self._renew(additional_time, replace_ttl)
         return not self.bridges or super().do_extend(additional_time, replace_ttl)
 
     def do_reacquire(self) -> Any:
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             self._renew(self.timeout or 0, True)
         return not self.bridges or super().do_reacquire()
 
@@ -156,7 +169,7 @@ class AsyncLock(_Base, redis.asyncio.lock.Lock):
         **more: Any,
     ) -> bool:
         lock, token, deadline, seconds = self._plan(TaskLock, blocking, blocking_timeout, token)
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             if not await lock.acquire(timeout=seconds):
                 return False
             try:
@@ -169,7 +182,7 @@ class AsyncLock(_Base, redis.asyncio.lock.Lock):
                     await lock.release()
 
     async def _holder(self) -> bytes | None:
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             return holder_of(await TaskLock(self._name, client=self._client).info())
 
     async def locked(self) -> bool:
@@ -186,19 +199,19 @@ class AsyncLock(_Base, redis.asyncio.lock.Lock):
             if self.bridges:
                 await super().do_release(token)
         finally:
-            if token in self._held:
-                with translated(LockNotOwnedError):
+            if self._has(token):
+                with translated(self._not_owned):
                     await self._release(token)
             else:
                 await asyncio.to_thread(self._release_for, token)
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Any:
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             await self._renew(additional_time, replace_ttl)
         return not self.bridges or await super().do_extend(additional_time, replace_ttl)
 
     async def do_reacquire(self) -> Any:
-        with translated(LockNotOwnedError):
+        with translated(self._not_owned):
             await self._renew(self.timeout or 0, True)
         return not self.bridges or await super().do_reacquire()
 

@@ -14,6 +14,8 @@ from fencedlock.core.backend import Renewed
 from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent
 from fencedlock.errors import ConfigurationError, NotOwnedError
 from fencedlock.handle import Handle, SelfOwned
+from fencedlock.multi import _MultiLockBase
+from fencedlock.pools import Pool, SemaphoreBase
 from fencedlock.runtime.client_state import ClientState, holds_named
 from fencedlock.runtime.holding import beat_answered, beat_failed, report_lost
 from fencedlock.token import FencingToken
@@ -41,7 +43,8 @@ def lose(lock: Any) -> None:
 def at_risk(lock: Any) -> Iterator[None]:
     """Let a held lock get no beats in the body of a ``with`` statement.
 
-    ``on_at_risk`` is called before the body, and ``on_safe`` after it. See :func:`lose`.
+    ``on_at_risk`` is called before the body, and ``on_safe`` after it. Those of a lock for tasks
+    follow soon, when its loop runs. For ``lock``, see :func:`lose`.
     """
     holds = _holds(lock)
     for state, hold in holds:
@@ -59,19 +62,29 @@ def at_risk(lock: Any) -> Iterator[None]:
 
 
 @contextmanager
-def hold_elsewhere(name: str, *, client: Client | None = None) -> Iterator[FencingToken]:
+def hold_elsewhere(lock: Any, *, client: Client | None = None) -> Iterator[FencingToken]:
     """Have another owner hold this lock in the body of a ``with`` statement, which gets its token.
 
-    Raises AcquireTimeoutError if the lock is not free within 10 s.
+    ``lock`` is a lock or its name, a side of an RWLock, or an election. Of a semaphore, all permits
+    are held, and of ``semaphore.permit(n)`` so many. Raises AcquireTimeoutError after 10 s.
     """
-    lock = (client or default_client()).Lock(name)
+    if isinstance(lock, str):
+        lock = (client or default_client()).Lock(lock)
+    elif isinstance(lock, SemaphoreBase):
+        lock = lock.permit(lock._limit_and_value()[0])
+    elif isinstance(lock, Pool):
+        lock = getattr(lock, "write", lock._handle)
+    other = (client or lock._client).Lock(lock.name)
+    other._settings.demand = lock._settings.demand
     # It is no hold of this process for assert_held() and lose().
-    lock._settings.resource = lock._client._table.resource(name, "elsewhere")
-    with lock.within(WAIT_SECONDS) as token:
+    other._settings.resource = other._client._table.resource(lock.name, "elsewhere")
+    with other.within(WAIT_SECONDS) as token:
         yield token
 
 
 def _holds(lock: Any) -> list[tuple[ClientState, Hold]]:
+    if isinstance(lock, _MultiLockBase):
+        return [each for member in lock.locks for each in _holds(member)]
     name = lock if isinstance(lock, str) else lock.name
     found = [each for each in holds_named(name) if each[1].wants_beats()]
     if isinstance(lock, Handle):
@@ -137,7 +150,7 @@ def one_of(name: str, choices: Sequence[Any], *, timeout: float | None = None) -
     need = Need.permit(name, len(choices), timeout)
 
     def choose(request: pytest.FixtureRequest) -> Any:
-        return choices[Run.of(request.config).take(need, request.node.nodeid).slot]
+        return choices[Run.of(request.config).choose(need, request)]
 
     choose.__doc__, vars(choose)["fencedlock_need"] = f"A {name} that no other test has.", need
     return pytest.fixture(choose)

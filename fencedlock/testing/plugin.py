@@ -10,12 +10,15 @@ import sys
 import uuid
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 import pytest
 
 if TYPE_CHECKING:
     from fencedlock.client import Client
     from fencedlock.testing.run import Run
+
+_CLIENT: pytest.StashKey[Client] = pytest.StashKey()
 
 
 def _run(config: pytest.Config) -> Run:
@@ -74,6 +77,10 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a test that did not get its resources."""
+    if _CLIENT in item.config.stash and "fencedlock_client" in getattr(item, "fixturenames", ()):
+        from fencedlock.connecting import _become_default
+
+        _become_default(item.config.stash[_CLIENT])  # another test may have configured its own
     if _is_used():
         _run(item.config).set_up(item)
 
@@ -113,9 +120,19 @@ def fencedlock_namespace() -> str:
 
 
 @pytest.fixture(scope="session")
-def fencedlock_client(fencedlock_url: str, fencedlock_namespace: str) -> Iterator[Client]:
-    """A client of the lock server, which is also the default client."""
+def fencedlock_client(
+    fencedlock_url: str, fencedlock_namespace: str, pytestconfig: pytest.Config
+) -> Iterator[Client]:
+    """A client of the lock server, which is the default client here and in child processes."""
     from fencedlock.connecting import configure
 
-    with configure(fencedlock_url, namespace=fencedlock_namespace) as client:
+    with (
+        configure(fencedlock_url, namespace=fencedlock_namespace) as client,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        server, _, query = fencedlock_url.partition("?")
+        options = [each for each in query.split("&") if each and not each.startswith("namespace=")]
+        options.append(f"namespace={quote(fencedlock_namespace)}")
+        patch.setenv("FENCEDLOCK_URL", f"{server}?{'&'.join(options)}")
+        pytestconfig.stash[_CLIENT] = client
         yield client

@@ -96,6 +96,7 @@ class Run:
         self._handles: dict[str, Permit] = {}
         self._item: pytest.Item | None = None
         self._failure = ""
+        self._choosers: dict[str, str | None] = {}
         self._presence: Permit | None = None
         self._borrowed: dict[str, tuple[int, Any]] = {}
         """The shared fixtures of other workers, with the maker's token and our request."""
@@ -113,6 +114,8 @@ class Run:
     ) -> Permit:
         if name not in self._handles:
             self._handles[name] = _Hold(name, client=self._client)
+        if self._client._table.outage.since:
+            self._client.ping()  # so that not every test waits out the same outage
         hold = self._handles[name]._another(demand, timeout, note)
         if not hold.acquire(timeout=hold._timeout):
             raise hold._not_in_time(hold._timeout)
@@ -140,7 +143,8 @@ class Run:
     def before(self, item: pytest.Item) -> None:
         """Wait for what the test needs. An error is kept for :meth:`set_up`."""
         self._item, self._failure = item, ""
-        if item.get_closest_marker("skip"):
+        conditions = [each for mark in item.iter_markers("skipif") for each in mark.args]
+        if item.get_closest_marker("skip") or any(each is True for each in conditions):
             return
         fixtures = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {})
         needs = [
@@ -161,6 +165,16 @@ class Run:
             self.held[need.name] = self._hold(*need, note=test[:200])
         return self.held[need.name]
 
+    def choose(self, need: Need, request: pytest.FixtureRequest) -> int:
+        """Return the number of the test's choice."""
+        first = self._choosers.setdefault(need.name, request.fixturename)
+        if first != request.fixturename:
+            raise ConfigurationError(
+                f"{first!r} and {request.fixturename!r} would be the same {need.name}: give each "
+                "one_of a name and choices of its own"
+            )
+        return self.take(need, request.node.nodeid).slot
+
     def set_up(self, item: pytest.Item) -> None:
         """Fail if the test lacks a resource. Forget its shared fixtures whose makers have died."""
         if self._item is None or (self._failure and getattr(item, "execution_count", 1) > 1):
@@ -179,7 +193,7 @@ class Run:
 
     def release(self) -> None:
         """Release the resources of the test."""
-        self._item = None
+        self._item, self._choosers = None, {}
         while self.held:
             _release(self.held.popitem()[1])
 

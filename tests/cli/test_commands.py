@@ -72,6 +72,9 @@ def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
         ("x -- nowhere", 127),
         ("x -- /", 126),
         ("x true", 2),
+        ("x --url memory:// -- true", 125),
+        ("x --ttl 0.2 -- true", 125),
+        ("x -- $(echo exit 7 > script; chmod +x script; echo ./script)", 7),
         ("x --permits 0 -- true", 2),
         ("x -E 256 -- true", 2),
         ("x --permits 1 -- RUN x --permits 2 --set-limit -- true", 0),
@@ -185,3 +188,11 @@ def test_an_operator_finds_a_lock_and_breaks_it(
 
 def test_the_help_has_an_example_of_each_command() -> None:
     assert [line.split()[1] for line in EXAMPLES.splitlines()[1:]] == list(COMMANDS)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+def test_waiting_ends_when_the_holder_has_died(shell: Shell, server: RedisServer) -> None:
+    run = shell(f"exec {RUN} x --ttl 600 -- sh -c 'echo; sleep 600'")
+    run.stdout.readline()
+    run.kill()
+    assert main(["wait", "x", "--timeout", "60", "--url", server.url]) == 0

@@ -392,8 +392,8 @@ def test_an_interrupted_statement_keeps_no_permit(client: Client, name: str) -> 
         with semaphore:
             pass
 
-    visit()
     for number in itertools.count(1):
+        visit()
         interrupt = Interrupt(number, KeyboardInterrupt)
         with suppress(KeyboardInterrupt):
             interrupt.run(visit)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
+import threading
 from typing import Any
 
 import pytest
@@ -129,3 +132,36 @@ def test_agents_of_pydantic_ai_share_a_limit(client: fencedlock.Client, name: st
 
     asyncio.run(main())
     assert held == [2] * 6
+
+
+def test_redis_py_s_timeout_ends_the_hold_of_a_thread_that_has_ended(
+    server: RedisServer, name: str
+) -> None:
+    with server.client() as raw:
+        lock = raw.lock(name, timeout=1, lock_class=redis_py.Lock)
+        thread = threading.Thread(target=lock.acquire)
+        thread.start()
+        thread.join()
+        lock.timeout = 60
+        assert lock.acquire(blocking_timeout=60)
+        lock.release()
+        with pytest.raises(redis.exceptions.LockNotOwnedError) as raised:
+            lock.do_release("other")
+        assert raised.value.lock_name == name
+
+
+def test_a_forked_child_releases_redis_py_s_lock(server: RedisServer, name: str) -> None:
+    program = f"""if True:
+        import os, redis, fencedlock.compat.redis_py as ours
+        lock = redis.Redis.from_url({server.url!r}).lock({name!r}, 60, lock_class=ours.Lock)
+        lock.acquire()
+        os.wait() if os.fork() else lock.release()
+        os._exit(lock.locked())
+    """
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_wrong_password_is_redis_py_s_error(server: RedisServer) -> None:
+    raw = redis.Redis.from_url(server.url, username="nobody", password="wrong")
+    with raw, pytest.raises(redis.AuthenticationError):
+        raw.lock("x", lock_class=redis_py.Lock).acquire()

@@ -59,3 +59,18 @@ def test_trouble_comes_when_the_test_asks_for_it(
         assert not lock.acquire(False)
         with pytest.raises(fencedlock.NotOwnedError):
             lose(name)
+
+
+def test_the_tools_take_all_kinds(client: fencedlock.Client, name: str) -> None:
+    semaphore, rw = client.Semaphore(f"{name}/s", 2), client.RWLock(f"{name}/rw")
+    election, lock = client.Election(f"{name}/e"), client.RLock(name)
+    with hold_elsewhere(semaphore), hold_elsewhere(rw.read), hold_elsewhere(lock), rw.read:
+        assert not semaphore.acquire(False)
+        assert not lock.acquire(False)
+    with hold_elsewhere(election), hold_elsewhere(rw), hold_elsewhere(semaphore.permit()):
+        assert election.leader()
+        assert not rw.read.acquire(False)
+        assert semaphore.value == 1
+    both = fencedlock.MultiLock([lock, rw.write])
+    with pytest.raises(fencedlock.LockLostError), both:
+        lose(both)

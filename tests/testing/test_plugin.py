@@ -322,3 +322,39 @@ def test_a_time_out_names_the_test_that_has_the_resource(suite: Suite) -> None:
     assert "test_it.py::test_holder (host/process/thread) holds 'db'" in said
     assert "'engine' has parameters" in said
     assert "fencedlock() got an unexpected keyword argument 'permit'" in said
+
+
+@pytest.mark.slow
+def test_the_client_is_the_default_of_its_tests_and_their_processes(suite: Suite) -> None:
+    said = suite.run(
+        "",
+        """
+        import fencedlock, subprocess, sys
+
+        @pytest.mark.parametrize("n", "12")
+        def test_it(fencedlock_client, n):
+            program = "import fencedlock; exit(7 * fencedlock.RLock('x').locked())"
+            with fencedlock.RLock("x"):
+                assert subprocess.call([sys.executable, "-c", program]) == 7
+            fencedlock.configure("memory://")
+
+        source, target = one_of("db", [1, 2]), one_of("db", [1, 2])
+        def test_two(source, target): pass
+        """,
+    )
+    assert " 2 passed, 1 error" in said
+    assert "would be the same db" in said
+
+
+@pytest.mark.slow
+def test_only_the_first_test_waits_for_a_server_that_is_away(suite: Suite) -> None:
+    """Otherwise the run would take longer than this test may."""
+    said = suite.run(
+        "--fencedlock-url=redis://127.0.0.1:1",
+        """
+        @pytest.mark.fencedlock("db")
+        @pytest.mark.parametrize("n", range(30))
+        def test_it(n): pass
+        """,
+    )
+    assert " 30 errors" in said
