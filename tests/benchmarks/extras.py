@@ -25,14 +25,14 @@ def file():
     with filelock.FileLock("lock"):
         yield
 {mark}
-@pytest.mark.parametrize("n", range(200))
+@pytest.mark.parametrize("n", range({count}))
 def test_it(n): pass
 """
 CLOCK = """
 import time
 times = []
 def pytest_runtest_logstart(): times.append(time.perf_counter())
-def pytest_terminal_summary(): print("took", times and times[-1] - times[0])
+def pytest_terminal_summary(): print("took", times and times[-1] - times[-201])
 def pytest_xdist_node_collection_finished(): times[:] = [time.perf_counter()]
 """
 
@@ -61,9 +61,10 @@ def command(*words: str) -> float:
     return time.perf_counter() - began
 
 
-def suite(mark: str, *options: str) -> float:
+def suite(mark: str, *options: str, count: int = 200) -> float:
+    """Return the seconds for each of the last 200 of so many tests."""
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "test_it.py").write_text(TESTS.format(mark=mark))
+        Path(folder, "test_it.py").write_text(TESTS.format(mark=mark, count=count))
         Path(folder, "conftest.py").write_text(CLOCK)
         own = os.environ | {"XDG_RUNTIME_DIR": folder}  # for the embedded server
         words = [
@@ -122,4 +123,10 @@ def measure(url: str, rounds: int) -> list[Table]:
         ),
         in_turns("extras-run", "a whole process", commands, 2 * rounds),
         in_turns("extras-marks", "each of 200 empty tests on 4 workers", suites, rounds),
+        in_turns(
+            "extras-marks-later",
+            "the same after 800 tests",
+            {label: partial(way, count=1000) for label, way in suites.items()},
+            rounds,
+        ),
     ]
