@@ -204,15 +204,16 @@ def test_a_floor_is_never_lowered_on_an_idle_cluster(start: NewEtcd, connect: Co
 def test_holds_whose_keys_are_megabytes_are_renewed_and_listed(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
-    client = connect(backend.url, ttl=3)
+    client = connect(backend.url, ttl=20)
     locks = [client.RLock(f"{name}/{number:05}" + "/" * 3900) for number in range(400)]
     for lock in locks:
         lock.acquire()
-    until = time.monotonic() + 4
-    while time.monotonic() < until:
-        for lock in locks[::50]:
-            lock.ensure_held()
-        time.sleep(0.1)
+    holds = [lock._owned() for lock in locks]
+    before = max(hold.deadline for hold in holds)
+    client._table._switched()  # so that all beats are due together
+    eventually(lambda: min(hold.deadline for hold in holds) > before)
+    for lock in locks:
+        lock.ensure_held()
     bound = client._table.backend
     assert sum(found.startswith(name) for found in bound.lock_names(name)) == len(locks)
     client.close()
