@@ -10,7 +10,7 @@ import operator
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVar, Unpack
@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import LockInfo
 from fencedlock.core.checks import MAX_TTL_SECONDS, checked_seconds
-from fencedlock.core.claims import Claim, Hold, LeaseState
+from fencedlock.core.claims import Claim, Hold
 from fencedlock.core.pools import READ, WRITE, Demand, Share
 from fencedlock.errors import (
     AcquireCancelledError,
@@ -80,20 +80,18 @@ class PermitBase(Part):
     _demand = Demand("semaphore", 1, 1)
     _in_statement = False
     _is_asking = False
+    _exit: Callable[[], object] | None = None
+    """A weak reference to the ``__exit__`` of the semaphore's statement that has this permit."""
 
-    @contextmanager
-    def _asking(self, blocking: bool, timeout: float) -> Iterator[float]:
-        """Refuse a second hold beside the first. Yield the timeout that counts."""
+    def _begin_asking(self, blocking: bool, timeout: float) -> float:
+        """Refuse a second hold beside the first. Return the timeout that counts."""
         with Hold.changing:
             if self._is_asking or self.owned():
                 raise ConfigurationError(
                     f"this permit of {self.name!r} is in use: call permit() for each statement"
                 )
             self._is_asking = True
-        try:
-            yield self._timeout if blocking and timeout == -1 else timeout
-        finally:
-            self._is_asking = False
+        return self._timeout if blocking and timeout == -1 else timeout
 
     @property
     def slots(self) -> tuple[int, ...]:
@@ -134,8 +132,11 @@ class Permit(PermitBase, _Statement):
         self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
     ) -> bool:
         """Do what :meth:`Lock.acquire` does. Raises ConfigurationError if the permit is in use."""
-        with self._asking(blocking, timeout) as seconds:
+        seconds = self._begin_asking(blocking, timeout)
+        try:
             return super().acquire(blocking, seconds, cancel=cancel)
+        finally:
+            self._is_asking = False
 
 
 _Handle = TypeVar("_Handle", bound=Handle)
@@ -210,12 +211,13 @@ class SemaphoreBase(Pool[_Permit]):
         taken, whole, partly = self._taken, [], {}
         n = n if n == 1 else checked_count("n", n, 1, MAX_VALUE)
         with Hold.changing:
-            if not ends_statement or len(taken) > len(self._handle._settings.resource.holds):
-                self._forget_interrupted()
+            for entry in [each for each in taken if each[1]._exit and not each[1]._exit()]:
+                taken.remove(entry)  # its statement was interrupted, and the heartbeat releases it
             if n > len(taken) and self._is_bounded:
                 raise ValueError("Semaphore released too many times")
-            while n and taken:
-                permit, n = taken.pop(self._next_place(ends_statement, entered))[1], n - 1
+            places = self._places(n, ends_statement, entered) if taken[1:2] else [0] * len(taken)
+            for place in sorted(places, reverse=True):
+                permit, n = taken.pop(place)[1], n - 1
                 hold = permit._settings.latest
                 if hold is not None and hold.permits > 1:
                     hold.returned += 1
@@ -226,33 +228,31 @@ class SemaphoreBase(Pool[_Permit]):
                     whole.append(permit)
         return whole, list(partly), n
 
-    def _forget_interrupted(self) -> None:
-        """Forget the permits that were released for statements after an interrupt."""
-        for entry in [each for each in self._taken if each[1]._in_statement]:
-            if hold_of(entry[1]).state is LeaseState.RELEASED and not self._handle._client.closed:
-                self._taken.remove(entry)
-
-    def _next_place(self, ends_statement: bool, entered: Hold | None) -> int:
-        """Return which entry a release gives back, or a statement that has entered this hold."""
-        if len(self._taken) == 1:
-            return 0
-        caller, every = current_owner(), list(enumerate(self._taken))
-        own = [
-            (place, entry)
-            for place, entry in every
-            if entry[0] is caller or entry[1]._settings.latest is entered
-        ]
-        ranks: list[tuple[int, ...]] = []
+    def _places(self, n: int, ends_statement: bool, entered: Hold | None) -> list[int]:
+        """Return which entries a release gives back, or a statement that has entered this hold."""
+        caller, taken = current_owner(), self._taken
         # If a statement does not find its hold, its body has released it and acquired another.
         is_any_statement = ends_statement and entered is None
-        for place, (_, permit) in own[::-1] or every:
+
+        def rank(place: int) -> tuple[int, ...]:
+            owner, permit = taken[place]
             hold = hold_of(permit)
-            is_void = hold.owner.id not in permit._settings.resource.holds  # as after a fork
-            # A lost permit goes first. Otherwise it would stay for ever below those that take
-            # turns.
-            is_kept = permit._in_statement != is_any_statement, ends_statement or not hold.reason
-            ranks.append((hold is not entered, is_void, *is_kept, len(ranks), place))
-        return min(ranks)[-1]
+            return (
+                hold is not entered,
+                owner is not caller,
+                hold.owner.id not in permit._settings.resource.holds,  # as after a fork
+                permit._in_statement != is_any_statement,
+                # Otherwise a lost permit would stay for ever below those that take turns.
+                ends_statement or not hold.reason,
+                -place if owner is caller else place,
+            )
+
+        own = [
+            place
+            for place, (owner, permit) in enumerate(taken)
+            if owner is caller or permit._settings.latest is entered
+        ]
+        return sorted(own if len(own) >= n else range(len(taken)), key=rank)[:n]
 
     def _give_back(self, whole: list[Any], partly: list[_Permit], more: int) -> None:
         """Tell the server what :meth:`_to_release` has decided. Raises the first error last."""
@@ -349,9 +349,10 @@ class Semaphore(WithStatement, SemaphoreBase[Permit]):
             self._take(permit, 1, None)
             token = hold_of(permit).fencing_token
             entering, current_owner().entering = current_owner().entering, None
-            if entering is not None and entering() is not None:
-                entering.hold = hold_of(permit)
+            if entering is not None and (leave := entering()) is not None:
+                entering.hold, permit._exit = hold_of(permit), weakref.ref(leave)
         except BaseException:  # an interrupt, after which there will be no __exit__
+            permit._exit = lambda: None
             with suppress(NotOwnedError):
                 permit.release()
             raise
@@ -457,7 +458,7 @@ class Writer(Handle):
             if hold not in self._downgraded:
                 return super().release(keep=keep)
             self._downgraded.discard(hold)
-            return self._settings.resource.reader.release(keep=keep)
+            return (self._settings.resource.reader or super()).release(keep=keep)
 
 
 class ReadLock(Reader, FairLock):

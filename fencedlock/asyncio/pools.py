@@ -57,8 +57,11 @@ class Permit(PermitBase, _Statement):
 
     async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: ASYNC109
         """Do what :meth:`Lock.acquire` does. Raises ConfigurationError if the permit is in use."""
-        with self._asking(blocking, timeout) as seconds:
+        seconds = self._begin_asking(blocking, timeout)
+        try:
             return await super().acquire(blocking, seconds)
+        finally:
+            self._is_asking = False
 
 
 class _Releases(list[Release]):

@@ -19,6 +19,7 @@ import pytest
 import fencedlock
 from fencedlock import Client, ConfigurationError, LockLostError, StaleTokenError
 from fencedlock.fencing.memory import MonotonicFence
+from fencedlock.runtime import lifecycle
 from fencedlock.testing import lose
 from tests import contenders
 from tests.conftest import Connect, eventually, is_free
@@ -389,7 +390,7 @@ def test_an_interrupted_statement_keeps_no_permit(client: Client, name: str) -> 
     semaphore = client.BoundedSemaphore(name, 2)
 
     def visit() -> None:
-        with semaphore:
+        with semaphore, semaphore.permit():
             pass
 
     for number in itertools.count(1):
@@ -494,3 +495,13 @@ def test_a_task_s_run_outlasts_a_loss_in_a_group_and_ends_by_resigning(
 
     asyncio.run(main())
     eventually(lambda: is_free(client, name))
+
+
+def test_a_statement_that_ends_after_the_exit_does_not_raise_the_limit(
+    client: Client, name: str
+) -> None:
+    """A daemon thread may do that."""
+    semaphore = client.Semaphore(name, 2)
+    with suppress(fencedlock.NotOwnedError), semaphore:
+        lifecycle._release([client._table])
+    assert semaphore.limit == 2
