@@ -37,6 +37,8 @@ from fencedlock.runtime.threads import ThreadPool
 Place = tuple[str, int]
 """The host and the port of a node."""
 
+SLOTS = 16384
+
 REFRESH_SECONDS = 0.1
 """The shortest time between two questions about which node has which slots."""
 
@@ -350,8 +352,8 @@ class ClusterBackend(Backend):
         self._map: list[_Slots] = []
         self._refresh_from = 0.0
         """The local time from which the nodes may be asked again who has which slots."""
-        self._doubted: set[Place] = set()
-        """The nodes that did not answer the last question. They are asked last for the slots."""
+        self._doubted: dict[Place, float] = {}
+        """When nodes have failed to answer, or to know all slots. The latest one is asked last."""
         self._mutex = make_mutex()
         self._on_switch: Callable[[], object] = lambda: None
         self._wake_by: Callable[[float], object] = lambda _at: None
@@ -414,7 +416,7 @@ class ClusterBackend(Backend):
             before = self._master_place(slot)
             if before is not None:
                 # A master that is cut off from the others goes on telling the slots of before.
-                self._doubted.add(before)
+                self._doubted[before] = now_seconds()
             self.refresh()
             return self._master_place(slot) != before  # another node has taken over
         place, moved = led
@@ -436,7 +438,7 @@ class ClusterBackend(Backend):
                 return
             self._refresh_from = now + MAP_SECONDS
             known = dict.fromkeys((*(each.master for each in self._map), *self._nodes.first))
-            places = sorted(known, key=lambda place: place in self._doubted)
+            places = sorted(known, key=lambda place: self._doubted.get(place, 0.0))
             asked = [(place, self._node(place)) for place in places]
         deadline = deadline or Deadline(max(MAP_SECONDS, self.request_timeout_seconds))
         # A silent node must leave time for the others, and for the call that needs the answer.
@@ -466,11 +468,12 @@ class ClusterBackend(Backend):
                 found = self._ask_slots(place, node, each_seconds)
             except BackendError as error:
                 last = error
-                self._doubted.add(place)
+                self._doubted[place] = now_seconds()
                 if now_seconds() >= give_up_at:
                     break
             else:
-                self._doubted.discard(place)
+                is_whole = sum([each.last - each.first + 1 for each in found]) >= SLOTS
+                self._doubted[place] = 0.0 if is_whole else now_seconds()
                 self._use(found)
                 return None
         return last

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,7 +30,9 @@ def fail_over(run: Run, rng: random.Random) -> Deed:
         replica = target.replica_of(target.a_master(rng))
         with replica.node_client() as raw:
             raw.execute_command("CLUSTER", "FAILOVER")
+        over_at = time.monotonic() + 6  # the replica tries for five seconds
         yield ()
+        wait_for(lambda: replica in target.masters() or time.monotonic() > over_at, "no answer")
         target.settle()
 
 
