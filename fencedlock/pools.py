@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import LockInfo
 from fencedlock.core.checks import MAX_TTL_SECONDS, checked_seconds
-from fencedlock.core.claims import Claim, Hold
+from fencedlock.core.claims import Claim, Hold, LeaseState
 from fencedlock.core.pools import READ, WRITE, Demand, Share
 from fencedlock.errors import (
     AcquireCancelledError,
@@ -65,7 +65,7 @@ class Part(SelfOwned):
             made, old.resource, old.lease_seconds, old.max_hold_seconds, True, demand
         )
         if timeout is not None:
-            made._timeout = timeout
+            made._timeout = -1 if timeout == -1 else max(0, timeout)
         if note:
             made._handle_owner.note = " " + quote(note, safe="/:[]=,@")
         return made
@@ -88,7 +88,8 @@ class PermitBase(Part):
         with Hold.changing:
             if self._is_asking or self.owned():
                 raise ConfigurationError(
-                    f"this permit of {self.name!r} is in use: call permit() for each statement"
+                    f"this permit of {self.name!r} is in use: release it first, or call permit() "
+                    "for each statement"
                 )
             self._is_asking = True
         return self._timeout if blocking and timeout == -1 else timeout
@@ -212,7 +213,9 @@ class SemaphoreBase(Pool[_Permit]):
         n = n if n == 1 else checked_count("n", n, 1, MAX_VALUE)
         with Hold.changing:
             for entry in [each for each in taken if each[1]._exit and not each[1]._exit()]:
-                taken.remove(entry)  # its statement was interrupted, and the heartbeat releases it
+                # Its statement was interrupted, or is in a generator that is being collected.
+                if (left := hold_of(entry[1])).state is LeaseState.RELEASED and left is not entered:
+                    taken.remove(entry)
             if n > len(taken) and self._is_bounded:
                 raise ValueError("Semaphore released too many times")
             places = self._places(n, ends_statement, entered) if taken[1:2] else [0] * len(taken)
@@ -241,7 +244,9 @@ class SemaphoreBase(Pool[_Permit]):
                 hold is not entered,
                 owner is not caller,
                 hold.owner.id not in permit._settings.resource.holds,  # as after a fork
-                permit._in_statement != is_any_statement,
+                (not permit._in_statement and owner is not caller)
+                if is_any_statement
+                else permit._in_statement,
                 # Otherwise a lost permit would stay for ever below those that take turns.
                 ends_statement or not hold.reason,
                 -place if owner is caller else place,

@@ -64,7 +64,9 @@ class Permit(PermitBase, _Statement):
             self._is_asking = False
 
 
-class _Releases(list[Release]):
+class _Releases(tuple[Release, ...]):
+    __slots__ = ()
+
     def __await__(self) -> Generator[Any, None, None]:
         for release in self:
             yield from release.__await__()

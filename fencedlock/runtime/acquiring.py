@@ -14,6 +14,7 @@ from typing import TypeGuard
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import ClaimAnswer, Grant, LockInfo, Waiting
 from fencedlock.core.claims import NOT_OURS_REASON, Claim, Hold, LeaseEvent, LeaseState, Waker
+from fencedlock.core.pools import fits
 from fencedlock.core.waiting import (
     SLOW_SECONDS,
     Ask,
@@ -63,7 +64,7 @@ from fencedlock.runtime.owners import (
 )
 from fencedlock.runtime.process import CopiedProcessError, become_own, own
 from fencedlock.runtime.reporting import callback_thread, log_end_of_wait, log_long_wait
-from fencedlock.runtime.takeover import holder_has_ended, take_over
+from fencedlock.runtime.takeover import ASK_SECONDS, holder_has_ended, take_over
 
 WITHDRAW_SECONDS = 0.25
 """How long a caller that gives up waits for the withdrawal. It goes on in the background then."""
@@ -669,13 +670,12 @@ That may take a request, and most waits are shorter.
 
 
 def raise_if_deadlocked(resource: Resource, claim: Claim) -> None:
-    """Raise WouldDeadlockError if another owner of this thread holds the lock. No I/O.
+    """Raise WouldDeadlockError if another owner of this thread holds the lock.
 
     Any thread may release a :class:`fencedlock.Lock`, but only tasks release one of
     ``fencedlock.asyncio``, and those of this thread's event loop do not run while the thread waits.
     """
-    owner, demand = claim.owner, claim.demand
-    spare = demand.value - demand.permits if demand and demand.permits > 0 else -1
+    owner, stuck = claim.owner, []
     for hold in _holds_against(resource, claim):
         holder = hold.acquirer or hold.owner
         if _is_in_thread(hold, owner) or (
@@ -684,9 +684,20 @@ def raise_if_deadlocked(resource: Resource, claim: Claim) -> None:
             and holder.thread is current_owner().thread
             and _is_valid(hold)
         ):
-            spare -= max(0, hold.permits)
-            if spare < 0:  # otherwise the permits that others hold are enough
-                raise _deadlock(hold, f"{holder.name()} of this thread")
+            stuck.append(hold)
+    if stuck and not _has_room_beside(stuck, claim):
+        raise _deadlock(stuck[0], f"{(stuck[0].acquirer or stuck[0].owner).name()} of this thread")
+
+
+def _has_room_beside(holds: list[Hold], claim: Claim) -> bool:
+    """Return True if the permits that others hold are enough for a claim. Asks for the limit."""
+    if claim.demand is None or claim.demand.permits < 1:
+        return False
+    try:
+        limit = claim.bound.inspect(ASK_SECONDS).limit or 0
+    except FencedLockError:
+        limit = claim.demand.value
+    return fits(claim.demand.permits, [hold.permits for hold in holds], limit)
 
 
 def _holds_against(resource: Resource, claim: Claim) -> list[Hold]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
 import itertools
 import multiprocessing
 import pickle
@@ -445,6 +446,9 @@ def test_only_a_wait_that_cannot_end_is_called_a_deadlock(client: Client, name: 
             assert not semaphore.acquire(timeout=0.01)
             with pytest.raises(fencedlock.WouldDeadlockError):
                 semaphore.acquire(n=2)
+            semaphore.set_limit(1)
+            with pytest.raises(fencedlock.WouldDeadlockError):
+                semaphore.acquire()
 
     with rw.write, pytest.raises(fencedlock.WouldDeadlockError):
         asyncio.run(main())
@@ -505,3 +509,33 @@ def test_a_statement_that_ends_after_the_exit_does_not_raise_the_limit(
     with suppress(fencedlock.NotOwnedError), semaphore:
         lifecycle._release([client._table])
     assert semaphore.limit == 2
+
+
+def test_collected_generators_give_back_their_own_permits(client: Client, name: str) -> None:
+    semaphore = client.Semaphore(name, 3)
+
+    def hold(_cycle: object) -> Any:
+        with semaphore:
+            yield
+
+    with semaphore.permit(timeout=-0.5):
+        cycle: list[Any] = []
+        cycle += hold(cycle), hold(cycle)
+        list(map(next, cycle))
+        del cycle
+        gc.collect()
+        assert (semaphore.limit, semaphore.value) == (3, 2)
+
+
+def test_a_task_s_inner_statement_leaves_the_outer_permit(client: Client, name: str) -> None:
+    semaphore = fencedlock.asyncio.Semaphore(name, 3, client=client)
+
+    async def main() -> None:
+        async with semaphore as token:
+            async with semaphore:
+                await semaphore.acquire()
+                await asyncio.gather(semaphore.release(2))
+                await semaphore.acquire()
+            assert [each.token for each in client.inspect(name).holders] == [int(token)]
+
+    asyncio.run(main())
