@@ -15,7 +15,6 @@ from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from fencedlock.core.backend import (
-    DETACHED,
     ClaimAnswer,
     Gone,
     Grant,
@@ -380,6 +379,8 @@ class Hold:
     """The id of the claim of this process that has the lock after this hold, by the same grant."""
     is_returned: bool = False
     """True once its release was sent, because that claim did not take it."""
+    is_detached: bool = False
+    """True once ``detach`` has ended it here, also if that has raised."""
     is_muted: bool = False
     """True while a test keeps beats from it."""
     unconfirmed: Hold | None = None
@@ -506,11 +507,6 @@ class Hold:
     def is_told(self) -> bool:
         """True if a request has had the present depth and the present length of the lease."""
         return self.operation == (self.told[0] if self.told else 0)
-
-    @property
-    def is_detached(self) -> bool:
-        """True once the owner has detached the hold, so that another one can attach it."""
-        return self.successor.startswith(DETACHED)
 
     def leave_to(self, successor: str, seconds: float, now: float) -> None:
         """Have the release keep the lock closed for this successor, for so long from now on."""

@@ -118,12 +118,16 @@ def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[
     After any exception the background releases the lock, because nobody knows the secret.
     """
     if hold.state is not _HELD or now_seconds() >= hold.deadline:
-        raise_unless_none(release_lost(state, hold))
+        try:
+            raise_unless_none(release_lost(state, hold))
+        except LockLostError:
+            hold.is_detached = True  # so that a statement around this call releases nothing
+            raise
     try:
         if not end_here(hold):
             name = hold.bound.name
             raise NotOwnedError(f"somebody else releases lock {name!r} just now", lock=name)
-        secret = secrets.token_urlsafe(32)
+        hold.is_detached, secret = True, secrets.token_urlsafe(32)
         hold.leave_to(detached_by(secret), lease_seconds, now_seconds())
         forget(state, hold)
         yield secret

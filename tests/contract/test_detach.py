@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import threading
@@ -14,7 +15,9 @@ from unittest import mock
 import pytest
 
 import fencedlock
+import fencedlock.asyncio
 from fencedlock import LockLostError, NotOwnedError
+from fencedlock.testing import lose
 from tests.conftest import eventually
 from tests.contenders import Contender
 from tests.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY
@@ -315,6 +318,27 @@ def test_what_can_not_be_detached(client: fencedlock.Client, name: str) -> None:
         with pytest.raises(LockLostError):
             lock.detach()
         assert not lock.owned()
+
+
+def test_a_statement_tells_of_a_loss_that_was_known_before_it_detached(
+    client: fencedlock.Client, name: str
+) -> None:
+    lock, of_task = client.RLock(name), fencedlock.asyncio.RLock(name, client=client)
+
+    async def main() -> None:
+        async with of_task:
+            lose(of_task)
+            await of_task.detach()
+
+    with pytest.raises(LockLostError), lock:
+        lose(lock)
+        lock.detach()
+    with pytest.raises(LockLostError) as raised:
+        asyncio.run(main())
+    assert not hasattr(raised.value, "__notes__")
+    with lock, pytest.raises(LockLostError):
+        lose(lock)
+        lock.detach()
 
 
 def test_the_secret_is_not_shown(
