@@ -2,8 +2,31 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
+
+_SLOT_NAME = re.compile(r"(.*)#slot(0|[1-9][0-9]{0,17})", re.DOTALL)
+
+
+class NameAndSlot(NamedTuple):
+    """The name of a lock or semaphore, and the slot if there is one."""
+
+    name: str
+    slot: int | None
+
+
+def slot_name(name: str, slot: int) -> str:
+    """Return the name in the tokens of one slot of a semaphore. No lock can have that name."""
+    return f"{name}#slot{slot}"
+
+
+def split_slot(lock: str) -> NameAndSlot:
+    """Undo ``slot_name``. Any other name is returned whole, with None as its slot."""
+    match = _SLOT_NAME.fullmatch(lock)
+    if match is None:
+        return NameAndSlot(lock, None)
+    return NameAndSlot(match[1], int(match[2]))
 
 
 @dataclass(frozen=True, slots=True, init=False, repr=False)

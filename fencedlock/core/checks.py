@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from urllib.parse import quote
 
 from fencedlock.errors import ConfigurationError
+from fencedlock.token import split_slot
 
 MAX_NAME_BYTES = 4096
 
@@ -34,6 +35,11 @@ def checked_name(name: str) -> str:
         raise ConfigurationError(
             f"a lock's name must not be longer than {MAX_NAME_BYTES} bytes in UTF-8, and this one "
             f"has {size}: use a digest"
+        )
+    if "#" in name and split_slot(name).slot is not None:
+        raise ConfigurationError(
+            f"the name {name!r} ends in '#slot' and a number, which is reserved for the tokens of "
+            "a semaphore's permits: choose another name"
         )
     return name
 
