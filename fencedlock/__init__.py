@@ -10,9 +10,10 @@ from fencedlock.client import Client
 from fencedlock.connecting import configure, connect, default_client
 from fencedlock.core.backend import Holder, LockInfo, Waiter
 from fencedlock.decorators import assert_held, exclusive, limited, requires
+from fencedlock.election import Election, Leader, Term
 from fencedlock.locks import FairLock, Lock, RLock
 from fencedlock.multi import MultiLock
-from fencedlock.pools import BoundedSemaphore, Election, Leader, Permit, RWLock, Semaphore, Term
+from fencedlock.pools import BoundedSemaphore, Permit, RWLock, Semaphore
 from fencedlock.public_errors import (
     AcquireCancelledError,
     AcquireTimeoutError,

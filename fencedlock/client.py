@@ -16,12 +16,12 @@ from fencedlock.backends.urls import without_password
 from fencedlock.clock import Deadline, now_seconds
 from fencedlock.core.backend import BackendFactory, LockInfo, Waiter
 from fencedlock.core.checks import checked_name
+from fencedlock.election import Election as _Election
 from fencedlock.errors import BackendError, ConfigurationError
 from fencedlock.locks import FairLock as _FairLock
 from fencedlock.locks import Lock as _Lock
 from fencedlock.locks import RLock as _RLock
 from fencedlock.pools import BoundedSemaphore as _BoundedSemaphore
-from fencedlock.pools import Election as _Election
 from fencedlock.pools import RWLock as _RWLock
 from fencedlock.pools import Semaphore as _Semaphore
 from fencedlock.runtime import lifecycle

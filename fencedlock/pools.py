@@ -1,34 +1,25 @@
-"""Semaphore, RWLock and Election for threads, and what those for tasks share with them.
+"""Semaphore and RWLock for threads, and what those for tasks share with them.
 
 Each permit, reader, writer and term is a handle of ``locks.py`` whose claims carry a demand.
 """
 
 from __future__ import annotations
 
-import inspect
 import operator
-import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVar, Unpack
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import LockInfo
-from fencedlock.core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock.core.claims import Claim, Hold, LeaseState
 from fencedlock.core.pools import READ, WRITE, Demand, Share
 from fencedlock.errors import (
-    AcquireCancelledError,
-    BackendUnavailableError,
     ConfigurationError,
     FencedLockError,
-    LockLostError,
     NotOwnedError,
-    StaleTokenError,
     WouldDeadlockError,
 )
 from fencedlock.handle import Handle, SelfOwned, seconds_to_wait
@@ -46,8 +37,6 @@ if TYPE_CHECKING:
 MAX_VALUE = 2**31
 MAX_AT_ONCE = 1000
 """The most permits of one acquisition. Its grant lists their slots."""
-
-_R = TypeVar("_R")
 
 
 class Part(SelfOwned):
@@ -518,194 +507,3 @@ class RWLock(Pool[ReadLock]):
             self.write.release()
             self.read.acquire()
         return self.write._became(self.read)
-
-
-@dataclass(frozen=True, slots=True)
-class Leader:
-    """Who leads an :class:`Election`."""
-
-    candidate: str
-    """What it calls itself. Without that, the same as ``holder``."""
-    holder: str
-    """Its host, process and thread."""
-    token: FencingToken
-
-    @classmethod
-    def of(cls, info: LockInfo) -> Leader | None:
-        """Return the leader of an election in this state, or None."""
-        if info.holder is None or info.token is None:
-            return None
-        holder, _, candidate = info.holder.partition(" ")
-        return cls(unquote(candidate) or holder, holder, FencingToken(info.name, info.token))
-
-
-class TermBase(Part):
-    """What the terms of threads and of tasks have in common."""
-
-    _demand = Demand("election", 0, WRITE)
-    _is_run = False
-
-    def _is_reserved(self) -> bool:
-        return self._settings.latest is not None
-
-
-class Term(TermBase, _Statement):
-    """The time for which a candidate leads, with ``token``, ``lost`` and the rest of a Lock."""
-
-    def release(self, *, keep: float = 0.0) -> None:
-        """Resign, unless that was done. Raises LockLostError if the lease had ended before."""
-        with suppress(NotOwnedError):
-            super().release(keep=keep)
-
-
-_Term = TypeVar("_Term", bound=TermBase)
-
-
-class ElectionBase(Pool[_Term]):
-    """What the elections for threads and for tasks have in common."""
-
-    def __init__(
-        self,
-        name: str,
-        *,
-        candidate: str = "",
-        client: Client | None = None,
-        **options: Unpack[LockOptions],
-    ) -> None:
-        super().__init__(name, client, options, candidate=candidate)
-        if not isinstance(candidate, str):
-            raise TypeError(f"a candidate is a str, not {type(candidate).__name__}")
-        self.candidate: str = candidate
-        self._term: _Term | None = None
-        self._runs: set[Callable[[], object]] = set()
-        """A function for each call of ``run``, which keeps it from campaigning any longer."""
-
-    def _new_term(self, timeout: float | None) -> _Term:
-        return self._handle._another(TermBase._demand, timeout, self.candidate)
-
-    def _to_resign(self) -> _Term | None:
-        """Tell whoever works in the term that it ends. Return it, unless ``run`` ends it."""
-        for end in self._runs.copy():
-            end()
-        term = self._term
-        if term is None or (hold := term._hold()) is None:
-            return None
-        lost_event(hold).set()
-        return None if term._is_run else term
-
-
-def was_lost(term: TermBase | None) -> bool:
-    """Return True if the term has ended without a resignation."""
-    hold = None if term is None else term._settings.latest
-    return hold is not None and hold.reason != ""
-
-
-def may_be_loss(error: Exception) -> bool:
-    """Return True if the end of a term explains this error, or all errors of this group."""
-    kinds = LockLostError, StaleTokenError, BackendUnavailableError
-    return ExceptionGroup("", [error]).split(kinds)[1] is None
-
-
-class _Resignation(Cancellation):
-    """A cancellation that another one can wake, as it wakes a thread."""
-
-    wake = Cancellation.cancel
-
-
-def checked_interval(interval: float) -> float:
-    """Return the seconds between two looks of an observer. Raises ConfigurationError."""
-    return checked_seconds("interval", interval, 0.001, MAX_TTL_SECONDS)
-
-
-class Election(ElectionBase[Term]):
-    """Makes one of several instances the leader, in the order in which they came.
-
-    Each term has a fencing token. ``candidate`` is what the others learn of this one, such as its
-    address. The other arguments are those of :class:`RLock`, and callbacks receive the
-    :class:`Term`. Raises ConfigurationError on a quorum. The names are those of etcd's Go client.
-    """
-
-    _handle_class = Term
-
-    def campaign(self, timeout: float | None = None, *, cancel: Cancellation | None = None) -> Term:
-        """Wait until this candidate leads. ``with election.campaign() as term:`` also resigns.
-
-        Raises AcquireTimeoutError after ``timeout`` seconds, and what :meth:`Lock.acquire` raises.
-        """
-        return self._campaign(self._new_term(timeout), cancel)
-
-    def _campaign(self, term: Term, cancel: Cancellation | None) -> Term:
-        if not term.acquire(timeout=term._timeout, cancel=cancel):
-            raise term._not_in_time(term._timeout)
-        self._term = term
-        return term
-
-    def run(
-        self, function: Callable[[Term], _R], *, cancel: Cancellation | None = None
-    ) -> _R | None:
-        """Call the function once this candidate leads. Then resign, and return its result.
-
-        The function has to return when ``term.lost`` is set. After a loss the candidate campaigns
-        again, through any outage, and the function is called again in its next term. That ends
-        with :meth:`resign`. The result is None if it came while the candidate did not lead.
-
-        Raises ConfigurationError for a coroutine function or a generator.
-        """
-        cancel, resigned = cancel or Cancellation(), _Resignation()
-        try:
-            self._runs.add(resigned.cancel)
-            cancel._attach(resigned)
-            while not (cancel.cancelled or resigned.cancelled):
-                term = self._new_term(None)
-                term._is_run = True
-                try:
-                    with self._campaign(term, resigned):
-                        if resigned.cancelled:
-                            break
-                        result = _finished(function(term))
-                    if not was_lost(term):
-                        return result
-                except Exception as error:
-                    if term._is_reserved() and not was_lost(term):
-                        raise  # it is about something else
-                    is_cancelled = resigned.cancelled and isinstance(error, AcquireCancelledError)
-                    if not (is_cancelled or may_be_loss(error)):
-                        raise
-        finally:
-            cancel._detach(resigned)
-            self._runs.discard(resigned.cancel)
-        cancel.raise_if_cancelled(self.name)
-        return None
-
-    def resign(self) -> None:
-        """Set ``term.lost``, and end the term: now, or under ``run`` after its function."""
-        term = self._to_resign()
-        if term is not None:
-            term.release()
-
-    def leader(self) -> Leader | None:
-        """Return who leads, or None. Raises BackendError."""
-        return Leader.of(self._handle.info())
-
-    def observe(self, interval: float = 0.1) -> Iterator[Leader | None]:
-        """Yield the leader, and then each other one, or None for a vacancy.
-
-        It asks the server every ``interval`` seconds, so it may miss what lasts for less. While the
-        server is away, it yields nothing.
-        """
-        seconds, known = checked_interval(interval), object()
-        while True:
-            with suppress(BackendUnavailableError):
-                if (leader := self.leader()) != known:
-                    yield (known := leader)
-            time.sleep(seconds)
-
-
-def _finished(result: _R) -> _R:
-    if inspect.iscoroutine(result) or inspect.isgenerator(result):
-        result.close()
-        raise ConfigurationError(
-            "the body of this function would run after its term: pass a plain function, or use "
-            "fencedlock.asyncio.Election"
-        )
-    return result

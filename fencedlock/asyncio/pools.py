@@ -1,33 +1,23 @@
-"""Semaphore, RWLock and Election for tasks. ``fencedlock/pools.py`` explains them."""
+"""Semaphore and RWLock for tasks. ``fencedlock/pools.py`` explains them."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
-from contextlib import suppress
-from functools import cached_property
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+from collections.abc import Awaitable, Coroutine, Generator
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from fencedlock.asyncio.locks import Answer, FairLock, Lock
 from fencedlock.asyncio.operations import Release
 from fencedlock.errors import (
-    BackendUnavailableError,
     FencedLockError,
 )
 from fencedlock.pools import (
-    ElectionBase,
-    Leader,
     Part,
     PermitBase,
     Pool,
     Reader,
     SemaphoreBase,
-    TermBase,
     Writer,
-    checked_interval,
     hold_of,
-    may_be_loss,
-    was_lost,
 )
 from fencedlock.runtime.holding import lost_event
 from fencedlock.runtime.owners import Owner, acting_for, current_owner
@@ -36,8 +26,6 @@ from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
     from fencedlock.client import Client, LockOptions
-
-_R = TypeVar("_R")
 
 
 class _Statement(Part, Lock):
@@ -186,119 +174,3 @@ class RWLock(Pool[ReadLock]):
                 await self.write.release()
                 await self.read.acquire()
             return self.write._became(self.read)
-
-
-class Term(TermBase, _Statement, Coroutine[Any, Any, "Term"]):
-    """The time for which a candidate leads. Await it, or use it in ``async with``, to campaign."""
-
-    _election: Election | None = None
-
-    async def _begin(self) -> Self:
-        if self._election is not None:
-            await super()._begin()
-            self._election._term, self._election = self, None
-        return self
-
-    def __await__(self) -> Generator[Any, None, Self]:
-        return self._begin().__await__()
-
-    # With these, asyncio.create_task() takes a term for a coroutine.
-    @cached_property
-    def _steps(self) -> Coroutine[Any, Any, Self]:
-        return self._begin()
-
-    def send(self, value: Any) -> Any:
-        return self._steps.send(value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._steps.throw(*error)
-
-    def close(self) -> None:
-        self._steps.close()
-
-    def release(self, *, keep: float = 0.0) -> Release:
-        """Resign, unless that was done. Awaiting it raises LockLostError after a loss."""
-        return super().release(keep=keep) if self.owned() else Release.ended(None)
-
-
-class Election(ElectionBase[Term]):
-    """:class:`fencedlock.Election` for tasks."""
-
-    _handle_class = Term
-
-    def campaign(self, timeout: float | None = None) -> Term:
-        """Wait for the lead: ``async with election.campaign() as term:``, or await it.
-
-        That raises AcquireTimeoutError after ``timeout`` seconds.
-        """
-        term = self._new_term(timeout)
-        term._election = self
-        return term
-
-    async def run(self, function: Callable[[Term], Awaitable[_R]]) -> _R | None:
-        """Await the function once this candidate leads. Then resign, and return its result.
-
-        A loss cancels the function. The candidate campaigns again, through any outage, and calls it
-        again in its next term. :meth:`resign` cancels it or the campaign, and the result is None.
-        """
-        resigned = asyncio.Event()
-        self._runs.add(resigned.set)
-        try:
-            while not resigned.is_set():
-                term = self.campaign()
-                term._is_run = True
-                try:
-                    if not await _campaign_until(term, resigned):
-                        break
-                    async with term.cancelling():
-                        result = await function(term)
-                    if not was_lost(term):
-                        return result
-                except Exception as error:
-                    is_about_another = term._is_reserved() and not term.lost.is_set()
-                    if is_about_another or not may_be_loss(error):
-                        raise
-        finally:
-            self._runs.discard(resigned.set)
-        return None
-
-    async def resign(self) -> None:
-        """Set ``term.lost``, and end the term: now, or under ``run`` after its function."""
-        term = self._to_resign()
-        if term is not None:
-            await term.release()
-
-    async def leader(self) -> Leader | None:
-        """Return who leads, or None. Raises BackendError."""
-        return Leader.of(await self._handle.info())
-
-    async def observe(self, interval: float = 0.1) -> AsyncIterator[Leader | None]:
-        """Yield the leader and each change: see :meth:`fencedlock.Election.observe`."""
-        seconds, known = checked_interval(interval), object()
-        while True:
-            with suppress(BackendUnavailableError):
-                if (leader := await self.leader()) != known:
-                    yield (known := leader)
-            await asyncio.sleep(seconds)
-
-
-async def _campaign_until(term: Term, resigned: asyncio.Event) -> bool:
-    """Wait for the lead. Return False, without it, once the event is set."""
-
-    async def end() -> None:
-        await resigned.wait()
-        scope.reschedule(0)
-
-    try:
-        async with asyncio.timeout(None) as scope:
-            ending = asyncio.create_task(end())
-            try:
-                await term
-            finally:
-                ending.cancel()
-    except TimeoutError:
-        if not resigned.is_set():
-            raise
-    if resigned.is_set():
-        await term.release()
-    return not resigned.is_set()

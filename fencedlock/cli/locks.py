@@ -18,6 +18,7 @@ from fencedlock.connecting import connect
 from fencedlock.core.backend import Holder, LockInfo
 from fencedlock.core.claims import KEPT
 from fencedlock.core.pools import READ
+from fencedlock.election import LABEL
 from fencedlock.errors import BackendUnavailableError, ConfigurationError
 from fencedlock.runtime.takeover import take_over
 
@@ -157,7 +158,9 @@ def _state(info: LockInfo) -> str:
     if info.holders[0].permits == READ:
         return f"{len(info.holders)} reading"
     of_lock = "detached" if info.detached else KEPT if info.owner == KEPT else "held"
-    return {"rwlock": "writing", "election": "leading"}.get(info.kind, of_lock)
+    if of_lock == "held" and f" {LABEL}" in (info.holder or ""):
+        return "leading"
+    return "writing" if info.kind == "rwlock" else of_lock
 
 
 def _age(held: LockInfo | Holder) -> str:

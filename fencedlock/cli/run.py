@@ -25,6 +25,7 @@ from fencedlock.client import Client
 from fencedlock.clock import now_seconds
 from fencedlock.connecting import URL_VARIABLE, connect
 from fencedlock.core.checks import checked_keep
+from fencedlock.election import label_as_candidate
 from fencedlock.errors import (
     AcquireTimeoutError,
     ConfigurationError,
@@ -100,9 +101,10 @@ def _lock(client: Client, name: str, options: argparse.Namespace) -> Any:
         return semaphore.permit()
     if options.side:
         return getattr(client.RWLock(name), options.side)
-    if options.candidate is not None:
-        return client.Election(name, candidate=options.candidate)._new_term(None)
-    return client.Lock(name)
+    lock = client.Lock(name)
+    if options.candidate is not None:  # it needs no Term, because --grace is its notice
+        label_as_candidate(lock, options.candidate)
+    return lock
 
 
 def _hold(client: Client, options: argparse.Namespace, watchdog: socket.socket) -> int:

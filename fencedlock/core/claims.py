@@ -45,6 +45,7 @@ NOT_OURS_REASON = (
     "still for longer than its lease"
 )
 
+NOTICE_REASON = "its lease could not be renewed, and is about to end"
 CLOSED_REASON = "its client was closed"
 HELD_TOO_LONG_REASON = "it was held for longer than its max_hold, so its lease was not renewed"
 
@@ -106,6 +107,9 @@ LATEST_SHARE = 4.0
 
 LAST_BEAT_SHARE = 0.05
 """The share of a lease by which the last beat before the limit comes early."""
+
+NOTICE_SHARE = 1 / 3
+"""The share of its lease that is left when a leader that can't renew it is told to stop."""
 
 KEPT = "kept"
 """The owner of a lock that nobody gets for a while after its release."""
@@ -359,6 +363,8 @@ class Hold:
     """True once a fence has accepted the token."""
     told_at_risk: bool = False
     """True if ``on_at_risk`` was called, and neither ``on_safe`` nor ``on_lost`` since."""
+    has_notice: bool = False
+    """True once a leader was told to stop before the end of its lease. No callback follows that."""
     lasts_until: float = 0.0
     """The local time until which the server may keep the hold if it did not receive a request for a
     shorter lease.
@@ -526,12 +532,38 @@ class Hold:
         if self.deadline == _NO_END:
             self.deadline = now + self.lease_seconds
 
+    @property
+    def pace_seconds(self) -> float:
+        """The length of lease from which the intervals and timeouts of renewals are derived.
+
+        A term is renewed twice as fast, so that a lost request is retried before the notice.
+        """
+        return self.lease_seconds / 2 if self.owner.is_candidate else self.lease_seconds
+
+    def notice_at(self) -> float:
+        """Return the local time at which a leader has to stop unless its lease is renewed."""
+        with self.changing:
+            # A longer lease that renew() asks for is not in the deadline until the response comes.
+            return self.deadline - NOTICE_SHARE * min(self.lease_seconds, self.claim.lease_seconds)
+
+    def give_notice(self, reason: str) -> bool:
+        """Tell a leader to stop. The lease stays valid. Return False if it is too late for that."""
+        with self.changing:
+            if self.has_notice or not self.wants_beats():
+                return False
+            self.has_notice = True
+            self.told_at_risk = False
+            self.reason = reason
+            if self.lost_signal is not None:
+                self.lost_signal.set()
+            return True
+
     def next_beat_seconds(self, now: float) -> float:
         """Return after how many seconds the next beat is due, after one was answered.
 
         The last one before :attr:`renew_until` comes just before it.
         """
-        delay = self.lease_seconds / 3
+        delay = self.pace_seconds / 3
         last = (self.renew_until - now) - LAST_BEAT_SHARE * self.lease_seconds
         return last if 0 < last < delay else delay
 

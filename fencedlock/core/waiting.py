@@ -181,5 +181,6 @@ def _give_up_at(deadline: float, failing_since: float | None, outage_timeout: fl
 
 def pause_seconds(failures: int) -> float:
     """Return how many seconds to wait after this number of requests in a row without an answer."""
+    failures = min(failures, 32)  # after a long outage, the power would not fit into a float
     # This is jitter and needs no secure random numbers.
     return random.uniform(0, min(MAX_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2**failures))  # noqa: S311

@@ -221,6 +221,8 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     elif isinstance(owner, TaskOwner):
         owner.at_end(hold, partial(report_owner_ended, state))
     else:
+        if owner.is_candidate:
+            beat_after = min(beat_after, hold.next_beat_seconds(now))
         hold.acquirer = current_owner()
         _supersede(settings, holds.get(owner.id), hold.acquirer)
     if settings.max_hold_seconds is not None:

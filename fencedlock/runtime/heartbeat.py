@@ -390,7 +390,7 @@ class Heartbeat:
         holds = self._standing(due)
         if not holds:
             return
-        lease_seconds = min(hold.lease_seconds for hold in holds)
+        lease_seconds = min(hold.pace_seconds for hold in holds)
         operations = [hold.operation for hold in holds]
         answers = self._state.backend.renew(holds, self._patience_seconds(lease_seconds))
         now = now_seconds()
@@ -405,7 +405,7 @@ class Heartbeat:
                     text = "a beat for lock %r failed; trying again until its lease ends: %s"
                     logger.warning(text, hold.bound.name, answer)
                 beat_failed(self._state, hold)
-                retry_seconds = min(MAX_RETRY_SECONDS, hold.lease_seconds / 10)
+                retry_seconds = min(MAX_RETRY_SECONDS, hold.pace_seconds / 10)
                 self.add(hold, min(retry_seconds, max(0.0, hold.deadline - now)))
             else:
                 report_lost(self._state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)

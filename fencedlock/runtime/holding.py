@@ -20,6 +20,7 @@ from fencedlock.core.claims import (
     KEPT,
     LOST,
     NOT_OURS_REASON,
+    NOTICE_REASON,
     Hold,
     LeaseEvent,
     LeaseState,
@@ -360,10 +361,27 @@ def _tell_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -
         if not hold.happened(event, reason):
             return False
         hold.told_at_risk = False
-        if call is not None:
+        if call is not None and not hold.has_notice:
             what = f"the lock was lost: {reason}"
             state.calls.add("on_lost", hold.bound.name, what, lambda: call(reason))
     return True
+
+
+def report_notice(state: ClientState, hold: Hold) -> None:
+    """Tell a leader, its ``on_lost`` and the log that the lease is about to end."""
+    now = now_seconds()
+    if now >= hold.deadline:  # the process stood still
+        report_deadline_passed(state, hold, now)
+        return
+    reason = HELD_TOO_LONG_REASON if now > hold.renew_until else NOTICE_REASON
+    call = _callback(state, hold, "on_lost")
+    with hold.changing:
+        if not hold.give_notice(reason):
+            return
+        if call is not None:
+            state.calls.add("on_lost", hold.bound.name, reason, partial(call, reason))
+    text = "the leader of election %r has to stop within %.1f s: %s"
+    logger.warning(text, hold.bound.name, hold.deadline - now, reason)
 
 
 def _report_batch(state: ClientState, last: Hold) -> None:
@@ -391,6 +409,8 @@ def beat_failed(state: ClientState, hold: Hold) -> None:
     call = None if hold.told_at_risk else _callback(state, hold, "on_at_risk")
     with hold.changing:
         hold.happened(LeaseEvent.BEAT_FAILED)
+        if hold.has_notice:
+            return
         if call is not None and hold.state is LeaseState.UNKNOWN and not hold.told_at_risk:
             what = "its beats are not answered"
             state.calls.add(
@@ -524,7 +544,7 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float) -> None:
                 hold.claim_id,
             )
         raise
-    state.heartbeat.add(hold, lease_seconds / 3)
+    state.heartbeat.add(hold, hold.pace_seconds / 3)
 
 
 def _tell(state: ClientState, hold: Hold, timeout_seconds: float, *, manual: bool = False) -> None:

@@ -188,6 +188,8 @@ class LockTable(ClientState):
         if is_being_released and (closer is None or holder.thread is not closer.thread):
             return False
         if is_being_released or closer is None or holder is closer or not holder.alive():
+            if hold.owner.is_candidate and closer is not None and not is_being_released:
+                hold.give_notice(CLOSED_REASON)  # a signal handler may close while the leader waits
             forget(self, hold)
         else:  # somebody still works under the lock, and has to learn that it is gone
             report_lost(self, hold, LeaseEvent.NOT_OURS, CLOSED_REASON)

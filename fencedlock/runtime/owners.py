@@ -61,6 +61,8 @@ class Owner:
 
     kind: str
     """What it is, in a word."""
+    is_candidate: bool = False
+    """True if its holds are the terms of an election."""
 
     def __init__(self, holder: str) -> None:
         self.entering: Dropped | None = None
@@ -173,6 +175,14 @@ class HandleOwner(Owner):
 
     def name(self) -> str:
         return "another handle"
+
+
+class CandidateOwner(HandleOwner):
+    """The owner of a term of an election."""
+
+    __slots__ = ()
+
+    is_candidate: bool = True
 
 
 _numbers = itertools.count(1)

@@ -139,6 +139,8 @@ class Statistics:
         return [*[each for each in self.groups if fnmatchcase(name, each)], "other"][0]
 
     def _labels(self, claim: Claim) -> tuple[str, str]:
+        if claim.owner.is_candidate:
+            return "election", self._group(claim.bound.name)
         return claim.demand.kind if claim.demand else "lock", self._group(claim.bound.name)
 
     def _row(self, claim: Claim, outcome: str) -> list[float]:

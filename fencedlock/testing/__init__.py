@@ -12,6 +12,7 @@ from fencedlock.clock import Deadline
 from fencedlock.connecting import default_client
 from fencedlock.core.backend import Renewed
 from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent
+from fencedlock.election import ElectionBase
 from fencedlock.errors import ConfigurationError, NotOwnedError
 from fencedlock.handle import Handle, SelfOwned
 from fencedlock.multi import _MultiLockBase
@@ -72,6 +73,8 @@ def hold_elsewhere(lock: Any, *, client: Client | None = None) -> Iterator[Fenci
         lock = (client or default_client()).Lock(lock)
     elif isinstance(lock, SemaphoreBase):
         lock = lock.permit(lock._limit_and_value()[0])
+    elif isinstance(lock, ElectionBase):
+        lock = lock._handle
     elif isinstance(lock, Pool):
         lock = getattr(lock, "write", lock._handle)
     other = (client or lock._client).Lock(lock.name)

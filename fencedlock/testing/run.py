@@ -26,8 +26,9 @@ from fencedlock.client import Client
 from fencedlock.connecting import connect
 from fencedlock.core.backend import LockInfo
 from fencedlock.core.pools import Demand
+from fencedlock.election import Leader
 from fencedlock.errors import ConfigurationError, FencedLockError
-from fencedlock.pools import MAX_VALUE, Leader, Permit, Reader, Writer, checked_count
+from fencedlock.pools import MAX_VALUE, Permit, Reader, Writer, checked_count
 from fencedlock.runtime.takeover import take_over
 
 LOOK_SECONDS = 0.05

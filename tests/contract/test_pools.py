@@ -1,4 +1,4 @@
-"""Semaphores, read-write locks and elections."""
+"""Semaphores and read-write locks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import gc
 import itertools
 import multiprocessing
 import pickle
-import queue
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -160,7 +159,7 @@ def test_wrong_arguments_are_refused_before_any_request(connect: Connect) -> Non
         semaphore.acquire(2)
     with pytest.raises(ConfigurationError, match="only RLock"):
         semaphore.permit().detach()
-    for kind in ("Semaphore", "RWLock", "Election"):
+    for kind in ("Semaphore", "RWLock"):
         with pytest.raises(ConfigurationError, match=f"a quorum has no {kind.lower()}"):
             getattr(connect("redis+quorum://a,b,c"), kind)("x")
 
@@ -208,30 +207,6 @@ def test_a_lost_writer_is_told_of_until_the_next_one_has_repaired(
             assert lock.abandoned is abandoned
 
 
-def test_a_leader_that_was_deposed_campaigns_again(
-    client: Client, name: str, queued: Queue
-) -> None:
-    first, second = client.Election(name, candidate="a ü\n%"), client.Election(name)
-    changes: Any = second.observe(0.01)
-    terms = queue.Queue[fencedlock.Term]()
-
-    def lead(term: fencedlock.Term) -> bool:
-        terms.put(term)
-        return term.lost.wait(60)
-
-    assert next(changes) is None
-    with first.campaign():
-        assert next(changes).candidate == "a ü\n%"
-        running = queued(second.run, lead)
-    earlier = terms.get(timeout=60)
-    assert next(changes).token == (token := earlier.token)
-    lose(earlier)
-    assert terms.get(timeout=60).token == next(changes).token > token
-    second.resign()
-    assert running.result(60)
-    assert next(changes) is None
-
-
 def _hold(semaphore: fencedlock.Semaphore) -> None:
     semaphore.acquire(n=3)
     threading.Event().wait()
@@ -260,8 +235,7 @@ def test_a_killed_process_keeps_nothing(who: str, client: Client, name: str, que
 def test_the_same_for_tasks(client: Client, name: str) -> None:
     semaphore = fencedlock.asyncio.Semaphore(name, 3, client=client)
     rw = fencedlock.asyncio.RWLock(f"{name}/rw", client=client)
-    election = fencedlock.asyncio.Election(f"{name}/leader", client=client)
-    three, terms = asyncio.Barrier(3), asyncio.Queue[Any]()
+    three = asyncio.Barrier(3)
 
     @fencedlock.limited(name, 3, client=client, busy="skip")
     async def call() -> bool:
@@ -271,10 +245,6 @@ def test_the_same_for_tasks(client: Client, name: str) -> None:
         async with semaphore.permit() as permit, rw.read:
             await three.wait()
             return permit.slot
-
-    async def lead(term: Any) -> bool:
-        terms.put_nowait(term)
-        return await asyncio.Event().wait()
 
     async def main() -> None:
         assert sorted(await asyncio.gather(*(work() for _ in range(9)))) == sorted([0, 1, 2] * 3)
@@ -287,13 +257,6 @@ def test_the_same_for_tasks(client: Client, name: str) -> None:
         assert await semaphore.value() == 4
         async with rw.write as token:
             assert await rw.downgrade() > token
-        running = asyncio.create_task(election.run(lead))
-        lose(await terms.get())
-        term, leader = await terms.get(), await anext(election.observe())
-        assert leader is not None
-        assert leader.token == term.token
-        await election.resign()
-        assert await running is None
 
     asyncio.run(main())
     assert not list(client.locks(name))
@@ -318,24 +281,6 @@ def test_another_thread_does_not_release_the_permit_of_a_statement(
         other.submit(semaphore.release).result()
         assert fencedlock.assert_held(name) == token
         assert other.submit(fencedlock.assert_held, name).exception()
-
-
-def test_a_term_lasts_until_its_function_ends_or_a_fence_refuses_it(
-    client: Client, name: str
-) -> None:
-    election, fence = client.Election(name), MonotonicFence()
-
-    def lead(term: fencedlock.Term) -> object:
-        if not fence._highest:
-            client.force_release(name)
-            with client.Election(name).campaign() as later:
-                fence.check(later.token)
-        fence.check(term.token)
-        election.resign()
-        return election.leader()
-
-    assert election.run(lead)
-    assert election.leader() is None
 
 
 @pytest.mark.parametrize("n", [1, 2, 3])
@@ -454,51 +399,6 @@ def test_only_a_wait_that_cannot_end_is_called_a_deadlock(client: Client, name: 
         asyncio.run(main())
     with semaphore:
         asyncio.run(main())
-
-
-def test_resigning_ends_a_run_that_does_not_lead(client: Client, name: str, queued: Queue) -> None:
-    election, cancel = client.Election(name), fencedlock.Cancellation()
-
-    def lead(term: fencedlock.Term) -> None:
-        lose(term)
-        election.resign()
-
-    assert election.run(lead) is None
-    with client.Election(name).campaign():
-        resigned, cancelled = queued(election.run, repr), queued(election.run, repr, cancel=cancel)
-        cancel.cancel()
-        assert isinstance(cancelled.exception(60), fencedlock.AcquireCancelledError)
-        election.resign()
-        assert resigned.result(60) is None
-    with pytest.raises(ConfigurationError, match="after its term"):
-        _ = election.run(lambda _: asyncio.sleep(0))
-
-
-def test_a_task_s_run_outlasts_a_loss_in_a_group_and_ends_by_resigning(
-    client: Client, name: str
-) -> None:
-    election, other = (fencedlock.asyncio.Election(name, client=client) for _ in "12")
-    terms = []
-
-    async def lead(term: Any) -> int:
-        terms.append(term)
-        if len(terms) == 1:
-            lose(term)
-            with pytest.raises(LockLostError) as lost:
-                term.ensure_held()
-            raise ExceptionGroup("of a TaskGroup", [lost.value])
-        return len(terms)
-
-    async def main() -> None:
-        assert await election.run(lead) == 2
-        async with await asyncio.create_task(other.campaign()):
-            running = asyncio.create_task(election.run(lead))
-            await asyncio.to_thread(eventually, lambda: client.inspect(name).waiters)
-            await election.resign()
-            assert await running is None
-
-    asyncio.run(main())
-    eventually(lambda: is_free(client, name))
 
 
 def test_a_statement_that_ends_after_the_exit_does_not_raise_the_limit(

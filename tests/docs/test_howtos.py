@@ -150,7 +150,7 @@ def test_the_readme_runs(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["semaphores", "metrics", "migrating", "frameworks"])
+@pytest.mark.parametrize("page", ["semaphores", "elections", "metrics", "migrating", "frameworks"])
 def test_a_guide_runs(page: str, own_server: Callable[[], RedisServer], tmp_path: Path) -> None:
     server = own_server()
     (tmp_path / "guide.py").write_text(code_of(FOLDER.parent / f"{page}.rst"))
