@@ -10,7 +10,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 project = "fencedlock"
 author = "The fencedlock developers"
 release = version = fencedlock.__version__
-extensions = ["sphinx.ext.autodoc", "sphinx.ext.doctest", "from_code"]
+extensions = ["sphinx.ext.autodoc", "sphinx.ext.doctest", "sphinx.ext.napoleon", "from_code"]
 html_theme = "furo"
 autodoc_member_order = "bysource"
 autodoc_typehints = "signature"

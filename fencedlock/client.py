@@ -31,7 +31,7 @@ from fencedlock.runtime.lines import BATCH_SECONDS, BATCH_TOKENS, ENTRY_SECONDS,
 from fencedlock.runtime.process import become_own, own
 from fencedlock.runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock.runtime.statistics import Statistics
-from fencedlock.token import FencingToken
+from fencedlock.token import FencingToken, slot_name, split_slot
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -288,8 +288,9 @@ class Client:
     def force_release(self, name: str, token: int | None = None) -> FencingToken | None:
         """Take the lock from its holder, and return the token of that hold; None if it was free.
 
-        With ``token``, only the hold with this number is ended, or the rest of its batch. Without
-        it, all permits of a semaphore and all readers are, and the oldest token is returned.
+        With ``token``, only the hold with this number is ended, or the rest of its batch, or all
+        readers that share the number. Without it, all permits of a semaphore and all readers are,
+        and the oldest token is returned.
 
         The holder learns of it at its next beat and goes on working until then, so check tokens in
         the store. The ``abandoned`` attribute of the next holder's lock is True. Raises
@@ -305,10 +306,11 @@ class Client:
         batch = BATCH_TOKENS if self._table.backend.has_batches and info.kind == "lock" else 1
         for held in info.holders:
             is_meant = token is None or 0 <= int(token) - held.token < batch
-            if is_meant and bound.force_release(held.token, seconds):
+            if is_meant and bound.force_release(held.grant, seconds):
                 text = "lock %r was taken from %s, token %d, by force_release"
                 logger.warning(text, name, held.holder, held.token)
-                taken = taken or FencingToken(name, held.token)
+                lock = slot_name(name, held.slots[0]) if held.slots else name
+                taken = taken or FencingToken(lock, held.token)
         return taken
 
     def raise_floor(self, token: FencingToken) -> None:
@@ -343,7 +345,8 @@ class Client:
                 f"a floor must be from 0 to {MAX_FLOOR}, not {token}: is it a token of this lock?"
             )
         backend = self._table.backend
-        bound, seconds = backend.bind_lock(token.lock), backend.request_timeout_seconds
+        bound = backend.bind_lock(split_slot(token.lock).name)
+        seconds = backend.request_timeout_seconds
         bound.raise_floor(int(token), seconds)
         batches_end = Deadline(QUESTION_SECONDS + ENTRY_SECONDS)
         while backend.has_batches and batches_end.left():

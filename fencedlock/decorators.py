@@ -6,6 +6,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext
 from importlib import import_module
 from typing import (
     TYPE_CHECKING,
@@ -28,6 +29,7 @@ from fencedlock.locks import FairLock
 from fencedlock.pools import MAX_VALUE, Semaphore, checked_count
 from fencedlock.runtime.client_state import holds_named
 from fencedlock.runtime.holding import raise_if_lost
+from fencedlock.runtime.nesting import enclosing_holds
 from fencedlock.runtime.owners import current_owner
 from fencedlock.runtime.process import become_own
 from fencedlock.token import FencingToken
@@ -158,17 +160,31 @@ def limited(
 ) -> Any:
     """Return a decorator for functions of which ``value`` calls run at a time, across all hosts.
 
-    Each call holds a permit of the :class:`Semaphore` of this name, also one that the function
-    makes itself. The other arguments and the errors are those of :func:`exclusive`.
+    Each call holds a permit of the :class:`Semaphore` of this name. A call whose thread or task is
+    already inside such a call, or inside a ``with`` statement of the semaphore, shares that permit.
+    Other tasks need permits of their own, and get WouldDeadlockError if every holder has started
+    one that waits. The other arguments and the errors are those of :func:`exclusive`.
     """
     raise_if_no_name(name, "limited")
     checked_count("value", value, 0, MAX_VALUE)
 
     def make(name: str, is_async: bool) -> Any:
         cls = import_module("fencedlock.asyncio").Semaphore if is_async else Semaphore
-        return cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
+        permit = cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
+        for hold in enclosing_holds(name):
+            if hold.acquirer is current_owner() and hold.bound is permit._settings.resource.bound:
+                raise_if_lost(permit._settings.state, hold)
+                return _SharedPermit()
+        return permit
 
     return _decorator(name, make, busy, timeout)
+
+
+class _SharedPermit(nullcontext[None]):
+    """Takes the place of a permit for a call that runs under the permit of its caller."""
+
+    def within(self, _timeout: float) -> _SharedPermit:
+        return self
 
 
 def _decorator(

@@ -22,7 +22,7 @@ from fencedlock.core.checks import (
 )
 from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent, LeaseState
 from fencedlock.core.pools import Demand
-from fencedlock.errors import AcquireTimeoutError, BackendError, ConfigurationError, NotOwnedError
+from fencedlock.errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import raise_if_lost, report_lost
 from fencedlock.runtime.owners import HandleOwner, Owner, current_owner
@@ -68,9 +68,6 @@ _ADVICE = {
 
 INSPECT_SECONDS = 0.25
 """How long the server has to say who holds a lock that was not free in time."""
-
-CROWD = 50
-"""From this number of waiters on, that answer is used for a second, because it lists them all."""
 
 
 def _explaining_arguments(init: Callable[_P, None]) -> Callable[_P, None]:
@@ -178,15 +175,7 @@ class Handle:
     def _not_in_time(self, timeout: float, words: str = "") -> AcquireTimeoutError:
         """Return the error of a statement that could not acquire the lock. Asks who holds it."""
         words = words or f"lock {self.name!r} was not free within {timeout:g} s"
-        resource = self._settings.resource
-        until, info = resource.crowded
-        if now_seconds() >= until:
-            try:
-                info = resource.bound.inspect(INSPECT_SECONDS)
-            except BackendError:
-                info = None
-            if info is None or len(info.waiters) >= CROWD:
-                resource.crowded = now_seconds() + 1, info
+        info = self._settings.resource.recent_info(INSPECT_SECONDS)
         if info is None or info.held_since is None:
             return AcquireTimeoutError(words, lock=self.name)
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(info.held_since))

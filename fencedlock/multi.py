@@ -103,7 +103,7 @@ class _MultiLockBase(Generic[_Handle]):
     @property
     def tokens(self) -> tuple[FencingToken, ...]:
         """The fencing tokens of the locks, in the order in which these were given."""
-        return tuple(lock.token for lock in self.locks)
+        return tuple(lock._held().fencing_token for lock in self.locks)
 
     def within(self, timeout: float) -> Self:
         """Return the same for a ``with`` statement that raises AcquireTimeoutError after so long.

@@ -1,6 +1,6 @@
 """Semaphore and RWLock for threads, and what those for tasks share with them.
 
-Each permit, reader, writer and term is a handle of ``locks.py`` whose claims carry a demand.
+Each permit, reader and writer is a handle of ``locks.py`` whose claims carry a demand.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVa
 from urllib.parse import quote
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.claims import Claim, Hold, LeaseState
-from fencedlock.core.pools import READ, WRITE, Demand, Share
+from fencedlock.core.claims import Hold, LeaseState
+from fencedlock.core.pools import READ, WRITE, Demand, Limit
 from fencedlock.errors import (
     ConfigurationError,
     FencedLockError,
@@ -27,8 +27,10 @@ from fencedlock.locks import FairLock, Lock, WithStatement
 from fencedlock.runtime.acquiring import Cancellation
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import lost_event, raise_if_lost, tell_depth
-from fencedlock.runtime.owners import Dropped, Owner, current_owner, new_claim_id
+from fencedlock.runtime.nesting import enclose
+from fencedlock.runtime.owners import Dropped, Owner, current_owner
 from fencedlock.runtime.process import become_own
+from fencedlock.runtime.reporting import logger
 from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
@@ -66,7 +68,7 @@ class Part(SelfOwned):
 class PermitBase(Part):
     """What a permit has besides the methods of a Lock."""
 
-    _demand = Demand("semaphore", 1, 1)
+    _demand = Demand(1)
     _in_statement = False
     _is_asking = False
     _exit: Callable[[], object] | None = None
@@ -86,8 +88,7 @@ class PermitBase(Part):
     @property
     def slots(self) -> tuple[int, ...]:
         """The numbers of the permits, which were the lowest free ones. They begin at 0."""
-        hold = self._held()
-        return hold.claim.shares[hold.token].slots[: hold.permits]
+        return self._held().slots
 
     @property
     def slot(self) -> int:
@@ -95,9 +96,30 @@ class PermitBase(Part):
         return self.slots[0]
 
     @property
-    def slot_token(self) -> FencingToken:
-        """The token of ``name#slot``. A fence refuses it after that of the slot's next holder."""
-        return FencingToken(f"{self.name}#{self.slot}", self._held().token)
+    def tokens(self) -> tuple[FencingToken, ...]:
+        """The fencing token of each slot, in the order of :attr:`slots`. Check all of them.
+
+        Raises:
+            NotOwnedError: The permits are not held.
+        """
+        return self._held().fencing_tokens
+
+    @property
+    def token(self) -> FencingToken:
+        """The fencing token of the slot. A fence refuses it after that of the slot's next holder.
+
+        Raises:
+            NotOwnedError: The permit is not held.
+            ConfigurationError: There are several permits. Use :attr:`tokens`.
+        """
+        tokens = self.tokens
+        if len(tokens) > 1:
+            raise ConfigurationError(
+                f"these {len(tokens)} permits of {self.name!r} have one token each: check every "
+                "token in permit.tokens",
+                lock=self.name,
+            )
+        return tokens[0]
 
 
 class _Statement(Part, Lock):
@@ -127,6 +149,10 @@ class Permit(PermitBase, _Statement):
             return super().acquire(blocking, seconds, cancel=cancel)
         finally:
             self._is_asking = False
+
+    def _entered(self) -> FencingToken:
+        enclose(hold_of(self))
+        return super()._entered()
 
 
 _Handle = TypeVar("_Handle", bound=Handle)
@@ -161,6 +187,8 @@ class SemaphoreBase(Pool[_Permit]):
     """What the semaphores for threads and for tasks have in common."""
 
     _is_bounded: ClassVar[bool] = False
+    _is_unpickled = False
+    _has_warned = False
 
     def __init__(
         self,
@@ -171,10 +199,13 @@ class SemaphoreBase(Pool[_Permit]):
         **options: Unpack[LockOptions],
     ) -> None:
         super().__init__(name, client, options, value=value)
-        self._one = Demand("semaphore", checked_count("value", value, 0, MAX_VALUE), 1)
-        self._known_limit = self._one.value
+        self._limit = Limit(checked_count("value", value, 0, MAX_VALUE))
+        self._one = Demand(1, self._limit)
         self._taken: list[tuple[Owner, _Permit]] = []
         """An entry for each permit that ``acquire`` has taken, with the caller."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (*super().__reduce__(), {"_is_unpickled": True})
 
     def permit(self, n: int = 1, *, timeout: float | None = None) -> _Permit:
         """Return a context manager for ``n`` permits: ``with semaphore.permit() as permit:``.
@@ -196,8 +227,8 @@ class SemaphoreBase(Pool[_Permit]):
 
     def _to_release(
         self, n: int, ends_statement: bool = False, entered: Hold | None = None
-    ) -> tuple[list[_Permit], list[_Permit], int]:
-        """Forget n permits. Return the handles to release, those that keep some, and the rest."""
+    ) -> tuple[list[_Permit], list[_Permit]]:
+        """Forget n permits. Return the handles to release, and those that keep some permits."""
         taken, whole, partly = self._taken, [], {}
         n = n if n == 1 else checked_count("n", n, 1, MAX_VALUE)
         with Hold.changing:
@@ -207,6 +238,12 @@ class SemaphoreBase(Pool[_Permit]):
                     taken.remove(entry)
             if n > len(taken) and self._is_bounded:
                 raise ValueError("Semaphore released too many times")
+            if n > len(taken) and self._is_unpickled:
+                raise NotOwnedError(
+                    f"this unpickled copy of semaphore {self.name!r} can't release the permits of "
+                    "the original: release them in the process that has acquired them",
+                    lock=self.name,
+                )
             places = self._places(n, ends_statement, entered) if taken[1:2] else [0] * len(taken)
             for place in sorted(places, reverse=True):
                 permit, n = taken.pop(place)[1], n - 1
@@ -218,7 +255,24 @@ class SemaphoreBase(Pool[_Permit]):
                 else:
                     partly.pop(permit, None)
                     whole.append(permit)
-        return whole, list(partly), n
+        if n:
+            self._raise_limit(n)
+        return whole, list(partly)
+
+    def _raise_limit(self, count: int) -> None:
+        """Do what ``threading.Semaphore`` does for releases without a permit."""
+        with Hold.changing:
+            self._limit.set(min(MAX_VALUE, self._limit.value + count))
+            is_first = not self._has_warned
+            self._has_warned = True
+        self._tell_waiters()
+        if is_first:
+            logger.warning(
+                "semaphore %r was released without a permit, so the limit of this object is now "
+                "%d. Use BoundedSemaphore to make that an error",
+                self.name,
+                self._limit.value,
+            )
 
     def _places(self, n: int, ends_statement: bool, entered: Hold | None) -> list[int]:
         """Return which entries a release gives back, or a statement that has entered this hold."""
@@ -248,7 +302,7 @@ class SemaphoreBase(Pool[_Permit]):
         ]
         return sorted(own if len(own) >= n else range(len(taken)), key=rank)[:n]
 
-    def _give_back(self, whole: list[Any], partly: list[_Permit], more: int) -> None:
+    def _give_back(self, whole: list[Any], partly: list[_Permit]) -> None:
         """Tell the server what :meth:`_to_release` has decided. Raises the first error last."""
         errors = []
         for permit in whole + partly:
@@ -256,8 +310,6 @@ class SemaphoreBase(Pool[_Permit]):
                 self._shrink(permit) if permit in partly else permit.release()
             except FencedLockError as error:
                 errors.append(error)
-        if more:
-            self._set_limit(more, adds=True)
         if errors:
             raise errors.pop(0)
 
@@ -269,27 +321,23 @@ class SemaphoreBase(Pool[_Permit]):
             with suppress(NotOwnedError):  # another thread has released the rest
                 raise_if_lost(state, hold)
 
-    def _set_limit(self, count: int, adds: bool = False) -> None:
-        become_own()
-        settings, owner = self._handle._settings, current_owner()
-        state, bound = settings.state, settings.resource.bound
-        state.raise_if_closed()
-        claim = Claim(new_claim_id(state.client_id, owner.id), bound, owner, 0.0, True, False)
-        claim.demand = self._one._replace(permits=checked_count("limit", count, 0, MAX_VALUE))
-        bound.set_limit(claim, adds, state.backend.request_timeout_seconds)
-        self._known_limit = count + adds * self._known_limit
+    def _set_limit(self, limit: int) -> None:
+        self._limit.set(checked_count("limit", limit, 0, MAX_VALUE))
+        self._tell_waiters()
 
-    def _limit_and_value(self) -> tuple[int, int]:
+    def _tell_waiters(self) -> None:
+        if self._handle._is_bound:
+            become_own()
+            self._handle._settings.state.limit_changed(self._limit)
+
+    def _free_permits(self) -> int:
         info = self._handle._client.inspect(self.name)
-        limit = self._one.value if info.limit is None else info.limit
-        return limit, max(0, limit - sum(len(each.slots) for each in info.holders))
+        return max(0, self._limit.value - sum(len(each.slots) for each in info.holders))
 
     def __repr__(self) -> str:
-        bound = f"/{self._known_limit}" if self._is_bounded else ""
-        cls, value = (
-            f"{self._handle._package}.{type(self).__name__}",
-            self._known_limit - len(self._taken),
-        )
+        cls = f"{self._handle._package}.{type(self).__name__}"
+        value = self._limit.value - len(self._taken)
+        bound = f"/{self._limit.value}" if self._is_bounded else ""
         return f"<{cls} at {id(self):#x} {self.name!r}: value={value}{bound}>"
 
 
@@ -297,12 +345,17 @@ class Semaphore(WithStatement, SemaphoreBase[Permit]):
     """Lets ``value`` holders in at once, across all hosts, like ``threading.Semaphore``.
 
     Each permit has a lease, so a crash gives it back. Waiters that can be reached are served in the
-    order in which they came. ``with semaphore as token:`` holds one permit. The other arguments are
-    those of :class:`RLock`, and callbacks receive the :class:`Permit`.
+    order in which they came. ``with semaphore as token:`` holds one permit.
 
-    The first user of a name sets its limit on the server. A handle whose ``value`` is neither that
-    nor one of :meth:`set_limit` gets ConfigurationError when it acquires. So does a lock of this
-    name. Raises ConfigurationError, a ValueError, for a negative value, and on a quorum.
+    Args:
+        name: The name by which processes share the permits.
+        value: The limit, 1 by default. A caller enters when the held permits and its own fit into
+            it. While processes use different limits, as in a deploy, the largest bounds the total.
+        client: The client of the lock server. By default, that of :func:`fencedlock.configure`.
+        options: The other arguments of :class:`RLock`. Callbacks receive the :class:`Permit`.
+
+    Raises:
+        ConfigurationError: The value is negative, or the servers are a quorum.
     """
 
     _handle_class = Permit
@@ -317,8 +370,13 @@ class Semaphore(WithStatement, SemaphoreBase[Permit]):
     ) -> bool:
         """Take ``n`` permits, all or none. Returns False after ``timeout`` seconds without them.
 
-        Nobody overtakes a waiter, however many it needs. Raises ConfigurationError if ``n`` is
-        above the limit, and otherwise what :meth:`Lock.acquire` raises.
+        Nobody with the same limit overtakes a waiter, however many permits it needs.
+
+        Raises:
+            ConfigurationError: ``n`` is above the limit, or the name is in use as another kind.
+            WouldDeadlockError: The call has no timeout and runs inside a ``with`` statement of this
+                semaphore, and every holder has such a call waiting.
+            FencedLockError: For the reasons that :meth:`Lock.acquire` lists.
         """
         return self._take(self._for_acquire(blocking, timeout, n), n, cancel)
 
@@ -331,8 +389,12 @@ class Semaphore(WithStatement, SemaphoreBase[Permit]):
     def release(self, n: int = 1) -> None:
         """Give back ``n`` permits of this object: the caller's lost or latest ones first.
 
-        If it has too few, the limit rises by the rest, for everybody and for good. That raises
-        BackendError if the server is away. Raises LockLostError if a lease had ended.
+        If the object holds too few, its own limit rises by the rest, as in ``threading``, and a
+        warning is logged once. Other objects and processes keep their limits.
+
+        Raises:
+            LockLostError: The lease of a permit had ended.
+            NotOwnedError: The object is an unpickled copy, and holds too few permits.
         """
         self._give_back(*self._to_release(n))
 
@@ -341,6 +403,7 @@ class Semaphore(WithStatement, SemaphoreBase[Permit]):
         permit._in_statement = True
         try:
             self._take(permit, 1, None)
+            enclose(hold_of(permit))
             token = hold_of(permit).fencing_token
             entering, current_owner().entering = current_owner().entering, None
             if entering is not None and (leave := entering()) is not None:
@@ -369,21 +432,25 @@ class Semaphore(WithStatement, SemaphoreBase[Permit]):
             error.add_note(f"besides: {ours}")
 
     def set_limit(self, limit: int) -> None:
-        """Change the number of permits for everybody. Holders keep theirs, and 0 stops new ones.
+        """Change the limit of this object, also for its waiting calls. Holders keep their permits.
 
-        Raises BackendError if the server refuses or does not answer.
+        Args:
+            limit: The new limit. With 0, callers wait until the limit is raised again.
+
+        Raises:
+            ConfigurationError: The limit is negative.
         """
         self._set_limit(limit)
 
     @property
     def limit(self) -> int:
-        """The number of permits. Asks the server, and may raise BackendError."""
-        return self._limit_and_value()[0]
+        """The limit of this object."""
+        return self._limit.value
 
     @property
     def value(self) -> int:
         """The number of free permits. Asks the server, and may raise BackendError."""
-        return self._limit_and_value()[1]
+        return self._free_permits()
 
 
 class BoundedSemaphore(Semaphore):
@@ -408,19 +475,18 @@ def checked_count(what: str, count: int, least: int, most: int) -> int:
 class Reader(Handle):
     """The side of an RWLock that is shared."""
 
-    _part, _demand = "read", Demand("rwlock", 0, READ)
+    _part, _demand = "read", Demand(READ)
 
 
 class Writer(Handle):
     """The side of an RWLock that is exclusive."""
 
-    _part, _demand = "write", Demand("rwlock", 0, WRITE)
+    _part, _demand = "write", Demand(WRITE)
     _downgraded: ClassVar[weakref.WeakSet[Hold]] = weakref.WeakSet()
 
     def _became(self, reader: Reader) -> FencingToken:
         """Note that the caller has downgraded, and return a token that fences its old one."""
         hold = reader._owned()
-        hold.claim.shares = {hold.token: Share(0, ())}
         self._downgraded.add(hold)
         self._settings.resource.reader = reader
         return hold.fencing_token
@@ -481,6 +547,10 @@ class RWLock(Pool[ReadLock]):
     and ``keep``. Their ``abandoned`` tells of the last writer. Waiters are served in the order in
     which they came, readers together up to the next writer, so neither side starves. A writer may
     also read. A reader that asks to write gets WouldDeadlockError at once.
+
+    Readers that overlap share one token, which lies between those of the previous writer and the
+    next one. While a writer also reads, ``read.token`` is its write token. Tasks that a reader has
+    started read without waiting behind a writer, because the reader may be waiting for them.
 
     The arguments are those of :class:`RLock`. Raises ConfigurationError on a quorum.
     """

@@ -9,16 +9,25 @@ from typing import Any, NoReturn
 
 from fencedlock.asyncio.session import Session, TaskWakeup, session_of
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import ClaimAnswer, Grant, ReleaseAnswer, SleepOn, Waiting
+from fencedlock.core.backend import Busy, ClaimAnswer, Grant, ReleaseAnswer, SleepOn, Waiting
 from fencedlock.core.claims import Claim, Hold, LeaseState
-from fencedlock.core.waiting import Ask, KeepPlace, Outcome, Pause, Sleep, Step, wait_for_grant
+from fencedlock.core.waiting import (
+    Ask,
+    KeepPlace,
+    Outcome,
+    Pause,
+    Sleep,
+    Stalled,
+    Step,
+    wait_for_grant,
+)
 from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
     LockLostError,
     WouldDeadlockError,
 )
-from fencedlock.runtime import holding
+from fencedlock.runtime import holding, nesting
 from fencedlock.runtime.acquiring import (
     LISTENING_SECONDS,
     WITHDRAW_SECONDS,
@@ -94,7 +103,10 @@ async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
                 if session.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
                     answer = await _wait_in_line(session, claim, deadline)
             elif settings.demand is not None:
-                claim.demand = settings.demand
+                nesting.prepare(
+                    settings.resource, claim, settings.demand, is_endless=deadline == _NEVER
+                )
+                answer = Busy() if claim.is_paused else None
             if answer is None:
                 seconds = (
                     settings.request_seconds
@@ -214,6 +226,8 @@ async def _ask(
         raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
         answer = await session.calls.acquire(claim, join, timeout_seconds, sleep)
+        if claim.other_limit:
+            state.warn_of_two_limits(claim)
         if state.outage.since:
             state.outage.answered(answer, state.backend.server_of(claim.bound))
         return answer
@@ -254,13 +268,15 @@ async def _wait(
         except StopIteration as stop:
             grant: Grant | None = stop.value
             return grant
-        answer = await _take(session, claim, wakeup, step)
+        answer = await _take(resource, session, claim, wakeup, step)
         # A grant stays, so a task that was woken by it needs no mutex to see it.
         if claim.grant is not None and answer is None:
             return claim.grant
 
 
-async def _take(session: Session, claim: Claim, wakeup: TaskWakeup, step: Step) -> Outcome | None:
+async def _take(
+    resource: Resource, session: Session, claim: Claim, wakeup: TaskWakeup, step: Step
+) -> Outcome | None:
     state = session.state
     raise_if_client_closed(state, claim.bound.name)
     if isinstance(step, (Sleep, Pause)):
@@ -276,6 +292,10 @@ async def _take(session: Session, claim: Claim, wakeup: TaskWakeup, step: Step) 
         return outcome
     elif isinstance(step, KeepPlace):
         session.keep(claim)
+    elif isinstance(step, Stalled):
+        nesting.join_older_reader(resource, claim, step.waiting_since)
+        if claim.demand is not None and claim.demand.parents:
+            await session.in_thread(claim.bound, nesting.raise_if_parents_wait, resource, claim)
     else:
         telling = session.in_thread(claim.bound, tell_who_holds, state, claim, claim.give_up_at)
         session.start(telling).add_done_callback(_look_at)

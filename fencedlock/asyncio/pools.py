@@ -20,6 +20,7 @@ from fencedlock.pools import (
     hold_of,
 )
 from fencedlock.runtime.holding import lost_event
+from fencedlock.runtime.nesting import enclose
 from fencedlock.runtime.owners import Owner, acting_for, current_owner
 from fencedlock.runtime.reporting import logger
 from fencedlock.token import FencingToken
@@ -50,6 +51,10 @@ class Permit(PermitBase, _Statement):
             return await super().acquire(blocking, seconds)
         finally:
             self._is_asking = False
+
+    def _entered(self) -> FencingToken:
+        enclose(hold_of(self))
+        return super()._entered()
 
 
 class _Releases(tuple[Release, ...]):
@@ -82,22 +87,22 @@ class Semaphore(SemaphoreBase[Permit]):
         """Give back ``n`` permits. That begins at once. Await it to learn of LockLostError."""
         return self._release(*self._to_release(n))
 
-    def _release(self, whole: list[Permit], partly: list[Permit], more: int) -> Awaitable[None]:
+    def _release(self, whole: list[Permit], partly: list[Permit]) -> Awaitable[None]:
         ends = [permit.release() for permit in whole]
-        if partly or more:
+        if partly:
             session = self._handle._session()
             told = Release(session)
             ends.append(told)
             if session is None:
-                self._tell_server(partly, more, told)
+                self._tell_server(partly, told)
             else:  # in no task, which the end of the loop would cancel
                 bound = self._handle._settings.resource.bound
-                session.submit(bound, self._tell_server, partly, more, told)
+                session.submit(bound, self._tell_server, partly, told)
         return ends[0] if len(ends) == 1 else _Releases(ends)
 
-    def _tell_server(self, partly: list[Permit], more: int, told: Release) -> None:
+    def _tell_server(self, partly: list[Permit], told: Release) -> None:
         try:
-            self._give_back([], partly, more)
+            self._give_back([], partly)
         except Exception as error:
             told.end(error)
             logger.warning("a release of semaphore %r failed: %s", self.name, error)
@@ -108,6 +113,7 @@ class Semaphore(SemaphoreBase[Permit]):
         permit = self.permit()
         permit._in_statement = True
         await self._take(permit, 1, current_owner())
+        enclose(hold_of(permit))
         return hold_of(permit).fencing_token
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
@@ -119,20 +125,20 @@ class Semaphore(SemaphoreBase[Permit]):
             error.add_note(f"besides: {ours}")
 
     async def set_limit(self, limit: int) -> None:
-        """Change the number of permits for everybody. Raises BackendError."""
-        await self._handle._in_thread(self._set_limit, limit)
+        """Change the limit of this object: see :meth:`fencedlock.Semaphore.set_limit`."""
+        self._set_limit(limit)
 
     async def limit(self) -> int:
-        """Return the number of permits. Raises BackendError."""
-        return (await self._handle._in_thread(self._limit_and_value))[0]
+        """Return the limit of this object."""
+        return self._limit.value
 
     async def value(self) -> int:
         """Return the number of free permits. Raises BackendError."""
-        return (await self._handle._in_thread(self._limit_and_value))[1]
+        return await self._handle._in_thread(self._free_permits)
 
     def locked(self) -> Answer[bool]:
         """Return whether no permit is free. Await it. Raises BackendError."""
-        return Answer(self._handle._in_thread(lambda: not self._limit_and_value()[1]))
+        return Answer(self._handle._in_thread(lambda: not self._free_permits()))
 
 
 class BoundedSemaphore(Semaphore):

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
@@ -35,17 +35,32 @@ from fencedlock.core.backend import (
 )
 from fencedlock.core.checks import checked_name
 from fencedlock.core.claims import KEPT, BoundLock, Claim, Hold
-from fencedlock.core.pools import WRITE, Terms, fits, info_of, reads_own, refusal, share_of
+from fencedlock.core.pools import (
+    READ,
+    WRITE,
+    Demand,
+    Share,
+    fits,
+    free_slots,
+    info_of,
+    is_sponsored,
+    may_overtake,
+    refusal,
+)
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.process import in_child
 
 LOOK_SECONDS = 0.05
 """The interval at which a waiter looks whether the holder's thread or its time has ended."""
 
+_ALONE = Demand(WRITE)
+_WHOLE = Share(0, 0, ())
+
 
 @dataclass(slots=True)
 class _Grant:
     claim: Claim
+    share: Share
     token: int
     since: float
     abandoned: bool
@@ -56,44 +71,83 @@ class _Grant:
     """The local time at which it ends, if it is kept or detached."""
 
     def holder(self, owner: str) -> Holder:
-        share, who = self.claim.shares.get(self.token), self.claim.owner.holder
         left = self.lease_seconds if self.until == math.inf else self.until - now_seconds()
-        slots = share.slots[: self.permits] if share else ()
-        return Holder(owner, who, self.token, left, self.since, self.permits, slots)
+        return self.share.holder(
+            owner,
+            self.claim.owner.holder,
+            grant=self.token,
+            permits=self.permits,
+            remaining=left,
+            since=self.since,
+        )
+
+
+class _Place(NamedTuple):
+    claim: Claim
+    issued: int
+    """The number of the last grant before the claim arrived."""
+
+    def waiter(self) -> Waiter:
+        claim = self.claim
+        return (claim.demand or _ALONE).waiter(claim.id, claim.owner.holder, claim.span_seconds)
 
 
 @dataclass(slots=True)
 class _Entry:
     grants: dict[str, _Grant] = field(default_factory=dict)
-    queue: dict[str, Claim] = field(default_factory=dict)
-    terms: Terms | None = None
+    queue: dict[str, _Place] = field(default_factory=dict)
+    kind: str = "lock"
+    """The kind of the latest claim. It counts only while somebody holds or waits."""
     issued: int = 0
+    floor: int = 0
     abandoned: bool = False
+    abandoned_slots: set[int] = field(default_factory=set)
 
     def holders(self) -> list[Holder]:
         return [grant.holder(owner) for owner, grant in self.grants.items()]
 
-    def has_room(self, claim: Claim) -> bool:
-        if claim.demand is None or self.terms is None:
-            return not self.grants
-        return fits(
-            claim.demand.permits, [each.permits for each in self.grants.values()], self.terms.limit
-        )
+    def may_enter(self, claim: Claim) -> bool:
+        """Return True if there is room for a claim, and it need not stay behind a waiter."""
+        demand = claim.demand or _ALONE
+        if demand.sponsor and is_sponsored(demand, self.holders()):
+            return True
+        grants = self.grants.values()
+        if not fits(demand.permits, [each.permits for each in grants], demand.limit.value):
+            return False
+        for place in self.queue.values():
+            if place.claim is claim:
+                break
+            older = [each.permits for each in grants if each.token <= place.issued]
+            if not may_overtake(place.waiter(), older, demand.limit.value):
+                return False
+        return True
 
     def grant(self, claim: Claim) -> None:
         # Tokens follow the clock, so that a store that outlives this process accepts the next one.
-        since, permits = time.time(), WRITE
+        since = time.time()
         token = self.issued = max(self.issued + 1, int(since * 1e6))
+        permits = (claim.demand or _ALONE).permits
+        share = _WHOLE
         if claim.demand is not None:
-            permits = claim.demand.permits
-            claim.shares = {token: share_of(permits, self.holders())}
+            holders = self.holders()
+            joined = max([each.token for each in holders if each.permits == READ], default=0)
+            joined = joined if joined > self.floor else 0
+            share = Share(joined, claim.demand.limit.value, free_slots(permits, holders))
+            claim.allot(token, share)
+        abandoned = bool(self.abandoned_slots & set(share.slots)) if share.slots else self.abandoned
+        self.queue.pop(claim.id, None)
         self.grants[claim.id] = _Grant(
-            claim, token, since, self.abandoned, permits, claim.lease_seconds
+            claim, share, token, since, abandoned, permits, claim.lease_seconds
         )
 
     def end(self, owner: str, *, abandoned: bool) -> None:
-        if self.grants.pop(owner).permits == WRITE:
+        grant = self.grants.pop(owner)
+        if grant.permits == WRITE:
             self.abandoned = abandoned
+        elif abandoned:
+            self.abandoned_slots.update(grant.share.slots[: grant.permits])
+        else:
+            self.abandoned_slots.difference_update(grant.share.slots[: grant.permits])
 
 
 _mutex = make_mutex()
@@ -131,40 +185,38 @@ class MemoryLock:
                     grant.until = now + ended[-1].lock_delay_seconds
                     if grant.until == now:
                         entry.end(owner, abandoned=True)
-            for claim in itertools.takewhile(entry.has_room, list(entry.queue.values())):
+            # Those who may overtake the first waiter find that out when they look again.
+            waiting = (place.claim for place in list(entry.queue.values()))
+            for claim in itertools.takewhile(entry.may_enter, waiting):
                 entry.grant(claim)
-                served.append(entry.queue.pop(claim.id))
+                served.append(claim)
         for claim in served:
             claim.must_ask = True
             claim.wake()
         for backend in ended:
             backend.beat_holds()
 
-    def _terms(self, claim: Claim) -> Terms:
-        entry = self._entry
-        if claim.demand is None or (entry.terms is None and entry.grants):
-            raise refusal(self.name, claim.demand, entry.terms.kind if entry.terms else "lock", 0)
-        entry.terms = entry.terms or Terms.first(claim.demand)
-        return entry.terms
-
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
         entry, demand = self._entry, claim.demand
         if entry.grants or entry.queue:
             self._serve()
         with _mutex:
-            if demand or entry.terms:
-                self._terms(claim).check(self.name, demand)  # type: ignore[arg-type]
+            kind = "lock" if demand is None else demand.kind
+            if kind != entry.kind and (entry.grants or entry.queue):
+                raise refusal(self.name, demand, entry.kind)
+            entry.kind = kind
+            if demand is not None and entry.grants:
+                claim.saw_limit(next(reversed(entry.grants.values())).share.limit)
             if claim.closed or (claim.detached and claim.detached not in entry.grants):
                 return Gone()
             if claim.detached:
                 grant = entry.grants[claim.id] = entry.grants.pop(claim.detached)
                 grant.claim, grant.until, grant.lease_seconds = claim, math.inf, claim.lease_seconds
             elif claim.id not in entry.grants:
-                is_own = demand and reads_own(claim.id, demand.permits, entry.holders())
-                if (entry.queue or not entry.has_room(claim)) and not is_own:
+                if (entry.grants or entry.queue or demand) and not entry.may_enter(claim):
                     if not join:
                         return Busy()
-                    entry.queue[claim.id] = claim
+                    entry.queue.setdefault(claim.id, _Place(claim, entry.issued))
                     return Waiting(now_seconds(), entry.issued, now_seconds() + LOOK_SECONDS)
                 entry.grant(claim)
             grant = entry.grants[claim.id]
@@ -176,6 +228,8 @@ class MemoryLock:
         if grant is None:
             return NotOurs()
         _, grant.depth, grant.lease_seconds = hold.tell()
+        returned = grant.share.slots[hold.permits : grant.permits]
+        self._entry.abandoned_slots.difference_update(returned)
         grant.permits = hold.permits
         self._serve()
         return Renewed(
@@ -191,7 +245,7 @@ class MemoryLock:
                 entry.end(hold.claim_id, abandoned=False)
             else:
                 grant = entry.grants.pop(hold.claim_id)
-                entry.grants[hold.claim_id if entry.terms else hold.successor] = grant
+                entry.grants[hold.claim_id if hold.claim.demand else hold.successor] = grant
                 grant.until, grant.depth = hold.closed_until, 1
         if entry.queue:
             self._serve()
@@ -208,17 +262,16 @@ class MemoryLock:
 
     def inspect(self, timeout_seconds: float) -> LockInfo:
         self._serve(looks=True)
-        entry, terms = self._entry, self._entry.terms
+        entry = self._entry
         with _mutex:
-            waiters = [
-                Waiter(each.id, each.owner.holder, each.span_seconds)
-                for each in entry.queue.values()
-            ]
-            holders, depth = entry.holders(), sum([each.depth for each in entry.grants.values()])
-        if terms is not None:
-            return info_of(self.name, terms.kind, terms.limit, holders, waiters)
-        info = info_of(self.name, "lock", 0, holders, waiters)
-        return replace(info, count=depth, issued=entry.issued or None, _holders=())
+            waiters = [place.waiter() for place in entry.queue.values()]
+            info = replace(
+                info_of(self.name, entry.holders(), waiters), issued=entry.issued or None
+            )
+            if entry.kind != "lock":
+                return info
+            depth = sum([each.depth for each in entry.grants.values()])
+        return replace(info, kind="lock", count=depth, _holders=())
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
         with _mutex:
@@ -233,12 +286,7 @@ class MemoryLock:
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         with _mutex:
             self._entry.issued = max(self._entry.issued, token)
-
-    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:
-        assert claim.demand is not None
-        with _mutex:
-            self._entry.terms = self._terms(claim).changed(self.name, claim.demand, adds=adds)
-        self._serve()
+            self._entry.floor = max(self._entry.floor, token)
 
 
 class MemoryBackend(Backend):

@@ -101,7 +101,6 @@ def _parser() -> argparse.ArgumentParser:
     add("run", "--at-least", "keep the lock closed for so long from the start", default=0, **time)
     add("run", "--ttl", "the length of the lease (default: 30)", **time)
     add("run", "--grace", "from SIGTERM to SIGKILL (5; at most ttl/3)", default=5, **time)
-    add("run", "--set-limit", "make --permits the limit for everybody", action="store_true")
     kind = parsers["run"].add_mutually_exclusive_group().add_argument
     kind("--permits", type=int, metavar="N", help="hold one of N permits of a semaphore")
     for side in ("read", "write"):
@@ -137,7 +136,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parse(parser, words[:end])
     options.program = words[end + 1 :]
     if options.command == "run":
-        if options.set_limit if options.permits is None else options.permits < 1:
+        if options.permits is not None and options.permits < 1:
             parser.error("pass --permits with a number from 1 on")
         if not 0 <= options.conflict_exit_code <= 255:
             parser.error("pass -E with a number from 0 to 255")

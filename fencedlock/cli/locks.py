@@ -85,7 +85,9 @@ def break_(options: argparse.Namespace) -> int:
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 return 1
         meant = [each.token for each in info.holders] if options.token is None else [options.token]
-        broken = [token for token in meant if client.force_release(options.name, token)]
+        broken = [
+            token for token in dict.fromkeys(meant) if client.force_release(options.name, token)
+        ]
     if options.json:
         print(json.dumps({"name": options.name, "broken": broken}))
     elif broken:

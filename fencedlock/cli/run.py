@@ -72,8 +72,7 @@ def run(options: argparse.Namespace) -> int:
     except FencedLockError as error:
         is_busy = isinstance(error, AcquireTimeoutError)
         if not is_busy or options.conflict_exit_code:
-            words = str(error).replace(f"call set_limit({options.permits})", "pass --set-limit")
-            print(f"fencedlock: {words}", file=sys.stderr)
+            print(f"fencedlock: {error}", file=sys.stderr)
         return (
             options.conflict_exit_code
             if is_busy
@@ -95,10 +94,7 @@ def _handle(numbers: tuple[int, ...], handler: Any) -> None:
 
 def _lock(client: Client, name: str, options: argparse.Namespace) -> Any:
     if options.permits is not None:
-        semaphore = client.Semaphore(name, options.permits)
-        if options.set_limit:
-            semaphore.set_limit(options.permits)
-        return semaphore.permit()
+        return client.Semaphore(name, options.permits).permit()
     if options.side:
         return getattr(client.RWLock(name), options.side)
     lock = client.Lock(name)

@@ -114,6 +114,12 @@ class Waiter:
     """The host, process id and native thread id of the waiting thread."""
     remaining: float
     """The seconds until its place is given up if it sends no beat."""
+    permits: int = -1
+    """The number of permits that it wants, 0 for a reader, and -1 if it is exclusive."""
+    limit: int = 0
+    """The limit of its semaphore."""
+    parents: tuple[str, ...] = ()
+    """The ``owner`` of each hold of this name inside which it waits without a timeout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,10 +131,14 @@ class Holder:
     token: int
     remaining: float
     held_since: float
+    grant: int
+    """A number that identifies this hold. It is the token, except for readers that share theirs."""
     permits: int = -1
     """The number of its permits of a semaphore, 0 for a reader, and -1 if it is exclusive."""
     slots: tuple[int, ...] = ()
     """The numbers of its permits."""
+    limit: int = 0
+    """The limit under which its permits were granted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,9 +171,9 @@ class LockInfo:
     """
 
     kind: str = "lock"
-    """``lock``, ``semaphore``, ``rwlock`` or ``election``."""
+    """``semaphore`` or ``rwlock`` while the name is in use as one, otherwise ``lock``."""
     limit: int | None = None
-    """The number of permits of a semaphore."""
+    """The largest limit among the holders and waiters of a semaphore."""
     _holders: tuple[Holder, ...] = field(default=(), repr=False)
 
     @property
@@ -173,7 +183,12 @@ class LockInfo:
             return self._holders
         return (
             Holder(
-                self.owner, self.holder or "", self.token, self.remaining, self.held_since or 0.0
+                self.owner,
+                self.holder or "",
+                self.token,
+                self.remaining,
+                self.held_since or 0.0,
+                self.token,
             ),
         )
 

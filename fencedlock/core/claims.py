@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from enum import IntEnum, auto
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast
 
 from fencedlock.core.backend import (
     ClaimAnswer,
@@ -22,8 +22,8 @@ from fencedlock.core.backend import (
     ReleaseAnswer,
     Waiting,
 )
-from fencedlock.core.pools import WRITE, Demand, Share
-from fencedlock.token import FencingToken
+from fencedlock.core.pools import READ, WRITE, Demand, Share
+from fencedlock.token import FencingToken, slot_name
 
 if TYPE_CHECKING:
     from fencedlock.runtime.heartbeat import Schedule
@@ -172,9 +172,6 @@ class BoundLock(Protocol):
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         """Make every later token of the lock greater than this one."""
 
-    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:
-        """Make the permits that the claim demands the limit of a semaphore, or add them to it."""
-
 
 class Claim:
     """One attempt of one owner to acquire one lock. Its id is never used again.
@@ -222,7 +219,10 @@ class Claim:
     logged_at: float = 0.0
     """The local time at which the log told that the claim waits for long, or 0."""
     rival: str = ""
-    """The id of the claim that held the lock when the server last told that."""
+    """The id of the claim that held the lock when the server last told that.
+
+    For a pool it has the ids of the clients that may hold, separated by commas.
+    """
     detached: str = ""
     """The name on the server of the detached hold that is asked for. Empty if the lock is."""
     notification: tuple[int, bool] | None = None
@@ -236,7 +236,13 @@ class Claim:
     demand: Demand | None = None
     """What it asks of a pool. None if it asks for a lock."""
     shares: Mapping[int, Share] = {}
-    """The shares of the grants of a pool that it has heard of, by their tokens."""
+    """The shares of the grants of a pool that it has heard of, by their numbers."""
+    other_limit: int = 0
+    """A limit other than its own under which the semaphore was in use, or 0."""
+    own_write: Hold | None = None
+    """The hold by which the owner of this reader was also the writer when it asked."""
+    generation: int = 0
+    """The length of the chain of readers that have sponsored each other up to this one."""
     began_at: float = 0.0
     """The local time at which its acquisition began, if the client has statistics."""
     has_entered: bool = False
@@ -276,6 +282,40 @@ class Claim:
     def first_beat_at(self) -> float:
         """The local time at which the first beat is due after the answer "wait"."""
         return self.alive_until - 2 * self.beat_every_seconds
+
+    @property
+    def stall_seconds(self) -> float:
+        """The interval at which a waiter checks whether a holder may be waiting for it."""
+        if self.demand is not None and (self.demand.parents or self.demand.permits == READ):
+            return self.span_seconds / 2
+        return _NO_END
+
+    @property
+    def is_paused(self) -> bool:
+        """True if its own limit is too low for it, whoever holds. It has no place then."""
+        return self.demand is not None and self.demand.permits > self.demand.limit.value
+
+    def ask_for(self, demand: Demand) -> None:
+        """Make this a claim on a pool."""
+        self.demand = demand
+
+    def sponsor_by(self, hold: Hold) -> None:
+        """Let this reader skip the queue for as long as the server knows this hold."""
+        assert self.demand is not None
+        self.demand = self.demand._replace(sponsor=hold.claim_id)
+        if hold.permits == WRITE:
+            self.own_write = hold
+        else:
+            self.generation = hold.claim.generation + 1
+
+    def allot(self, grant: int, share: Share) -> None:
+        """Record the share that belongs to the grant with this number."""
+        self.shares = {**self.shares, grant: share}
+
+    def saw_limit(self, limit: int) -> None:
+        """Record the limit of another holder of the semaphore. 0 means that there is none."""
+        if limit and self.demand is not None and limit != self.demand.limit.value:
+            self.other_limit = limit
 
     def wants_beats(self) -> bool:
         """Return True while a thread waits for the claim."""
@@ -359,8 +399,10 @@ class Hold:
     """The schedule of the heartbeat in which the hold stands."""
     state: LeaseState = LeaseState.HELD
     reason: str = ""
-    checked: bool = False
-    """True once a fence has accepted the token."""
+    accepted: frozenset[FencingToken] = frozenset()
+    """Its tokens that a fence has accepted."""
+    began_at: float = 0.0
+    """The local time since which the owner of a reader or writer has held the name."""
     told_at_risk: bool = False
     """True if ``on_at_risk`` was called, and neither ``on_safe`` nor ``on_lost`` since."""
     has_notice: bool = False
@@ -444,13 +486,50 @@ class Hold:
         """Return True while the lease is neither lost nor released."""
         return self.state is LeaseState.HELD or self.state is LeaseState.UNKNOWN
 
+    def begin(self, now: float) -> None:
+        """Record when a reader or writer has entered."""
+        own_write = self.claim.own_write
+        self.began_at = now if own_write is None else own_write.began_at
+
+    @property
+    def slots(self) -> tuple[int, ...]:
+        """The slots of the permits that it still has."""
+        share = self.claim.shares.get(self.token)
+        return () if share is None else share.slots[: self.permits]
+
+    @property
+    def fencing_tokens(self) -> tuple[FencingToken, ...]:
+        """A token for each slot of a semaphore, and a single token for any other hold."""
+        name = self.bound.name
+        if slots := self.slots:
+            return tuple([FencingToken(slot_name(name, slot), self.token) for slot in slots])
+        write = self.claim.own_write
+        if write is not None and write.siblings.get(write.owner.id) is write:
+            return write.fencing_tokens  # a greater token would make fences refuse the writer's
+        share = self.claim.shares.get(self.token)
+        return (FencingToken(name, share.joined if share and share.joined else self.token),)
+
     @property
     def fencing_token(self) -> FencingToken:
-        """The token with the name of its lock. It stays the same until the last release."""
-        share = self.claim.shares.get(self.token)
-        return FencingToken(
-            self.claim.bound.name, self.token, share.floor or None if share else None
-        )
+        """What ``with ... as token`` binds.
+
+        For several permits that is the tuple of their tokens. Fences refuse a tuple, so nobody
+        checks only one of the slots by accident.
+        """
+        if self.claim.demand is None:
+            return FencingToken(self.claim.bound.name, self.token)
+        tokens = self.fencing_tokens
+        return tokens[0] if len(tokens) == 1 else cast("FencingToken", tokens)
+
+    def note_accepted(self, token: FencingToken) -> None:
+        """Record that a fence has accepted this token, if it is one of this hold."""
+        if token in self.fencing_tokens:
+            self.accepted |= {token}
+
+    @property
+    def checked(self) -> bool:
+        """True once fences have accepted all of its tokens."""
+        return bool(self.accepted) and self.accepted.issuperset(self.fencing_tokens)
 
     @property
     def permits(self) -> int:

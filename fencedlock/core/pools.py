@@ -1,126 +1,182 @@
 """The rules of a *pool*: a name that several claims may hold at once.
 
-Semaphores, read-write locks and elections are pools. Their claims wait, beat and end as those of a
-lock do, and only carry a :class:`Demand`. ``backends/redis/lua/pool.lua`` is the twin of the rules
-here. Decision 20 has the reasons.
+Semaphores and read-write locks are pools. Their claims wait, renew and end as those of a lock do,
+and carry a :class:`Demand` in addition. The kind and the limit of a name are those of its present
+holders and waiters. ``backends/redis/lua/pool.lua`` is the twin of the rules here. Decisions 20 and
+21 have the reasons.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from fencedlock.core.backend import Holder, LockInfo, Waiter
 from fencedlock.errors import ConfigurationError
 
-KINDS = ("semaphore", "rwlock", "election")
+READ = 0
+"""The ``permits`` of a claim that shares the name with everybody but a writer."""
 
-READ, WRITE = 0, -1
-"""The ``permits`` of a claim that shares with all but a writer, and of one that is alone."""
+WRITE = -1
+"""The ``permits`` of a claim that holds the name alone."""
+
+
+@dataclass(slots=True)
+class Limit:
+    """The limit of one semaphore object. Its claims share it, so waiting claims see a change."""
+
+    value: int
+
+    def set(self, value: int) -> None:
+        """Change the limit for all later requests."""
+        self.value = value
 
 
 class Demand(NamedTuple):
     """What a claim asks of a pool."""
 
-    kind: str
-    value: int
-    """The limit that the handle was made with. 0 unless it is a semaphore."""
     permits: int
+    limit: Limit = Limit(0)
+    sponsor: str = ""
+    """The id of a hold that lets this reader skip the queue: see :func:`is_sponsored`."""
+    parents: tuple[str, ...] = ()
+    """The ids of the holds inside which the claim was made, and which may be waiting for it."""
+
+    @property
+    def kind(self) -> str:
+        """``semaphore`` or ``rwlock``."""
+        return kind_of(self.permits)
+
+    def __str__(self) -> str:
+        return ",".join([str(self.permits), str(self.limit.value), self.sponsor, *self.parents])
+
+    @classmethod
+    def read(cls, text: str) -> Demand:
+        """Parse the result of ``str(demand)``. Raises ValueError."""
+        permits, limit, sponsor, *parents = text.split(",")
+        return cls(int(permits), Limit(int(limit)), sponsor, tuple(parents))
+
+    def waiter(self, claim_id: str, holder: str, remaining: float) -> Waiter:
+        """Describe a claim that waits with this demand."""
+        return Waiter(claim_id, holder, remaining, self.permits, self.limit.value, self.parents)
 
 
 class Share(NamedTuple):
-    """What a grant of a pool has besides its token."""
+    """What a grant of a pool has besides its own number."""
 
-    floor: int
-    """The token of the oldest holder at the time of the grant. 0 if there was none."""
+    joined: int
+    """The token of the readers that this reader has joined. 0 if the grant has its own token."""
+    limit: int
+    """The limit under which the permits were granted."""
     slots: tuple[int, ...]
 
     def __str__(self) -> str:
-        return ",".join(map(str, (self.floor, *self.slots)))
+        return ",".join(map(str, (self.joined, self.limit, *self.slots)))
 
     @classmethod
     def read(cls, text: str) -> Share:
-        """Return the share that is written so. Raises ValueError."""
-        floor, *slots = map(int, text.split(","))
-        return cls(floor, tuple(slots))
+        """Parse the result of ``str(share)``. Raises ValueError."""
+        joined, limit, *slots = map(int, text.split(","))
+        return cls(joined, limit, tuple(slots))
+
+    def holder(
+        self, claim_id: str, who: str, *, grant: int, permits: int, remaining: float, since: float
+    ) -> Holder:
+        """Describe the hold that has this share, and still has so many permits of it."""
+        return Holder(
+            owner=claim_id,
+            holder=who,
+            token=self.joined or grant,
+            remaining=remaining,
+            held_since=since,
+            grant=grant,
+            permits=permits,
+            slots=self.slots[:permits],
+            limit=self.limit,
+        )
 
 
-@dataclass(frozen=True, slots=True)
-class Terms:
-    """What a server remembers of a pool while nobody holds it."""
-
-    kind: str
-    limit: int
-    values: frozenset[int]
-    """The first value and each limit that was set. Handles with any of them are served."""
-
-    @classmethod
-    def first(cls, demand: Demand) -> Terms:
-        """Return the terms that the first user of a name sets."""
-        return cls(demand.kind, demand.value, frozenset({demand.value}))
-
-    def check(self, name: str, demand: Demand) -> None:
-        """Raise ConfigurationError unless this demand can ever be served."""
-        is_known = demand.kind == self.kind and demand.value in self.values
-        if not is_known or demand.permits > self.limit > 0:
-            raise refusal(name, demand, self.kind, self.limit)
-
-    def changed(self, name: str, demand: Demand, *, adds: bool) -> Terms:
-        """Return the terms with a limit of ``demand.permits``, or of so many more."""
-        if adds or demand.kind != self.kind:
-            self.check(name, demand._replace(permits=1))
-            return replace(self, limit=self.limit + demand.permits)
-        return replace(self, limit=demand.permits, values=self.values | {demand.permits})
+def kind_of(permits: int) -> str:
+    """Return the kind of pool on which a claim has these permits."""
+    return "semaphore" if permits > 0 else "rwlock"
 
 
-def fits(permits: int, beside: Collection[int], limit: int) -> bool:
-    """Return True if a claim may hold beside those with these permits."""
+def fits(permits: int, held: Collection[int], limit: int) -> bool:
+    """Return True if a claim may hold together with holders that have the permits ``held``."""
     if permits == WRITE:
-        return not beside
-    return WRITE not in beside and sum(beside) + permits <= limit
+        return not held
+    return WRITE not in held and sum(held) + permits <= limit
 
 
-def reads_own(claim_id: str, permits: int, holders: Sequence[Holder]) -> bool:
-    """Return True if the writer asks to read. It waits for nobody, because all wait for it."""
-    writers = [each.owner.rpartition("/")[0] for each in holders if each.permits == WRITE]
-    return permits == READ and claim_id.rpartition("/")[0] in writers
+def may_overtake(waiter: Waiter, older: Collection[int], limit: int) -> bool:
+    """Return True if a claim with this limit need not stay behind a waiter that does not fit.
+
+    ``older`` has the permits of the holds that began before the waiter arrived. While those alone
+    keep the waiter out, it does not block claims with a larger limit. Afterwards it does, so that
+    they can't starve it.
+    """
+    return limit > waiter.limit and not fits(waiter.permits, older, waiter.limit)
 
 
-def share_of(permits: int, holders: Sequence[Holder]) -> Share:
-    """Return the floor and the lowest free slots for a grant beside these holders."""
+def is_sponsored(demand: Demand, holders: Sequence[Holder]) -> bool:
+    """Return True if a reader enters at once, because the queue waits for its sponsor anyway.
+
+    The sponsor is another reader. While there is a writer, only the writer can be the sponsor.
+    """
+    writers = [each for each in holders if each.permits == WRITE]
+    return any(each.owner == demand.sponsor for each in writers or holders)
+
+
+def free_slots(permits: int, holders: Sequence[Holder]) -> tuple[int, ...]:
+    """Return the lowest slots that none of these holders has, one for each permit."""
     taken = {slot for each in holders for slot in each.slots}
     free = itertools.filterfalse(taken.__contains__, itertools.count())
-    floor = min([each.token for each in holders], default=0)
-    return Share(floor, tuple(itertools.islice(free, max(0, permits))))
+    return tuple(itertools.islice(free, max(0, permits)))
 
 
-def info_of(
-    name: str, kind: str, limit: int, holders: Sequence[Holder], waiters: Sequence[Waiter]
-) -> LockInfo:
-    """Return the state of a pool. The fields that a lock has too tell of its oldest holder."""
-    held = tuple(sorted(holders, key=lambda each: each.token))
-    shown = limit if kind == "semaphore" else None
-    info = LockInfo(name, False, None, None, None, 0, 0.0, None, tuple(waiters), None, kind, shown)
+def is_deadlocked(info: LockInfo) -> bool:
+    """Return True if the queue waits for the holders, and each holder has work in the queue."""
+    parents = {parent for waiter in info.waiters for parent in waiter.parents}
+    if not info.holders or any(each.owner not in parents for each in info.holders):
+        return False
+    first = info.waiters[0]
+    return not fits(first.permits, [each.permits for each in info.holders], first.limit)
+
+
+def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> LockInfo:
+    """Return the state of a pool. The fields that a lock has too describe the oldest holder."""
+    held = tuple(sorted(holders, key=lambda each: each.grant))
+    users: list[Holder | Waiter] = [*held, *waiters]
+    kind = kind_of(users[0].permits) if users else "lock"
+    limit = max(each.limit for each in users) if kind == "semaphore" else None
     if not held:
-        return info
-    first = held[0]
-    info = replace(info, locked=True, owner=first.owner, holder=first.holder, token=first.token)
-    info = replace(info, count=1, remaining=first.remaining, held_since=first.held_since)
-    return replace(info, issued=held[-1].token, _holders=held)
-
-
-def refusal(name: str, demand: Demand | None, kind: str, limit: int) -> ConfigurationError:
-    """Return the error for a claim on a name that the server knows with this kind and limit."""
-    if demand is None or demand.kind != kind:
-        wanted = "lock" if demand is None else demand.kind
-        words = f"{name!r} is of the kind {kind} on the server: give this {wanted} another name"
-    elif demand.permits > limit > 0:
-        words = f"semaphore {name!r} has {limit} permits, so {demand.permits} would never be free"
-    else:
-        words = (
-            f"semaphore {name!r} has {limit} permits on the server, and this handle has value="
-            f"{demand.value}: use one value everywhere, or call set_limit({demand.value}) once"
+        return LockInfo(
+            name, False, None, None, None, 0, 0.0, None, tuple(waiters), kind=kind, limit=limit
         )
-    return ConfigurationError(words, lock=name)
+    return LockInfo(
+        name=name,
+        locked=True,
+        owner=held[0].owner,
+        holder=held[0].holder,
+        token=held[0].token,
+        count=1,
+        remaining=held[0].remaining,
+        issued=held[-1].token,
+        waiters=tuple(waiters),
+        held_since=held[0].held_since,
+        kind=kind,
+        limit=limit,
+        _holders=held,
+    )
+
+
+def refusal(name: str, demand: Demand | None, kind: str) -> ConfigurationError:
+    """Return the error for a claim on a name that is in use as another kind."""
+    wanted = "lock" if demand is None else demand.kind
+    return ConfigurationError(
+        f"{name!r} is of the kind {kind} while its present holders and waiters use it: try again "
+        f"when they have finished, or give this {wanted} another name",
+        lock=name,
+    )

@@ -50,7 +50,7 @@ class Sleep(NamedTuple):
 
 
 class Pause(NamedTuple):
-    """Sleep until the wakeup is set or until this local time, while the server does not answer."""
+    """Sleep until the wakeup is set or until this local time, while no message can come."""
 
     until: float
 
@@ -63,7 +63,13 @@ class TellHolder(NamedTuple):
     """Tell the log who holds the lock."""
 
 
-Step: TypeAlias = Ask | Sleep | Pause | KeepPlace | TellHolder
+class Stalled(NamedTuple):
+    """Check whether a holder waits for this claim: see :mod:`fencedlock.runtime.nesting`."""
+
+    waiting_since: float
+
+
+Step: TypeAlias = Ask | Sleep | Pause | KeepPlace | TellHolder | Stalled
 Outcome: TypeAlias = ClaimAnswer | BackendUnavailableError
 Steps: TypeAlias = Generator[Step, Outcome | None, Grant | None]
 
@@ -71,7 +77,7 @@ _KEEP_PLACE = KeepPlace()
 _TELL_HOLDER = TellHolder()
 
 
-def wait_for_grant(  # noqa: C901, PLR0912, PLR0915 - one branch for each outcome
+def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for each outcome
     claim: Claim,
     outcome: Outcome,
     deadline: float,
@@ -90,6 +96,7 @@ def wait_for_grant(  # noqa: C901, PLR0912, PLR0915 - one branch for each outcom
     # The driver may have slept before it takes these steps.
     asked_at = outcome.asked_at if isinstance(outcome, Waiting) else now_seconds()
     slow_at = asked_at + SLOW_SECONDS
+    stalled_at = asked_at + claim.stall_seconds
     failing_since: float | None = None
     failures, is_short = 0, False
     while True:
@@ -107,10 +114,17 @@ def wait_for_grant(  # noqa: C901, PLR0912, PLR0915 - one branch for each outcom
                             owner=claim.id,
                         )
                     return None
+                if claim.is_paused:  # its limit was lowered, so it leaves the queue
+                    claim.spent = True
+                    return None
+                if now >= stalled_at:
+                    stalled_at = now + claim.stall_seconds
+                    yield Stalled(asked_at)
+                    continue
                 if claim.must_ask or now >= claim.recheck_at:
                     claim.must_ask = False
                     break
-                until = min(deadline, claim.recheck_at, slow_at)
+                until = min(deadline, claim.recheck_at, slow_at, stalled_at)
                 if claim.schedule is None:
                     # Most claims are granted before their first beat is due. So the heartbeat
                     # learns of a claim when that beat is due, and not before.
@@ -133,6 +147,10 @@ def wait_for_grant(  # noqa: C901, PLR0912, PLR0915 - one branch for each outcom
             failing_since, claim.rival = None, outcome.owner
             claim.may_exist = claim.ticket.unanswered or claim.issued is not None
             if not claim.patient or now_seconds() >= deadline:
+                return None
+            if claim.is_paused:
+                yield Pause(min(deadline, now_seconds() + SLOW_SECONDS))
+                claim.spent = True  # the next claim begins with the limit that counts by then
                 return None
             join = True
         elif isinstance(outcome, Gone):

@@ -22,9 +22,11 @@ One rule holds for all of them: **check first, read after**, in one transaction.
 
 from __future__ import annotations
 
+from fencedlock.core.pools import READ
 from fencedlock.errors import ConfigurationError, StaleTokenError
 from fencedlock.runtime.client_state import all_states, holds_named
-from fencedlock.token import FencingToken
+from fencedlock.runtime.nesting import enclosing_holds
+from fencedlock.token import FencingToken, split_slot
 
 MAX_RESOURCE_BYTES = 2600
 """The most bytes in UTF-8 that the name of a lock or resource may have.
@@ -130,6 +132,8 @@ def count_refusal(token: FencingToken) -> None:
 
 def accepted(token: FencingToken) -> None:
     """Note that a store has accepted the token, so that its release does not raise after a loss."""
-    for _, hold in holds_named(token.lock) or holds_named(token.lock.rpartition("#")[0]):
-        if hold.token == token.value:
-            hold.checked = True
+    name = split_slot(token.lock).name
+    for _, hold in holds_named(name):
+        # Readers share their token, and a check by one of them says nothing about the others' work.
+        if hold.permits != READ or hold in enclosing_holds(name):
+            hold.note_accepted(token)

@@ -19,7 +19,8 @@ from fencedlock.errors import (
     StaleTokenError,
 )
 from fencedlock.fencing import accepted, checked_resource, count_refusal
-from fencedlock.token import FencingToken
+from fencedlock.runtime.nesting import enclosing_holds
+from fencedlock.token import FencingToken, split_slot
 
 
 class EtcdFence:
@@ -94,11 +95,18 @@ class EtcdFence:
             raise ConfigurationError(
                 "a transaction without put= or delete= protects nothing: name what it writes"
             )
-        holder, revision = self._holder_of(token)
-        is_held = messages.created_at(revision, holder)
-        request = messages.messages().TxnRequest(compare=[is_held], success=operations)
+        holder = self._holder_of(token)
         connections = self._bind(token.lock).cluster.connections
-        answer, sent = connections.call_counted(TXN, request, self._timeout)
+        while True:
+            key, revision = holder
+            is_held = messages.created_at(revision, key)
+            request = messages.messages().TxnRequest(compare=[is_held], success=operations)
+            answer, sent = connections.call_counted(TXN, request, self._timeout)
+            if answer.succeeded or sent > 1:
+                break
+            holder = self._holder_of(token)  # another reader may still have this token
+            if holder == (key, revision):
+                break
         if not answer.succeeded and sent > 1:
             raise BackendUnavailableError(
                 "it is not known whether the transaction was made: its answer was lost, and the "
@@ -133,17 +141,25 @@ class EtcdFence:
         )
 
     def _bind(self, name: str) -> EtcdLock:
-        bound: EtcdLock = self._backend().bind_lock(name)
+        bound: EtcdLock = self._backend().bind_lock(split_slot(name).name)
         return bound
 
     def _holder_of(self, token: FencingToken) -> tuple[bytes, int]:
         """Return the key that the hold of this token has made, and its ``create_revision``."""
         checked_resource(token, None)
-        key, revision = self._bind(token.lock).key_of(int(token), self._timeout)
-        semaphore, _, slot = token.lock.rpartition("#")
-        if revision == 1 and semaphore and slot.isdigit():
-            return self._bind(semaphore).key_of(int(token), self._timeout)
-        return key, revision
+        name, slot = split_slot(token.lock)
+        view = self._bind(name).holders(self._timeout)
+        if slot is None and not view.holders:
+            return view.key_of(token.value)
+        holders = [
+            each
+            for each in view.holders
+            if each.token == token.value and slot in (each.slots or [None])
+        ]
+        # Of the readers that share the token, only the caller's own is sure to stay.
+        own = {hold.claim_id for hold in enclosing_holds(name)}
+        holders.sort(key=lambda each: each.owner in own)
+        return view.key_of(holders[-1].grant if holders else 0)
 
 
 def _bytes(text: str | bytes) -> bytes:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TypeGuard
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import ClaimAnswer, Grant, LockInfo, Waiting
+from fencedlock.core.backend import Busy, ClaimAnswer, Grant, LockInfo, Waiting
 from fencedlock.core.claims import NOT_OURS_REASON, Claim, Hold, LeaseEvent, LeaseState, Waker
 from fencedlock.core.pools import fits
 from fencedlock.core.waiting import (
@@ -22,6 +22,7 @@ from fencedlock.core.waiting import (
     Outcome,
     Pause,
     Sleep,
+    Stalled,
     Step,
     wait_for_grant,
 )
@@ -33,6 +34,7 @@ from fencedlock.errors import (
     NotOwnedError,
     WouldDeadlockError,
 )
+from fencedlock.runtime import nesting
 from fencedlock.runtime.client_state import (
     ClientState,
     HandleSettings,
@@ -64,7 +66,7 @@ from fencedlock.runtime.owners import (
 )
 from fencedlock.runtime.process import CopiedProcessError, become_own, own
 from fencedlock.runtime.reporting import callback_thread, log_end_of_wait, log_long_wait
-from fencedlock.runtime.takeover import ASK_SECONDS, holder_has_ended, take_over
+from fencedlock.runtime.takeover import holder_has_ended, take_over
 
 WITHDRAW_SECONDS = 0.25
 """How long a caller that gives up waits for the withdrawal. It goes on in the background then."""
@@ -91,7 +93,7 @@ _NEVER = float("inf")
 _RELEASED = LeaseState.RELEASED
 
 
-def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
+def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     settings: HandleSettings,
     owner: Owner,
     timeout_seconds: float,
@@ -131,9 +133,12 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
             elif patient and settings.has_batches:
                 claim.lines, claim.batch_until = state.lines, now_seconds() + QUESTION_SECONDS
                 if state.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
-                    answer = ThreadWait(state, claim, deadline, cancel).in_line(settings.resource)
+                    answer = ThreadWait(settings.resource, claim, deadline, cancel).in_line()
             elif settings.demand is not None:
-                claim.demand = settings.demand
+                nesting.prepare(
+                    settings.resource, claim, settings.demand, is_endless=deadline == _NEVER
+                )
+                answer = Busy() if claim.is_paused else None
             if answer is None:
                 seconds = (
                     settings.request_seconds
@@ -186,6 +191,8 @@ def ask(
             raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
         answer = claim.bound.acquire(claim, join, timeout_seconds)
+        if claim.other_limit:
+            state.warn_of_two_limits(claim)
         if state.outage.since:
             state.outage.answered(answer, state.backend.server_of(claim.bound))
         return answer
@@ -212,7 +219,13 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
         return False
     holds = settings.resource.holds
     hold = Hold(claim, token, deadline, abandoned, settings.handle, holds)
-    if claim.predecessor is not None and not claim.may_exist:
+    if claim.demand is not None:
+        if claim.shares[token].limit > claim.demand.limit.value:
+            return False  # the limit was lowered, and the server did not know that yet
+        if owner.thread is not None:  # a permit counts only in a statement: it may be handed on
+            hold.begin(now)
+            nesting.enclose(hold)
+    elif claim.predecessor is not None and not claim.may_exist:
         hold.follow(claim.predecessor)
     elif claim.batch_until > now + BATCH_SECONDS:
         claim.batch_until = now + BATCH_SECONDS
@@ -262,7 +275,7 @@ def _wait(
         raise_if_deadlocked(settings.resource, claim)
     if claim.patient:
         settings.state.heartbeat.watch_soon()
-    return ThreadWait(settings.state, claim, deadline, cancel).for_grant(outcome)
+    return ThreadWait(settings.resource, claim, deadline, cancel).for_grant(outcome)
 
 
 def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
@@ -408,9 +421,10 @@ class ThreadWait:
     """Waits in the calling thread, by the steps of :mod:`fencedlock.core.waiting`."""
 
     def __init__(
-        self, state: ClientState, claim: Claim, deadline: float, cancel: Cancellation | None
+        self, resource: Resource, claim: Claim, deadline: float, cancel: Cancellation | None
     ) -> None:
-        self._state = state
+        self._resource = resource
+        self._state = state = resource.state
         self._claim = claim
         self._wakeup = claim.wakeup = Wakeup()
         state.claims[claim.id] = claim
@@ -421,7 +435,7 @@ class ThreadWait:
             SUSPICION_SECONDS if deadline == _NEVER else MAX_SLEEP_SECONDS
         )
 
-    def in_line(self, resource: Resource) -> ClaimAnswer | None:  # noqa: C901
+    def in_line(self) -> ClaimAnswer | None:  # noqa: C901
         """Wait for the other threads of the client. Return None if this one has to ask."""
         claim, state, lines, looks = self._claim, self._state, self._state.lines, 0
         if claim.owner.thread is not claim.owner:
@@ -444,13 +458,13 @@ class ThreadWait:
                 if looks == 0:
                     self._wakeup.sleep(min(left, FIRST_LOOK_SECONDS + more_seconds))
                 else:
-                    raise_if_deadlocked(resource, claim)
+                    raise_if_deadlocked(self._resource, claim)
                     if looks == 1 and left == _NEVER:
                         raise_if_held_by_another_client(state, claim)
                     seconds = min(left, LOOK_SECONDS + more_seconds)
                     wait_without_mutexes(partial(self._wakeup.sleep, seconds))
                 if not own[0] or lines is not state.lines:
-                    raise_if_ended(state, resource.name, None)
+                    raise_if_ended(state, claim.bound.name, None)
                     raise CopiedProcessError
                 looks += 1
                 if claim.predecessor is not None and not claim.closed:
@@ -529,6 +543,10 @@ class ThreadWait:
         elif isinstance(step, Pause):
             self._wakeup.wait(step.until - now_seconds())
             self._raise_if_ended()
+        elif isinstance(step, Stalled):
+            nesting.join_older_reader(self._resource, claim, step.waiting_since)
+            if claim.demand is not None and claim.demand.parents:
+                nesting.raise_if_parents_wait(self._resource, claim)
         else:
             tell_who_holds(state, claim, self._deadline)
         return None
@@ -692,14 +710,10 @@ def raise_if_deadlocked(resource: Resource, claim: Claim) -> None:
 
 
 def _has_room_beside(holds: list[Hold], claim: Claim) -> bool:
-    """Return True if the permits that others hold are enough for a claim. Asks for the limit."""
+    """Return True if the permits that others hold are enough for a claim."""
     if claim.demand is None or claim.demand.permits < 1:
         return False
-    try:
-        limit = claim.bound.inspect(ASK_SECONDS).limit or 0
-    except FencedLockError:
-        limit = claim.demand.value
-    return fits(claim.demand.permits, [hold.permits for hold in holds], limit)
+    return fits(claim.demand.permits, [hold.permits for hold in holds], claim.demand.limit.value)
 
 
 def _holds_against(resource: Resource, claim: Claim) -> list[Hold]:
@@ -739,7 +753,7 @@ def raise_if_held_by_another_client(state: ClientState, claim: Claim) -> None:
                 info = claim.bound.inspect(state.request_seconds(claim.lease_seconds))
             except FencedLockError:
                 return  # the wait goes on, and reports what is wrong with the server
-            if info.owner == hold.claim_id:
+            if any(each.owner == hold.claim_id for each in info.holders):
                 raise _deadlock(hold, f"{hold.owner.name()} by another client of its server")
 
 

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Backend, BackendFactory, ClaimAnswer, LockInfo, not_on_quorum
 from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseState
-from fencedlock.core.pools import Demand, Share
-from fencedlock.errors import ConfigurationError
+from fencedlock.core.pools import Demand, Limit, Share
+from fencedlock.errors import BackendError, ConfigurationError
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.lines import Lines
 from fencedlock.runtime.owners import current_owner, new_client_id
 from fencedlock.runtime.process import own
-from fencedlock.runtime.reporting import Callbacks, Calls, Outage
+from fencedlock.runtime.reporting import Callbacks, Calls, Outage, logger
 from fencedlock.runtime.takeover import identity
 from fencedlock.runtime.threads import SharedWeakSet
 
@@ -42,6 +42,12 @@ So ``acquire(timeout=0.01)`` takes a free lock, and takes no busy machine for a 
 
 MIN_OUTAGE_REQUEST_SECONDS = 0.1
 """The same while a server is known to be away."""
+
+CROWD = 50
+"""From this number of waiters on, the state of a lock is used for a second: it lists them all."""
+
+MAX_LIMIT_WARNINGS = 100
+"""For how many names a client logs that two limits are in use. There may be one per customer."""
 
 
 class ClientState:
@@ -81,6 +87,7 @@ class ClientState:
             weakref.WeakValueDictionary()
         )
         """The locks by their names, and the parts of pools by name and part."""
+        self._names_with_two_limits: set[str] = set()
         self._begin()
         all_states.add(self)  # last, because a fork must not meet a client that could not be made
 
@@ -150,6 +157,29 @@ class ClientState:
         """Return True if the last call to the server of this lock had no answer."""
         return bool(self.outage.since) and self.backend.server_of(bound) in self.outage.since
 
+    def limit_changed(self, limit: Limit) -> None:
+        """Have the claims that wait under this limit ask again."""
+        for claim in list(self.claims.values()):
+            if claim.demand is not None and claim.demand.limit is limit:
+                self.look_again(claim.id)
+
+    def warn_of_two_limits(self, claim: Claim) -> None:
+        """Log, once for each name, that the claim has met a holder with another limit."""
+        assert claim.demand is not None
+        name = claim.bound.name
+        with self.mutex:
+            known = self._names_with_two_limits
+            if name in known or len(known) >= MAX_LIMIT_WARNINGS:
+                return
+            known.add(name)
+        logger.warning(
+            "semaphore %r is in use with two limits, %d here and %d elsewhere, and the larger one "
+            "bounds the total. That is normal during a deploy; otherwise use one limit everywhere",
+            name,
+            claim.demand.limit.value,
+            claim.other_limit,
+        )
+
     # --- how long to wait for the server
 
     def request_seconds(self, lease_seconds: float) -> float:
@@ -192,7 +222,7 @@ class ClientState:
             if claim is None or claim.closed:
                 return
             if share is not None:
-                claim.shares = {token: share, **claim.shares}
+                claim.allot(token, claim.shares.get(token, share))
             elif claim.demand is not None:
                 return
             claim.notified(token, abandoned, now_seconds())
@@ -303,10 +333,22 @@ class Resource:
 
         A thread may run several requests or coroutines in turns, each in a context of its own.
         """
-        self.crowded: tuple[float, LockInfo | None] = 0.0, None
+        self._crowded: tuple[float, LockInfo | None] = 0.0, None
         """What the server said of a long queue, after the local time until which that is used."""
         self.slow_until: float = 0.0
         """The local time until which it is known to the log that this lock is waited for."""
+
+    def recent_info(self, timeout_seconds: float) -> LockInfo | None:
+        """Return the holders and the waiters, or None if the server does not answer in time."""
+        until, info = self._crowded
+        if now_seconds() >= until:
+            try:
+                info = self.bound.inspect(timeout_seconds)
+            except BackendError:
+                info = None
+            if info is None or len(info.waiters) >= CROWD:
+                self._crowded = now_seconds() + 1, info
+        return info
 
     def is_callers(self, hold: Hold) -> bool:
         """Return False if the calling thread has this hold for other work than the caller's."""

@@ -318,12 +318,13 @@ def raise_if_lost(state: ClientState, hold: Hold) -> None:
 def lost_error(hold: Hold) -> LockLostError:
     """Return the error for a lost hold."""
     reason, likely, causes = hold.reason.partition(". Likely causes")
+    token = hold.fencing_tokens[0]
     return LockLostError(
-        f"lock {hold.bound.name!r} was lost while held (token {hold.token}): {reason}. Review "
+        f"lock {hold.bound.name!r} was lost while held (token {token.value}): {reason}. Review "
         "writes that did not check the token; what was committed after a check of this token "
         f"stands: do not repeat it{likely}{causes}",
         lock=hold.bound.name,
-        token=hold.fencing_token,
+        token=token,
         owner=hold.claim_id,
     )
 
@@ -540,7 +541,7 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float) -> None:
         if isinstance(error, BackendError):
             error.lock, error.token, error.owner = (
                 hold.bound.name,
-                hold.fencing_token,
+                hold.fencing_tokens[0],
                 hold.claim_id,
             )
         raise

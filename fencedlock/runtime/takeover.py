@@ -36,8 +36,8 @@ deputy_pid: int = 0
 
 def holder_has_ended(state: ClientState, claim: Claim) -> bool:
     """Return True if the server has told the claim of a holder whose process has ended."""
-    holder = neighbour_of(claim.rival, state.client_id)
-    return holder is not None and state.takes_over and holder.has_ended()
+    holders = [neighbour_of(rival, state.client_id) for rival in claim.rival.split(",")]
+    return state.takes_over and any(each.has_ended() for each in holders if each is not None)
 
 
 def take_over(
@@ -57,7 +57,7 @@ def take_over(
             elif info.kind == "lock" and bound.inspect(timeout_seconds).owner != held.owner:
                 # It has passed the lock on before its end, perhaps with the same token.
                 return take_over(state, bound, timeout_seconds)
-            elif bound.force_release(held.token, timeout_seconds):
+            elif bound.force_release(held.grant, timeout_seconds):
                 text = "lock %r was taken from %s, token %d, because that process has ended"
                 logger.warning(text, bound.name, held.holder.partition(" ")[0], held.token)
     except FencedLockError:

@@ -72,7 +72,7 @@ def hold_elsewhere(lock: Any, *, client: Client | None = None) -> Iterator[Fenci
     if isinstance(lock, str):
         lock = (client or default_client()).Lock(lock)
     elif isinstance(lock, SemaphoreBase):
-        lock = lock.permit(lock._limit_and_value()[0])
+        lock = lock.permit(lock._limit.value)
     elif isinstance(lock, ElectionBase):
         lock = lock._handle
     elif isinstance(lock, Pool):

@@ -25,7 +25,7 @@ import pytest
 from fencedlock.client import Client
 from fencedlock.connecting import connect
 from fencedlock.core.backend import LockInfo
-from fencedlock.core.pools import Demand
+from fencedlock.core.pools import Demand, Limit
 from fencedlock.election import Leader
 from fencedlock.errors import ConfigurationError, FencedLockError
 from fencedlock.pools import MAX_VALUE, Permit, Reader, Writer, checked_count
@@ -49,8 +49,8 @@ class Need(NamedTuple):
 
     @classmethod
     def permit(cls, name: str, count: int, timeout: float | None) -> Need:
-        """Return the need for one of so many. The number is in the name, so that it may change."""
-        demand = Demand("semaphore", checked_count("permits", count, 1, MAX_VALUE), 1)
+        """Return the need for one of so many. The plain name is that of a read-write lock."""
+        demand = Demand(1, Limit(checked_count("permits", count, 1, MAX_VALUE)))
         return cls(f"{name} (1 of {count})", demand, timeout)
 
 
@@ -155,7 +155,9 @@ class Run:
             for mark in item.iter_markers("fencedlock"):
                 needs += fencedlock(*mark.args, **mark.kwargs)
             # Of two needs for one name, the exclusive one comes first, and counts.
-            for need in sorted(filter(None, needs), key=lambda need: need[:2]):
+            for need in sorted(
+                filter(None, needs), key=lambda need: (need.name, need.demand.permits)
+            ):
                 self.take(need, item.nodeid)
         except (FencedLockError, TypeError, ValueError) as error:
             self._failure = f"this test did not get its resources: {error}"

@@ -106,7 +106,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
 
         @property
         def _value(self) -> int:
-            return max(0, self._known_limit - len(self._taken) - self._under_way)
+            return max(0, self._limit.value - len(self._taken) - self._under_way)
 
         def locked(self) -> bool:  # type: ignore[override]
             return not self._value
@@ -115,10 +115,11 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
             while self._ends:
                 await self._ends.pop()
             info = await self._handle.info()
+            paused = [claim for claim in self._claims() if claim.is_paused]
             return (
-                self._under_way == len(self._waiters) == len(info.waiters)
+                self._under_way == len(self._waiters) == len(info.waiters) + len(paused)
                 and len(info.holders) == len(self._taken)
-                and (not info.waiters or len(info.holders) == info.limit)
+                and (not info.waiters or len(info.holders) == self._limit.value)
                 and not self._ends
             )
 

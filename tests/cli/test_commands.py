@@ -77,7 +77,7 @@ def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
         ("x -- $(echo exit 7 > script; chmod +x script; echo ./script)", 7),
         ("x --permits 0 -- true", 2),
         ("x -E 256 -- true", 2),
-        ("x --permits 1 -- RUN x --permits 2 --set-limit -- true", 0),
+        ("x --permits 1 -- RUN x --permits 2 -- true", 0),
         ("x -- sh -c '(sleep 0.2; : >log) &' && test -e log", 0),
         ("x -- RUN x -- true", 125),
         ("x -n --url redis://127.0.0.1:1 -- true", 125),

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
 import pytest
 
 import fencedlock
+from tests.actors import Actor, NewActor
 from tests.conftest import SERVER_KINDS, Connect, NewContender
 from tests.contenders import Contender
 from tests.servers import LockServer
@@ -29,3 +34,15 @@ def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
 def other(kind: str, client: fencedlock.Client, contender: NewContender) -> Contender:
     """A contender other than this thread."""
     return contender(kind, client)
+
+
+@pytest.fixture(params=["thread", "task"])
+def actor(request: pytest.FixtureRequest, backend: LockServer) -> Iterator[NewActor]:
+    """Makes actors, each with a client of its own."""
+    with ExitStack() as stack:
+
+        def make(url: str = backend.url, ttl: float = 600, **settings: Any) -> Actor:
+            client = fencedlock.connect(url, ttl=ttl, **settings)
+            return stack.enter_context(closing(Actor(request.param, client)))
+
+        yield make

@@ -7,7 +7,6 @@ import contextvars
 import gc
 import itertools
 import multiprocessing
-import pickle
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -17,8 +16,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock import Client, ConfigurationError, LockLostError, StaleTokenError
-from fencedlock.fencing.memory import MonotonicFence
+from fencedlock import Client, ConfigurationError, LockLostError
+from fencedlock.core.claims import Claim
 from fencedlock.runtime import lifecycle
 from fencedlock.testing import lose
 from tests import contenders
@@ -50,16 +49,14 @@ def queued(client: Client, name: str) -> Iterator[Queue]:
         client.close()
 
 
-def test_permits_have_the_lowest_free_slots_and_the_oldest_token_as_floor(
-    client: Client, name: str
-) -> None:
+def test_permits_have_the_lowest_free_slots(client: Client, name: str) -> None:
     semaphore = client.Semaphore(name, 4)
     first = semaphore.permit().__enter__()
     with semaphore.permit(2) as second:
-        assert (first.slot, second.slots, second.token.floor) == (0, (1, 2), first.token.value)
+        assert (first.slot, second.slots) == (0, (1, 2))
         first.release()
         with semaphore.permit(2) as third:
-            assert (third.slots, third.token.floor) == ((0, 3), second.token.value)
+            assert third.slots == (0, 3)
             third.renew(20)
             (info,) = client.locks(name)
             assert (info.kind, info.limit, semaphore.value) == ("semaphore", 4, 0)
@@ -67,24 +64,6 @@ def test_permits_have_the_lowest_free_slots_and_the_oldest_token_as_floor(
             with pytest.raises(fencedlock.AcquireTimeoutError), semaphore.permit(timeout=0.01):
                 pass
     eventually(lambda: not list(client.locks(name)))
-
-
-def test_a_fence_accepts_permits_side_by_side_and_refuses_a_lost_slot(
-    client: Client, name: str
-) -> None:
-    semaphore, fence = client.Semaphore(name, 2), MonotonicFence()
-    with semaphore.permit() as old, pytest.raises(LockLostError), semaphore.permit() as lost:
-        assert client.force_release(name, int(lost.token)) == lost.token
-        with semaphore.permit() as new:
-            for token in (new.token, old.token, new.slot_token):
-                fence.check(token)
-        with pytest.raises(StaleTokenError):
-            fence.check(lost.slot_token)
-        stale = old.token
-    with semaphore as token:
-        fence.check(token)
-    with pytest.raises(StaleTokenError):
-        fence.check(stale)
 
 
 def test_who_waits_for_several_permits_is_not_overtaken(
@@ -114,47 +93,13 @@ def test_who_gives_up_lets_those_behind_it_in(client: Client, name: str, queued:
     semaphore.release()
 
 
-def test_the_limit_is_changed_for_everybody(client: Client, name: str, queued: Queue) -> None:
-    semaphore, newer = client.BoundedSemaphore(name, 1), client.Semaphore(name, 2)
-    with semaphore:
-        with pytest.raises(ConfigurationError, match=r"has 1 permits.*value=2"):
-            newer.acquire()
-        waiting = queued(semaphore.acquire)
-        newer.set_limit(2)
-        assert waiting.result(60)
-        semaphore.set_limit(0)
-    semaphore.release()
-    assert not newer.acquire(False)
-    newer.release(3)
-    assert pickle.loads(pickle.dumps(semaphore)).limit == 3
-
-
-def test_a_name_has_one_kind(client: Client, name: str) -> None:
-    semaphore = client.Semaphore(name, 2)
-    with client.RLock(name) as before, pytest.raises(ConfigurationError, match="kind lock"):
-        semaphore.acquire()
-    with semaphore as token:
-        assert token > before
-        for other in (
-            client.RLock(name).acquire,
-            client.RWLock(name).read.acquire,
-            client.Election(name).campaign,
-        ) * 2:
-            with pytest.raises(ConfigurationError, match="kind semaphore"):
-                other()
-        with pytest.raises(ConfigurationError, match="never be free"):
-            semaphore.acquire(n=3)
-    floor = fencedlock.FencingToken(name, int(token) + 10**9)
-    client.raise_floor(floor)
-    with semaphore as token:
-        assert token > floor
-
-
 def test_wrong_arguments_are_refused_before_any_request(connect: Connect) -> None:
     semaphore: Any = connect("redis://nowhere.invalid").Semaphore("x", 2)
     for n in (0, -1, 10**9):
         with pytest.raises(ConfigurationError, match="n must be"):
             semaphore.acquire(n=n)
+    with pytest.raises(ConfigurationError, match="never be free"):
+        semaphore.acquire(n=3)
     with pytest.raises(TypeError, match=r"acquire\(n=2\)"):
         semaphore.acquire(2)
     with pytest.raises(ConfigurationError, match="only RLock"):
@@ -165,8 +110,9 @@ def test_wrong_arguments_are_refused_before_any_request(connect: Connect) -> Non
 
 
 def test_readers_enter_together_up_to_the_next_writer(
-    client: Client, name: str, queued: Queue
+    client: Client, name: str, queued: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(Claim, "stall_seconds", 600)  # however slowly the queue forms
     rw, together = client.RWLock(name), threading.Barrier(2)
 
     def visit(lock: Any, meet: Callable[[float], object] = bool) -> Any:
@@ -180,8 +126,7 @@ def test_readers_enter_together_up_to_the_next_writer(
         with rw.read, pytest.raises(fencedlock.WouldDeadlockError):
             rw.write.acquire()
     writer, one, two, last_writer, last = (each.result(60) for each in order)
-    assert writer < min(one, two) < max(one, two) < last_writer < last
-    assert one.floor == two.floor
+    assert writer < one == two < last_writer < last
 
 
 def test_a_writer_becomes_a_reader_with_no_writer_in_between(
@@ -294,7 +239,7 @@ def test_a_release_that_nobody_awaits_outlasts_its_loop(client: Client, name: st
             task.cancel()  # as the shutdown of a service does
 
     asyncio.run(main())
-    eventually(lambda: client.Semaphore(name, 2).value == n)
+    eventually(lambda: client.Semaphore(name, 2).value == min(n, 2))
     client.close()
 
 
@@ -372,10 +317,10 @@ def test_a_downgrade_by_another_handle_fences_the_writer(client: Client, name: s
     async def main() -> None:
         async with fencedlock.asyncio.RWLock(name, client=client).write as token:
             downgrade = fencedlock.asyncio.RWLock(name, client=client).downgrade()
-            assert (await asyncio.wait_for(downgrade, 60)).floor > int(token)
+            assert (await asyncio.wait_for(downgrade, 60)) > token
 
     with client.RWLock(name).write as token:
-        assert client.RWLock(name).downgrade().floor > int(token)
+        assert client.RWLock(name).downgrade() > token
     asyncio.run(main())
     assert is_free(client, name)
 

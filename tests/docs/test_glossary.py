@@ -79,6 +79,7 @@ def test_each_thing_of_the_core_is_a_word() -> None:
         "pause",
         "keep",
         "tell",
+        "stalled",
     }
     """Said of answers, steps and helpers, and meant as everybody means them."""
     found = set()

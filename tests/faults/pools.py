@@ -18,9 +18,13 @@ from pathlib import Path
 from typing import Any
 
 import fencedlock
+import fencedlock.asyncio
+from fencedlock.core.claims import Hold
 from tests.faults.history import NOTE, Recorder
+from tests.faults.tasks import Task
 
-LIMIT = 3
+LIMITS = (3, 3, 3, 5)
+"""The contenders disagree about the limit, as they do during a deploy."""
 
 
 def visit(
@@ -29,33 +33,47 @@ def visit(
     timeout: float | None,
     note: Callable[..., None],
     think: Callable[[], None],
+    task: Task | None,
 ) -> None:
-    """Hold something of a pool for a while."""
-    semaphore, rw = client.Semaphore("permits", LIMIT), client.RWLock("rw")
-    term = client.Election("leader")._new_term(None)
-    part: Any = rng.choice(
-        [*map(semaphore.permit, (1, 1, 1, 2, LIMIT)), rw.read, rw.read, rw.write, term]
+    """Hold something of a pool for a while, as this task or else as the calling thread."""
+
+    def do(function: Callable[[], Any]) -> Any:
+        return function() if task is None else task.call(function)
+
+    package: Any = fencedlock if task is None else fencedlock.asyncio
+    limit = rng.choice(LIMITS)
+    semaphore = package.Semaphore("permits", limit, client=client)
+    rw = package.RWLock("rw", client=client)
+    term = package.Election("leader", client=client)._new_term()
+    part = rng.choice(
+        [*map(semaphore.permit, (1, 1, 1, 2, limit)), rw.read, rw.read, rw.write, term]
     )
     with suppress(fencedlock.BackendError, fencedlock.LockLostError):
-        if part.acquire(timeout=-1 if timeout is None else timeout):
-            hold(part, LIMIT, note, think)
+        if not do(partial(part.acquire, timeout=-1 if timeout is None else timeout)):
+            return
+        record(do(part._owned), limit, note, think)
+        downgrades = part is rw.write and rng.random() < 0.5
+        try:
+            if downgrades:
+                do(rw.downgrade)
+                record(do(rw.read._owned), limit, note, think)
+        finally:
+            with suppress(fencedlock.NotOwnedError):  # a failed downgrade may have released it
+                do(part.release)
 
 
-def hold(part: Any, limit: int, note: Callable[..., None], think: Callable[[], None]) -> None:
-    """Write down when a hold begins and ends, and release it."""
-    held = part._owned()
-    slots, floor = held.claim.shares[held.token].slots, part.token.floor
+def record(hold: Hold, limit: int, note: Callable[..., None], think: Callable[[], None]) -> None:
+    """Write down when the work under a hold begins and ends."""
     about = {
-        "token": held.token,
-        "floor": floor,
-        "permits": held.permits,
-        "slots": slots,
+        "grant": hold.token,
+        "token": hold.fencing_tokens[0].value,
+        "permits": hold.permits,
+        "slots": hold.slots,
         "limit": limit,
     }
-    note(NOTE, "share", part.name, **about)
+    note(NOTE, "share", hold.bound.name, **about)
     think()
-    note(NOTE, "share ends", part.name, token=held.token, deadline=held.deadline)
-    part.release()
+    note(NOTE, "share ends", hold.bound.name, grant=hold.token, deadline=hold.deadline)
 
 
 def take_permits(semaphore: fencedlock.Semaphore, folder: Path) -> None:
@@ -66,7 +84,8 @@ def take_permits(semaphore: fencedlock.Semaphore, folder: Path) -> None:
         permit = semaphore.permit(random.choice([1] * 9 + [3]))
         with suppress(fencedlock.LockLostError):
             permit.acquire()
-            hold(permit, 10, note, partial(time.sleep, 0.002))
+            record(permit._owned(), 10, note, partial(time.sleep, 0.002))
+            permit.release()
 
 
 def serve_queries(connections: fencedlock.Semaphore, database: dict[str, Any]) -> None:

@@ -186,16 +186,20 @@ def batches(history: History, bounds: Bounds) -> Found:
 
 
 def pools(history: History, bounds: Bounds) -> Found:
-    """Holds of a pool at one time share no slot, are no writers, and pass each other's floors."""
+    """Concurrent holds of a pool share no slot and are no writers. Only readers share a token.
+
+    The tokens of a slot, and those of writers and the readers between them, rise.
+    """
     breaking = Windows(fault for fault in history.faults if fault.breaks_exclusion)
     ends = {
-        (event.who, event.lock, event.data["token"]): min(event.at, event.data["deadline"])
+        (event.who, event.lock, event.data["grant"]): min(event.at, event.data["deadline"])
         for event in history.notes
         if event.what == "share ends"
     }
+    latest: dict[tuple[str, int | None], Event] = {}
     valid: dict[str, list[tuple[float, Event]]] = defaultdict(list)
     for event in (each for each in history.notes if each.what == "share"):
-        new, until = event.data, ends.get((event.who, event.lock, event.data["token"]), 0.0)
+        new, until = event.data, ends.get((event.who, event.lock, event.data["grant"]), 0.0)
         if (
             len(new["slots"]) != max(0, new["permits"])
             or max(new["slots"], default=0) >= new["limit"]
@@ -208,12 +212,19 @@ def pools(history: History, bounds: Bounds) -> Found:
                 is_wrong = (
                     -1 in (old["permits"], new["permits"])
                     or set(old["slots"]) & set(new["slots"])
-                    or old["token"] == new["token"]
-                    or max(old["floor"], new["floor"]) > min(old["token"], new["token"])
+                    or (old["token"] == new["token"]) != (new["permits"] == 0)
                 )
                 if is_wrong and not breaking.meet(other.at - bounds.settle_seconds, event.at):
                     yield f"{event} beside {other}"
             valid[event.lock].append((until, event))
+            for slot in new["slots"] or [None]:
+                before = latest.get((event.lock, slot))
+                latest[event.lock, slot] = event
+                if before is None or breaking.meet(before.at - bounds.settle_seconds, event.at):
+                    continue
+                are_readers = before.data["permits"] == new["permits"] == 0
+                if new["token"] < before.data["token"] + (not are_readers):
+                    yield f"{event} has too low a token after {before}"
 
 
 def _batches(history: History) -> dict[str, list[Hold]]:

@@ -7,6 +7,7 @@ event loop, in a thread of its own.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -73,11 +74,12 @@ class Task:
         self._loop.call_soon_threadsafe(self._orders.put_nowait, (action, done))
         return done.result()
 
-    def say(self, action: Callable[[], Any]) -> Any:
-        """Let the task call a function that needs no awaiting, and return the result."""
+    def call(self, function: Callable[[], Any]) -> Any:
+        """Let the task call a function, and await the result if that is awaitable."""
 
         async def call() -> Any:
-            return action()
+            result = function()
+            return await result if inspect.isawaitable(result) else result
 
         return self.do(call)
 
@@ -145,19 +147,19 @@ class LockOfTask:
         self._task.do(lambda: self._lock.attach(secret))
 
     def ensure_held(self) -> None:
-        self._task.say(self._lock.ensure_held)
+        self._task.call(self._lock.ensure_held)
 
     def _is_owned(self) -> bool:
-        owned: bool = self._task.say(self._lock.owned)
+        owned: bool = self._task.call(self._lock.owned)
         return owned
 
     def _recursion_count(self) -> int:
-        depth: int = self._task.say(lambda: self._lock.depth)
+        depth: int = self._task.call(lambda: self._lock.depth)
         return depth
 
     def _owned(self) -> Any:
-        return self._task.say(self._lock._owned)
+        return self._task.call(self._lock._owned)
 
     @property
     def token(self) -> Any:
-        return self._task.say(lambda: self._lock.token)
+        return self._task.call(lambda: self._lock.token)

@@ -70,9 +70,9 @@ def tells_counts_of_a_hold_that_was_released(story: Story) -> None:
 def tells_pools(story: Story) -> None:
     for token in (1, 2):
         story.tell(
-            token, "a/0", "note", "share", token=token, floor=1, permits=1, slots=[0], limit=2
+            token, "a/0", "note", "share", token=token, grant=token, permits=1, slots=[0], limit=2
         )
-        story.tell(5, "a/0", "note", "share ends", token=token, deadline=9)
+        story.tell(5, "a/0", "note", "share ends", grant=token, deadline=9)
 
 
 def tells_batches(story: Story) -> None:

@@ -417,6 +417,7 @@ class Contender:
                 timeout,
                 partial(self.worker.recorder.write, self.who),
                 think,
+                self._task,
             )
             return
         lock = self.attached()

@@ -90,7 +90,8 @@ class EtcdBackend(Backend):
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         some = holds[:_RELEASES]
         if len(some) < _RELEASES or any(
-            ticket_of(each).unanswered or each.successor for each in some
+            ticket_of(each).unanswered or each.successor or len(ticket_of(each).marks) > 1
+            for each in some
         ):
             return super().release_some(holds, timeout_seconds)
         known = messages()
@@ -106,7 +107,7 @@ class EtcdBackend(Backend):
             answer = self.connections.call(RANGE, request, self.request_timeout_seconds)
             for kv in answer.kvs:
                 name = name_of(self._namespace, kv.key)
-                if name is not None and name != last and kv.lease:  # not the terms of a pool
+                if name is not None and name != last:
                     last = name
                     yield name
             if not answer.more:

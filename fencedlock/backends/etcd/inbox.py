@@ -537,14 +537,15 @@ class PoolQueue(LockQueue):
         if not (self.revision and self._ours):
             return None, None
         view, again_at = View(self._keys, self.kvs.values(), self.revision), None
-        for waiter, permits, _ in view.queue:
-            if waiter.owner in self._ours and view.terms is not None:
-                may_go, is_pending = self._turns.may_go(
-                    view, waiter.owner, permits, view.terms.limit
-                )
+        blocked_limit = -1
+        for place in view.places:
+            waiter = place.waiter
+            if waiter.owner in self._ours and waiter.limit > blocked_limit:
+                may_go, is_pending = self._turns.may_go(view, waiter)
                 again_at = now + GRACE_SECONDS / 4 if may_go or is_pending else again_at
-                if not (may_go or 0 < view.terms.limit < permits):  # it has to be refused
-                    break
+                if not may_go and place.kind == view.kind:  # another kind has to be refused
+                    blocked_limit = waiter.limit
+                    continue
                 if self._calls.get(waiter.owner, 0.0) <= now:
                     self._calls[waiter.owner] = now + 4 * GRACE_SECONDS
                     return waiter.owner, again_at

@@ -304,6 +304,7 @@ class EtcdTicket:
     __slots__ = (
         "asked_ms",
         "before",
+        "marks",
         "maybe_lease",
         "number",
         "permit",
@@ -324,6 +325,8 @@ class EtcdTicket:
         """Names the key of its place in the queue. 0 while it needs none."""
         self.permit: bytes = b""
         """The key of its hold, if it claims a share of a pool."""
+        self.marks: list[bytes] = []
+        """The keys that its grant of a pool writes, and that only a release deletes."""
         self.place: int = 0
         """The ``create_revision`` of its place in the queue. 0 without one."""
         self.revision: int = 0

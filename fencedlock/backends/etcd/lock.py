@@ -56,7 +56,7 @@ from fencedlock.core.backend import (
     Waiting,
 )
 from fencedlock.core.claims import KEPT, Claim, Hold
-from fencedlock.core.pools import KINDS, WRITE, refusal
+from fencedlock.core.pools import refusal
 from fencedlock.errors import BackendUnavailableError
 from fencedlock.runtime.interrupts import make_mutex
 
@@ -92,10 +92,10 @@ class EtcdLock:
         "asking",
         "changing",
         "cluster",
-        "idle",
         "keys",
         "last_grant",
         "name",
+        "was_alone",
     )
 
     def __init__(self, cluster: EtcdBackend, name: str, keys: LockKeys) -> None:
@@ -110,8 +110,8 @@ class EtcdLock:
         """The revision of the last grant to a claim of this client."""
         self.asking: Any = make_mutex()
         """Held while a claim asks for a share of a pool of this name."""
-        self.idle: pool.View | None = None
-        """What a pool of this name is like without holders, if it had no others of late."""
+        self.was_alone: bool = False
+        """True if the last grant of a pool of this name met no other holder or waiter."""
         self.cluster: EtcdBackend = cluster
         self._transactions = LockTransactions.of(keys)
 
@@ -148,6 +148,8 @@ class EtcdLock:
         pass_over = bool(ticket.place) and cluster.inbox.may_pass_over(self.keys, claim.id)
         request = self._acquire_request(claim, ticket, shared_id, join=join, pass_over=pass_over)
         answer = self._ask_for(claim, request, give_up_at)
+        if not answer.succeeded:
+            self._raise_if_pool(claim, answer)
         if not (answer.succeeded or join or claim.patient):
             answer = self._try_again_if_free(claim, ticket, shared_id, answer)
         if answer.succeeded:
@@ -161,8 +163,6 @@ class EtcdLock:
                 claim, ticket, state.holder.create_revision, state.floors, abandoned=abandoned
             )
         claim.rival = "" if state.holder is None else claim_of_holder(state.holder.value)
-        if claim.rival in KINDS:
-            raise refusal(self.name, None, claim.rival, 0)
         if not join:
             return Busy(claim.rival)
         line, joined = answer.responses[1].response_range, answer.responses[2].response_txn
@@ -193,6 +193,16 @@ class EtcdLock:
             # No event tells whose turn it is, so this claim looks as a single try does.
             answer = self._try_again_if_free(claim, ticket, shared_id, answer)
         return self._granted_or_waiting(answer, claim, ticket)
+
+    def _raise_if_pool(self, claim: Claim, answer: Any) -> None:
+        """Raise ConfigurationError if a failed transaction has found the name in use as a pool."""
+        kvs = list(answer.responses[0].response_range.kvs)
+        has_joined = len(answer.responses) > 1
+        if has_joined:
+            kvs += answer.responses[1].response_range.kvs[:1]
+        kind = pool.View(self.keys, kvs, answer.header.revision).kind
+        if kind not in (None, "lock"):
+            raise refusal(self.name, claim.demand, kind)
 
     def _granted_or_waiting(self, answer: Any, claim: Claim, ticket: EtcdTicket) -> ClaimAnswer:
         if answer.succeeded:
@@ -354,9 +364,10 @@ class EtcdLock:
         """
         known, ticket, (operation, depth, _) = messages(), ticket_of(hold), hold.tell()
         key, value = self._key(ticket), _value_of(hold, operation, hold.claim_id, depth)
+        returned = ticket.marks[hold.permits :] if hold.returned else []
         request = known.TxnRequest(
             compare=self._may_write(ticket, value),
-            success=[put(key, value, lease.id)],
+            success=[put(key, value, lease.id), *pool.unmark(hold.claim, returned)],
             failure=[get(key)],
         )
         answer = self.cluster.connections.call(TXN, request, timeout_seconds)
@@ -389,7 +400,9 @@ class EtcdLock:
         if ticket.permit:
             request.compare[0].key = ticket.permit
             request.success[0].CopyFrom(delete(ticket.permit))
-            request.success.extend([delete(self.keys.grant)] * (hold.permits == WRITE))
+            request.success.extend(pool.unmark(hold.claim, ticket.marks))
+            if ticket.marks:
+                request.failure[0].CopyFrom(get(ticket.marks[0]))
         return request
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
@@ -510,7 +523,12 @@ class EtcdLock:
         clean = known.TxnRequest(
             # A mark that was there before the grant is that of an earlier hold, and stays.
             compare=[known.Compare(result=EQUAL, target=VERSION, key=keys.grant, version=1)],
-            success=[delete(keys.grant)] * (claim.demand is None or claim.demand.permits == WRITE),
+            success=[delete(keys.grant)],
+        )
+        unmark = (
+            pool.unmark(claim, ticket.marks, is_unused=True)
+            if ticket.permit
+            else [known.RequestOp(request_txn=clean)]
         )
         compare = [
             known.Compare(result=GREATER, target=VALUE, key=self._key(ticket), value=first),
@@ -521,7 +539,7 @@ class EtcdLock:
             forget = [*leave, *marks]
             return known.TxnRequest(
                 compare=compare,
-                success=[delete(self._key(ticket)), known.RequestOp(request_txn=clean), *forget],
+                success=[delete(self._key(ticket)), *unmark, *forget],
                 failure=forget,
             )
 
@@ -590,9 +608,10 @@ class EtcdLock:
 
         answer, leases = self.cluster.connections.read_with_leases(look, leases_of, timeout_seconds)
         left = {lease_id: max(0.0, lease.TTL) for lease_id, lease in leases.items()}
-        state = LockState(answer.kvs, keys)
-        if state.holder is not None and claim_of_holder(state.holder.value) in KINDS:
-            return pool.View(keys, answer.kvs, answer.header.revision, left).info(self.name)
+        view = pool.View(keys, answer.kvs, answer.header.revision, left)
+        if view.kind not in (None, "lock"):
+            return view.info(self.name)
+        state = view.state
         line = [kv for kv in answer.kvs if is_place(kv)]
         waiters = tuple(Waiter(*read_place(kv.value), left[kv.lease]) for kv in line)
         if state.holder is None:
@@ -620,7 +639,7 @@ class EtcdLock:
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
         give_up_at = now_seconds() + timeout_seconds
-        key, revision = self.key_of(token, timeout_seconds)
+        key, revision = self.holders(timeout_seconds).key_of(token)
         return self._delete_made_at(revision, key, give_up_at - now_seconds())
 
     def _delete_made_at(self, revision: int, key: bytes, timeout_seconds: float) -> bool:
@@ -648,23 +667,11 @@ class EtcdLock:
             if call(TXN, request, give_up_at - now_seconds()).succeeded:
                 return
 
-    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:
-        pool.set_limit(self, claim, adds, now_seconds() + timeout_seconds)
-
-    def key_of(self, token: int, timeout_seconds: float) -> tuple[bytes, int]:
-        """Return the key of the hold with this token, and its ``create_revision``.
-
-        If there is no such hold, the revision is 1, at which no key is made.
-        """
-        keys = self.keys
-        look = messages().RangeRequest(key=keys.floor, range_end=keys.queue)
-        kvs = self.cluster.connections.call(RANGE, look, timeout_seconds).kvs
-        revision = LockState(kvs, keys).floors.revision_of(token)
-        for kv in kvs:
-            is_lock = kv.key == keys.holder and claim_of_holder(kv.value) not in KINDS
-            if kv.create_revision == revision and (is_lock or kv.key > keys.permits):
-                return kv.key, revision
-        return keys.holder, 1
+    def holders(self, timeout_seconds: float) -> pool.View:
+        """Read the holder of the lock, or the holders of the pool, without the queue."""
+        look = messages().RangeRequest(key=self.keys.floor, range_end=self.keys.queue)
+        answer = self.cluster.connections.call(RANGE, look, timeout_seconds)
+        return pool.View(self.keys, answer.kvs, answer.header.revision)
 
 
 def _value_of(hold: Hold, operation: int, owner: str, depth: int) -> bytes:

@@ -73,6 +73,10 @@ class LockKeys:
         """
         return self.queue + f"{claim_id.partition('/')[0]}/{number}".encode()
 
+    def mark_of(self, slot: int) -> bytes:
+        """Return the key that is to a slot of a semaphore what :attr:`grant` is to a lock."""
+        return b"%b/%d" % (self.grant, slot)
+
     def tombstone_of(self, claim_id: str) -> bytes:
         """Return the key of the tombstone of a claim."""
         return self.withdrawn + claim_id.encode()
@@ -385,7 +389,8 @@ class LockTransactions(NamedTuple):
     attempt: bytes
     """Takes the lock if it is free and no other claim is before this one.
 
-    In any case, operation 0 reads the grant, the floor and the holder.
+    In any case, operation 0 reads the grant, the floor and the holder. After a failure it also
+    reads the holders of a pool of this name.
     """
     queue: bytes
     """Does the same. If it can't take the lock, it takes a place in the queue.
@@ -407,9 +412,10 @@ class LockTransactions(NamedTuple):
                 created_at(0, keys.holder),
                 missing,
                 created_at(0, keys.queue, keys.queue_end),
+                created_at(0, keys.permits, after(keys.permits)),
             ],
             success=[look, put(keys.holder), put(keys.grant)],
-            failure=[look],
+            failure=[get(keys.floor, keys.queue)],
         )
         # Of each pair, the first one is for the place, and the second one for the tombstone.
         join = known.TxnRequest(compare=[missing] * 2, success=[put(b"")], failure=[get(b"")] * 2)

@@ -1,26 +1,32 @@
 """A pool on etcd: a claim reads who holds and who waits, and takes its share if that is still so.
 
-Each holder has a key under ``permits/``, whose ``create_revision`` is its token. Places, leases and
-tombstones are those of a lock. The key ``holder`` has the terms of the pool, so no lock of the same
-name is granted. It has no lease, because a holder may outlast any.
+Each holder has a key under ``permits/``, whose ``create_revision`` is the number of its grant.
+Places, leases and tombstones are those of a lock. A lock is granted only while there is no such
+key, and a share only while there is no key ``holder``. The last release leaves no key behind.
 """
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterable, Mapping
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fencedlock.backends.etcd.connections import RANGE, TXN, LeaseGoneError, alone
-from fencedlock.backends.etcd.leases import TOMBSTONE_SECONDS, ticket_of
+from fencedlock.backends.etcd.connections import RANGE, alone
+from fencedlock.backends.etcd.leases import MARK_SECONDS, ticket_of
 from fencedlock.backends.etcd.messages import (
     CREATE,
+    EQUAL,
     LESS,
+    VALUE,
+    VERSION,
     LockKeys,
     LockState,
     after,
+    claim_of_holder,
     created_at,
+    delete,
     get,
     holder_value,
     messages,
@@ -34,15 +40,17 @@ from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Busy, ClaimAnswer, Gone, Grant, Holder, LockInfo, Waiter
 from fencedlock.core.claims import Claim
 from fencedlock.core.pools import (
-    KINDS,
     READ,
     WRITE,
+    Demand,
     Share,
-    Terms,
     fits,
+    free_slots,
     info_of,
-    reads_own,
-    share_of,
+    is_sponsored,
+    kind_of,
+    may_overtake,
+    refusal,
 )
 
 if TYPE_CHECKING:
@@ -65,49 +73,94 @@ keeps it from getting its slots.
 
 MAX_GRACES = 8
 
+_GROUP = 32
+"""How many operations go into one nested transaction. etcd allows 128 on all levels together."""
+
+_DEMAND = re.compile(r"(-?\d+,\d+,\S*) (.*)")
+
+
+class Place(NamedTuple):
+    """A claim in the queue."""
+
+    waiter: Waiter
+    kind: str
+    arrival: int
+    """The number that a grant would have had when the claim arrived."""
+    version: int
+    """How often the claim has written its place."""
+
 
 class View:
-    """The keys of a pool at one revision. ``left`` maps leases to their remaining seconds."""
+    """The keys of a name at one revision. ``left`` maps leases to their remaining seconds."""
 
     def __init__(
         self, keys: LockKeys, kvs: Iterable[Any], revision: int, left: Mapping[int, float] = {}
     ) -> None:
+        self._keys = keys
         self.kvs: dict[bytes, Any] = {kv.key: kv for kv in kvs}
         self.revision: int = revision
         self.state: LockState = LockState(self.kvs.values(), keys)
         self.holders: list[Holder] = []
-        self.queue: list[tuple[Waiter, int, int]] = []
-        """The waiters, with their permits and how often they have written their places."""
-        self.terms: Terms | None = None
-        if self.state.holder is not None:
-            found = read_holder(self.state.holder.value)
-            self.terms = Terms("lock", 0, frozenset())
-            if found.owner not in KINDS:
-                return
-            self.terms = Terms(found.owner, found.depth, frozenset(map(int, found.holder.split())))
+        """The holders of a pool, the oldest first."""
+        self.places: list[Place] = []
         for kv in sorted(self.kvs.values(), key=lambda kv: kv.create_revision):
-            seconds = left.get(kv.lease, 0.0)
             if kv.key.startswith(keys.permits):
-                _, owner, permits, text, since_ms = read_holder(kv.value)
-                share, _, who = text.partition(" ")
-                token = self.state.floors.token_of(kv.create_revision)
-                slots = Share.read(share).slots[:permits]
-                self.holders += [
-                    Holder(owner, who, token, seconds, since_ms / 1000, permits, slots)
-                ]
+                self.holders.append(self._holder(kv, left.get(kv.lease, 0.0)))
             elif kv.key.startswith(keys.queue):
-                owner, text = read_place(kv.value)
-                number, blank, who = text.partition(" ")
-                if blank:
-                    self.queue.append((Waiter(owner, who, seconds), int(number), kv.version))
-                elif self.terms is None:
-                    self.terms = Terms("lock", 0, frozenset())
+                self.places.append(self._place(kv, left.get(kv.lease, 0.0)))
+        self.kind: str | None = self._kind()
+        """The kind of the holders, or else of the first waiter. None if the name is idle."""
+
+    def _holder(self, kv: Any, remaining: float) -> Holder:
+        found = read_holder(kv.value)
+        share, _, who = found.holder.partition(" ")
+        return Share.read(share).holder(
+            found.owner,
+            who,
+            grant=self.state.floors.token_of(kv.create_revision),
+            permits=found.depth,
+            remaining=remaining,
+            since=found.since_ms / 1000,
+        )
+
+    def _place(self, kv: Any, remaining: float) -> Place:
+        waiter, kind = _read_waiter(kv.value, remaining)
+        return Place(waiter, kind, self.state.floors.token_of(kv.create_revision), kv.version)
+
+    def _kind(self) -> str | None:
+        if self.state.holder is not None:
+            return "lock"
+        if self.holders:
+            return kind_of(self.holders[0].permits)
+        return self.places[0].kind if self.places else None
+
+    def key_of(self, grant: int) -> tuple[bytes, int]:
+        """Return the key that the grant with this number has made, and its ``create_revision``.
+
+        If there is no such hold, the revision is 1, at which no key is made.
+        """
+        revision = self.state.floors.revision_of(grant)
+        for key, kv in self.kvs.items():
+            is_hold = key == self._keys.holder or key.startswith(self._keys.permits)
+            if is_hold and kv.create_revision == revision:
+                return key, revision
+        return self._keys.holder, 1
 
     def info(self, name: str) -> LockInfo:
-        """Return the state for users."""
-        assert self.terms is not None
-        waiters = [waiter for waiter, *_ in self.queue]
-        return info_of(name, self.terms.kind, self.terms.limit, self.holders, waiters)
+        """Return the state of a pool for users."""
+        waiters = [place.waiter for place in self.places if place.kind == self.kind]
+        return info_of(name, self.holders, waiters)
+
+
+@lru_cache(4096)  # each event makes a new view of a queue that has hardly changed
+def _read_waiter(value: bytes, remaining: float) -> tuple[Waiter, str]:
+    """Return the waiter whose place has this value, and its kind."""
+    owner, text = read_place(value)
+    parts = _DEMAND.fullmatch(text)
+    if parts is None:
+        return Waiter(owner, text, remaining), "lock"
+    demand = Demand.read(parts[1])
+    return demand.waiter(owner, parts[2], remaining), demand.kind
 
 
 class Turns:
@@ -116,23 +169,32 @@ class Turns:
     def __init__(self) -> None:
         self._since: dict[tuple[str, int], float] = {}
 
-    def may_go(self, view: View, claim_id: str, permits: int, limit: int) -> tuple[bool, bool]:
+    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:
         """Return whether there is room for a claim and all before it, and whether time may help."""
-        now, beside, is_pending = now_seconds(), [each.permits for each in view.holders], False
-        for waiter, wanted, version in view.queue:
-            if waiter.owner == claim_id:
+        now = now_seconds()
+        held = [each.permits for each in view.holders]
+        is_pending = False
+        for waiter, kind, arrival, version in view.places:
+            if waiter.owner == claim.owner:
                 break
             age = now - self._since.get((waiter.owner, version), -SUSPICION_SECONDS)
-            if GRACE_SECONDS * min(version, MAX_GRACES) <= age < SUSPICION_SECONDS:
+            is_suspect = GRACE_SECONDS * min(version, MAX_GRACES) <= age < SUSPICION_SECONDS
+            if is_suspect or kind != view.kind:
                 continue
-            if not fits(wanted, beside, limit):
+            if not fits(waiter.permits, held, waiter.limit):
+                older = [each.permits for each in view.holders if each.grant < arrival]
+                if may_overtake(waiter, older, claim.limit):
+                    continue
                 return False, is_pending
             if age >= SUSPICION_SECONDS:
                 self._note((waiter.owner, version), now)
-            elif age >= DEFER_SECONDS and wanted != READ:
+            elif age >= DEFER_SECONDS and (waiter.permits != READ or version > 1):
                 return False, True
-            beside, is_pending = [*beside, wanted], True
-        return fits(permits, beside, limit), is_pending
+            if waiter.limit < claim.limit:  # our grant could take away the room that it has
+                return False, True
+            held.append(waiter.permits)
+            is_pending = True
+        return fits(claim.permits, held, claim.limit), is_pending
 
     def _note(self, place: tuple[str, int], now: float) -> None:
         self._since[place] = now
@@ -143,12 +205,9 @@ class Turns:
 
 def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> ClaimAnswer | None:
     """Ask for a share of the pool. Return None if the claim waits."""
-    ticket = lock._ticket_with_lease(claim, give_up_at)
-    ticket.number = ticket.number or lock.cluster.places.take()
-    place = lock.keys.place_of(claim.id, ticket.number)
-    ticket.permit = lock.keys.permits + place.removeprefix(lock.keys.queue)
+    lock._ticket_with_lease(claim, give_up_at)
     patience_until = min((now_seconds() + give_up_at) / 2, now_seconds() + 2 * GRACE_SECONDS)
-    ask = partial(_ask, lock, claim, place, join, give_up_at)
+    ask = partial(_ask, lock, claim, join, give_up_at)
     while True:
         # The claims of one client would only spoil each other's compares.
         answer = alone(lock.asking, give_up_at - now_seconds(), "an earlier question", ask)
@@ -157,106 +216,168 @@ def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> C
         if answer is not None or join:
             return answer
         if claim.patient or now_seconds() >= patience_until:
-            return Busy()
+            return Busy(claim.rival)
         time.sleep(GRACE_SECONDS / 10)  # those before a try take their shares, or are dead
 
 
-def _ask(
-    lock: EtcdLock, claim: Claim, place: bytes, join: bool, give_up_at: float
-) -> ClaimAnswer | None:
+def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAnswer | None:
     """Take a share or a place. Return None if there is a place, or if a try should look again."""
     assert claim.demand is not None
-    keys, ticket, permits, has_failed = lock.keys, ticket_of(claim), claim.demand.permits, False
+    keys = lock.keys
+    ticket = ticket_of(claim)
+    has_failed = False
     was_called = now_seconds() < claim.recheck_at
     # The first guess is that the pool is idle. If that is wrong, the answer has the truth.
-    view = lock.idle if lock.idle and not ticket.place else read(lock, give_up_at)
-    while ticket.permit not in view.kvs:
-        terms, placed = view.terms or Terms.first(claim.demand), view.kvs.get(place)
-        may_go, is_pending = lock.cluster.inbox.turns.may_go(view, claim.id, permits, terms.limit)
-        if not view.revision and not (may_go and terms == Terms.first(claim.demand)):
-            view = read(lock, give_up_at)
-            continue
-        terms.check(lock.name, claim.demand)
+    view = View(keys, [], 0) if lock.was_alone and not ticket.place else read(lock, give_up_at)
+    while True:
+        place = _choose_keys(lock, claim, view)
+        if ticket.permit in view.kvs:
+            return _grant_of(lock, claim, view, give_up_at)
+        _meet_holders(lock, claim, view)
+        placed = view.kvs.get(place)
+        waiter = claim.demand.waiter(claim.id, claim.owner.holder, 0.0)
+        value = place_value(claim.id, f"{claim.demand} {waiter.holder}")
+        is_placed = placed is not None and (placed.lease, placed.value) == (ticket.lease.id, value)
+        may_go, is_pending = lock.cluster.inbox.turns.may_go(view, waiter)
         needs_place = has_failed and claim.patient  # so that others defer to it, and for longer
-        if (may_go and not needs_place) or reads_own(claim.id, permits, view.holders):
-            compare, writes = _taking(lock, claim, view)
+        if is_sponsored(claim.demand, view.holders):
+            compare, writes = _taking(lock, claim, waiter, view, give_up_at)
+        elif may_go and not needs_place:
+            compare, writes = _taking(lock, claim, waiter, view, give_up_at)
             compare += [_nothing_new(keys.queue, view)] * (placed is None)
             has_failed = was_called = view.revision > 0
         elif not join:
-            return None if is_pending else Busy()
-        elif placed is not None and placed.lease == ticket.lease.id and not was_called:
-            ticket.place, ticket.since = placed.create_revision, now_seconds()
+            return None if is_pending else Busy(claim.rival)
+        elif is_placed and not was_called:
+            ticket.place = view.kvs[place].create_revision
+            ticket.since = now_seconds()
             return None
         else:  # a claim that has missed its turn writes its place again, to show that it lives
-            value = place_value(claim.id, f"{permits} {claim.owner.holder}")
-            compare, writes = [created_at(0, ticket.permit)], [put(place, value, ticket.lease.id)]
+            compare = []
+            writes = [put(place, value, ticket.lease.id)]
             has_failed = was_called = False
         tombstone = keys.tombstone_of(claim.id)
-        compare += [_same(keys.holder, view), created_at(0, tombstone)]
-        writes += [_put_terms(keys, terms)] * (view.terms is None)
+        compare += [created_at(0, key) for key in (keys.holder, ticket.permit, tombstone)]
+        compare.append(_same(place, view))
         looks = [get(tombstone), get(keys.floor, keys.queue_end)]
         request = messages().TxnRequest(compare=compare, success=writes + looks, failure=looks)
         answer = lock._ask_for(claim, request, give_up_at)
         if answer.responses[-2].response_range.kvs:
             return Gone()
         view = View(keys, answer.responses[-1].response_range.kvs, answer.header.revision)
-    return _grant_of(lock, claim, view, give_up_at)
 
 
-def _taking(lock: EtcdLock, claim: Claim, view: View) -> tuple[list[Any], list[Any]]:
-    """Return the conditions and the writes of a grant."""
+def _choose_keys(lock: EtcdLock, claim: Claim, view: View) -> bytes:
+    """Give the claim keys that no other claim has, and return the key of its place.
+
+    Processes that were restored from one snapshot choose the same keys. Only the whole id of the
+    claim, which is in the value, tells whose a key is.
+    """
+    keys = lock.keys
+    ticket = ticket_of(claim)
+    while True:
+        ticket.number = ticket.number or lock.cluster.places.take()
+        place = keys.place_of(claim.id, ticket.number)
+        ticket.permit = keys.permits + place.removeprefix(keys.queue)
+        placed = view.kvs.get(place)
+        held = view.kvs.get(ticket.permit)
+        is_place_ours = placed is None or read_place(placed.value)[0] == claim.id
+        if is_place_ours and (held is None or claim_of_holder(held.value) == claim.id):
+            return place
+        ticket.number = 0
+
+
+def _meet_holders(lock: EtcdLock, claim: Claim, view: View) -> None:
+    """Tell the claim who holds. Raises ConfigurationError if the name has another kind."""
     assert claim.demand is not None
-    keys, ticket, permits = lock.keys, ticket_of(claim), claim.demand.permits
+    if view.kind is not None and view.kind != claim.demand.kind:
+        raise refusal(lock.name, claim.demand, view.kind)
+    claim.rival = ",".join(sorted({each.owner.partition("/")[0] for each in view.holders}))
+    if view.holders:
+        claim.saw_limit(view.holders[-1].limit)
+
+
+def _taking(
+    lock: EtcdLock, claim: Claim, waiter: Waiter, view: View, give_up_at: float
+) -> tuple[list[Any], list[Any]]:
+    """Return the conditions and the writes of a grant."""
+    keys = lock.keys
+    ticket = ticket_of(claim)
+    reader = _reader_to_join(claim, view)
+    if reader is None:
+        compare = [_nothing_new(keys.permits, view)]
+    else:  # while that reader holds, no writer has come, and other readers do not matter
+        key, revision = view.key_of(reader.grant)
+        compare = [created_at(revision, key), _same(keys.floor, view)]
+    joined = 0 if reader is None else reader.token
+    share = Share(joined, waiter.limit, free_slots(waiter.permits, view.holders))
     ticket.asked_ms = time.time_ns() // 1_000_000
-    who = f"{share_of(permits, view.holders)} {claim.owner.holder}"
-    value = holder_value(0, claim.id, permits, who, ticket.asked_ms)
+    ticket.marks = _marks(keys, waiter.permits, share)
+    value = holder_value(0, claim.id, waiter.permits, f"{share} {waiter.holder}", ticket.asked_ms)
     writes = [put(ticket.permit, value, ticket.lease.id), *lock._leave(claim, ticket.number)]
-    if permits == WRITE:  # the mark stays until a writer releases
-        writes.append(put(keys.grant))
-    if permits == READ:  # other readers do not matter
-        return [_same(keys.grant, view), created_at(0, ticket.permit)], writes
-    return [_nothing_new(keys.permits, view)], writes
+    if ticket.marks:
+        lease_id = lock.cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
+        writes += _grouped([put(mark, claim.id.encode(), lease_id) for mark in ticket.marks])
+    return compare, writes
+
+
+def _reader_to_join(claim: Claim, view: View) -> Holder | None:
+    """Return a reader whose token the claim shares, and which is likely to stay for a moment."""
+    assert claim.demand is not None
+    floors = view.state.floors
+    floor = floors.token_of(floors.since)
+    readers = [each for each in view.holders if each.permits == READ and each.token > floor]
+    sponsors = [each for each in readers if each.owner == claim.demand.sponsor]
+    return (sponsors or readers)[-1] if readers else None
 
 
 def _grant_of(lock: EtcdLock, claim: Claim, view: View, give_up_at: float) -> Grant:
     """Return the grant of a claim whose key exists."""
-    ticket, floors = ticket_of(claim), view.state.floors
+    ticket = ticket_of(claim)
+    floors = view.state.floors
     ours = view.kvs[ticket.permit]
     lock._tie(ours, ticket.lease, give_up_at)
-    slots = Share.read(read_holder(ours.value).holder.partition(" ")[0]).slots
-    # Not the floor that it has written: holders may have come and gone since it read.
-    claim.shares = {floors.token_of(ours.create_revision): Share(view.holders[0].token, slots)}
-    is_alone = len(view.holders) == 1 and not view.queue
-    lock.idle = View(lock.keys, [view.state.holder], 0) if is_alone else None
-    writers = [each.permits for each in view.holders].count(WRITE)
-    abandoned = getattr(view.state.grant, "version", 0) > writers
+    found = read_holder(ours.value)
+    share = Share.read(found.holder.partition(" ")[0])
+    claim.allot(floors.token_of(ours.create_revision), share)
+    ticket.marks = _marks(lock.keys, found.depth, share)
+    lock.was_alone = len(view.holders) == 1 and not view.places
+    if share.slots:
+        abandoned = any(getattr(view.kvs.get(mark), "version", 0) > 1 for mark in ticket.marks)
+    else:
+        writers = [each.permits for each in view.holders].count(WRITE)
+        abandoned = getattr(view.state.grant, "version", 0) > writers
     return lock._granted(claim, ticket, ours.create_revision, floors, abandoned=abandoned)
 
 
-def set_limit(lock: EtcdLock, claim: Claim, adds: bool, give_up_at: float) -> None:
-    """Change the limit once, also if an answer is lost: the change leaves a tombstone."""
-    assert claim.demand is not None
-    keys, leases, done = lock.keys, lock.cluster.leases, lock.keys.tombstone_of(claim.id)
-    while True:
-        view, left = read(lock, give_up_at), give_up_at - now_seconds()
-        terms = (view.terms or Terms.first(claim.demand)).changed(
-            lock.name, claim.demand, adds=adds
-        )
-        request = messages().TxnRequest(
-            compare=[_same(keys.holder, view)],
-            success=[
-                _put_terms(keys, terms),
-                put(done, b"", leases.shared_id(TOMBSTONE_SECONDS, left)),
-            ],
-            failure=[get(done)],
-        )
-        try:
-            answer = lock.cluster.connections.call(TXN, request, left)
-        except LeaseGoneError:
-            leases.forget_shared()
-            continue
-        if answer.succeeded or answer.responses[0].response_range.kvs:
-            return
+def _marks(keys: LockKeys, permits: int, share: Share) -> list[bytes]:
+    """Return the keys by which the next holder learns that this hold was not released."""
+    return [keys.grant] if permits == WRITE else [keys.mark_of(slot) for slot in share.slots]
+
+
+def unmark(claim: Claim, marks: list[bytes], *, is_unused: bool = False) -> list[Any]:
+    """Return the operations that delete these marks, unless another claim has written them since.
+
+    A grant that ``is_unused`` has repaired nothing, so the marks of earlier holds stay.
+    """
+    known = messages()
+    operations = []
+    for mark in marks:
+        compare = [known.Compare(result=EQUAL, target=VALUE, key=mark, value=claim.id.encode())]
+        if is_unused:
+            compare.append(known.Compare(result=EQUAL, target=VERSION, key=mark, version=1))
+        request = known.TxnRequest(compare=compare, success=[delete(mark)])
+        operations.append(known.RequestOp(request_txn=request))
+    return _grouped(operations)
+
+
+def _grouped(operations: list[Any]) -> list[Any]:
+    """Return the operations, in nested transactions if one transaction can't have so many."""
+    if len(operations) <= _GROUP:
+        return operations
+    known = messages()
+    groups = [operations[first : first + _GROUP] for first in range(0, len(operations), _GROUP)]
+    return [known.RequestOp(request_txn=known.TxnRequest(success=group)) for group in groups]
 
 
 def read(lock: EtcdLock, give_up_at: float) -> View:
@@ -278,8 +399,3 @@ def _nothing_new(prefix: bytes, view: View) -> Any:
         range_end=after(prefix),
         create_revision=view.revision + 1,
     )
-
-
-def _put_terms(keys: LockKeys, terms: Terms) -> Any:
-    values = " ".join(map(str, sorted(terms.values)))
-    return put(keys.holder, holder_value(0, terms.kind, terms.limit, values, 0))

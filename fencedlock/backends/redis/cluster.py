@@ -320,9 +320,6 @@ class ClusterLock:
     def force_release(self, token: int, timeout_seconds: float) -> bool:
         return self._ask(lambda lock, left: lock.force_release(token, left), timeout_seconds)
 
-    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:
-        self._ask(lambda lock, left: lock.set_limit(claim, adds, left), timeout_seconds)
-
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         self._ask(lambda lock, left: lock.raise_floor(token, left), timeout_seconds)
 

@@ -25,7 +25,7 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 
 _CHUNK_BYTES = 4096
 _MAX_UNREAD_BYTES = 65536
-_SHARE = re.compile(rb"\d{1,16}(,\d{1,10})*")
+_SHARE = re.compile(rb"\d{1,16}(,\d{1,10})+")
 _MESSAGE = re.compile(rb"\*3\r\n\$7\r\nmessage\r\n\$\d+\r\n[^\r]*\r\n\$\d+\r\n([^\r]*)\r\n")
 """Matches a whole message, and captures its content. redis-py's reader costs more than the rest of
 a hand-off.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import Any
 
 from fencedlock.backends.redis.connections import ConfirmedConnections, Connections, left_of
@@ -21,7 +22,6 @@ from fencedlock.core.backend import (
     Busy,
     ClaimAnswer,
     Gone,
-    Holder,
     LockInfo,
     NotOurs,
     ReleaseAnswer,
@@ -32,7 +32,7 @@ from fencedlock.core.backend import (
 )
 from fencedlock.core.checks import MAX_TTL_SECONDS
 from fencedlock.core.claims import COUNTED_SHARE, Claim, Hold
-from fencedlock.core.pools import Share, info_of, refusal
+from fencedlock.core.pools import Demand, Share, info_of, refusal
 from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
@@ -129,7 +129,8 @@ class RedisLock:
         not_after = str(not_after_us)
         holder, head = claim.owner.holder, self._scripts.acquire.head
         if claim.demand is not None:
-            holder, head = _with_demand(claim), self._scripts.pool.acquire.head
+            holder = f"{claim.demand} {holder}"
+            head = self._scripts.pool.acquire.head
         arguments = server.acquire_arguments[holder, claim.lease_seconds, mode, claim.fair]
         if mode != "try":
             ticket: RedisTicket = claim.ticket
@@ -223,33 +224,28 @@ class RedisLock:
         packed = self._scripts.raise_floor.pack(self._keys, str(token))
         self._server.call(packed, timeout_seconds, attempts=2)
 
-    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:
-        server, script, how = self._server, self._scripts.pool.set_limit, "add" if adds else "set"
-        holder = server.holder_text(_with_demand(claim), 0)
-        for _ in range(MAX_LATE):
-            asked_at = now_seconds()
-            not_after = str(server.server_us(asked_at + timeout_seconds))
-            packed = script.pack(self._keys, claim.id, how, not_after, holder, server.channels)
-            if server.read_claim_answer(claim, server.call(packed, timeout_seconds)[0], asked_at):
-                return
-        raise clock_jumps()
-
     def _inspect_pool(self, timeout_seconds: float) -> LockInfo:
         packed = self._scripts.pool.inspect.pack(self._keys)
-        kind, limit, holds, line = self._server.connections.ask(packed, timeout_seconds)
+        reply = self._server.connections.ask(packed, timeout_seconds)
+        if not reply:  # the name has become that of a lock meanwhile
+            return self.inspect(timeout_seconds)
+        issued, holds, line = reply
         holders = [
-            Holder(
+            Share.read(share.decode()).holder(
                 owner.decode(),
                 who.decode(),
-                int(token),
-                left_us / 1e6,
-                since_us / 1e6,
-                int(permits),
-                Share.read(share.decode()).slots,
+                grant=int(grant),
+                permits=int(permits),
+                remaining=left_us / 1e6,
+                since=since_us / 1e6,
             )
-            for owner, who, token, permits, share, left_us, since_us in holds
+            for owner, who, grant, permits, share, left_us, since_us in holds
         ]
-        return info_of(self.name, kind.decode(), limit, holders, _waiters(line, 2))
+        waiters = []
+        for waiter in _waiters(line):
+            demand, _, who = waiter.holder.partition(" ")
+            waiters.append(Demand.read(demand).waiter(waiter.owner, who, waiter.remaining))
+        return replace(info_of(self.name, holders, waiters), issued=int(issued) or None)
 
     def lift(self, claim: Claim, token: int, wanted: int, timeout_seconds: float) -> bool:
         """Give a hold another token. Return False if the claim has no hold with this one."""
@@ -274,7 +270,7 @@ class RedisLock:
                 count=int(count),
                 remaining=remaining_ms / 1000,
                 issued=int(issued) if issued else None,
-                waiters=_waiters(line, 1),
+                waiters=_waiters(line),
                 # A token is the server's time of its grant in µs, plus ahead_us.
                 held_since=(int(token) - int(ahead_us)) / 1e6 if token else None,
             )
@@ -300,17 +296,11 @@ def mode_of(claim: Claim, join: bool) -> str:
     return ticket.joins if claim.issued is None else "beat"
 
 
-def _with_demand(claim: Claim) -> str:
-    assert claim.demand is not None
-    kind, value, permits = claim.demand
-    return f"{kind},{value},{permits} {claim.owner.holder}"
-
-
-def _waiters(line: list[Any], words: int) -> tuple[Waiter, ...]:
-    """Return the waiters that a script lists, whose holders have so many words before the host."""
+def _waiters(line: list[Any]) -> tuple[Waiter, ...]:
+    """Return the waiters that a script lists."""
     return tuple(
         [
-            Waiter(claim.decode(), text.decode().split(" ", words)[-1], left_ms / 1000)
+            Waiter(claim.decode(), _host_and_thread(text), left_ms / 1000)
             for claim, left_ms, text in zip(line[::3], line[1::3], line[2::3], strict=True)
         ]
     )
@@ -577,7 +567,7 @@ class RedisServer(ServerTime):
         error.__cause__ = reply
         return error
 
-    def read_claim_answer(  # noqa: C901 - one branch for each answer
+    def read_claim_answer(  # noqa: C901, PLR0912 - one branch for each answer
         self, claim: Claim, reply: bytes, asked_at: float
     ) -> ClaimAnswer | None:
         """Read the answer of acquire.lua to a question. Return None if the packet was late.
@@ -595,11 +585,13 @@ class RedisServer(ServerTime):
                 return token, asked_at + claim.lease_seconds * COUNTED_SHARE, False, False
             words = reply.split()
             kind = words[0]
+            if claim.demand is not None and kind in (b"+granted", b"+waiting", b"+busy"):
+                claim.saw_limit(int(words.pop()))
             if kind == b"+granted":
                 now_us, token, lease_ms = int(words[1]), int(words[2]), int(words[3])
                 if lease_ms <= _MAX_TTL_MS and token <= MAX_TOKEN:
                     if claim.demand is not None:
-                        claim.shares = {**claim.shares, token: Share.read(words[5].decode())}
+                        claim.allot(token, Share.read(words[5].decode()))
                     self.learn_time(now_us, asked_at)
                     self.floors.saw(claim.bound.name, token, now_us, int(now_us - self.ahead_us))
                     return token, self._ends_at(asked_at, lease_ms), words[4] == b"1", False
@@ -617,11 +609,11 @@ class RedisServer(ServerTime):
             if kind == b"+late":
                 self.learn_time(int(words[1]), asked_at)
                 return None
-            terms = words[1].decode(), int(words[2])
+            kind_in_use = words[1].decode()
         except (LookupError, ValueError) as error:
             raise self._nonsense(reply) from error
         if kind == b"+refused":
-            raise refusal(claim.bound.name, claim.demand, *terms)
+            raise refusal(claim.bound.name, claim.demand, kind_in_use)
         raise self._nonsense(reply)
 
     def _inbox_of(self, claim: Claim) -> Inbox:

@@ -141,7 +141,7 @@ class Scripts:
 
 
 class PoolScripts:
-    """The same for semaphores, read-write locks and elections. All are made of lua/pool.lua."""
+    """The same for semaphores and read-write locks. All are made of lua/pool.lua."""
 
     def __init__(self, constants: Mapping[str, object], keys: int) -> None:
         def script(operation: str, arguments: int, keys: int = keys) -> Script:
@@ -156,7 +156,6 @@ class PoolScripts:
         self.withdraw: Script = script("withdraw", 4)
         self.force_release: Script = script("force_release", 2)
         self.inspect: Script = script("inspect", 0)
-        self.set_limit: Script = script("set_limit", 5)
 
 
 _shared_scripts = lru_cache(maxsize=32)(Scripts)

@@ -15,7 +15,7 @@ from tests.contenders import visit
 from tests.etcd_servers import EtcdServer
 
 
-def test_a_floor_is_above_a_writer_that_came_and_went(
+def test_a_reader_s_token_is_above_a_writer_that_came_and_went(
     etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = (connect(etcd_server.url).RWLock(name) for _ in "12")
@@ -29,7 +29,7 @@ def test_a_floor_is_above_a_writer_that_came_and_went(
 
     theirs.read.acquire()
     monkeypatch.setattr(EtcdLock, "_ask_for", late)
-    assert visit(ours.read).floor > written[0]
+    assert visit(ours.read).value > written[0]
 
 
 @pytest.mark.slow

@@ -597,9 +597,9 @@ def check_pool(raw: Any, name: str, kind: str, old: str = "", new: str = "") -> 
             tombstone_us = rng.choice([now_us + 10**9, *[0] * 9])  # it expires by the real clock
             call(pool.release, claim, rng.choice([1, *[token] * 9]), tombstone_us, CHANNELS)
             continue
-        demands = ["3,1"] * 8 + ["3,2", "4,1"] if kind == "semaphore" else ["0,0"] * 5 + ["0,-1"]
+        demands = ["1,3"] * 8 + ["2,3", "1,4"] if kind == "semaphore" else ["0,0"] * 5 + ["-1,0"]
         claim, floor = f"c/{rng.randrange(9)}/1", rng.choice([now_us, *[0] * 9])
-        holder = f"{rng.choice([1, 9, 30])}ms {kind},{rng.choice(demands)} host"
+        holder = f"{rng.choice([1, 9, 30])}ms {rng.choice(demands)}, host"
         mode, place = f"{rng.choice('tttqqb')}1 {CHANNELS}", f"{claim} 2 0 {holder}"
         answer = call(pool.acquire, claim, floor, now_us, holder, mode, place)
         if answer[0] == b"granted":

@@ -12,7 +12,7 @@
 --            The number is both the token and the server's time.
 --          granted now_us token lease_ms abandoned
 --          waiting issued remaining_ms owner
---          busy owner | gone | late now_us | refused kind 0
+--          busy owner | gone | late now_us | refused kind
 -- Raises an error, before anything is written, if Lua can't count the floor or a token exactly.
 --@include keys
 local claim, floor, holder, options, place = ARGV[1], ARGV[2], ARGV[4], ARGV[5], ARGV[6]
@@ -57,7 +57,11 @@ end
 --@include hand_off
 local was, lease_ms = read_lock(), lease_of(holder)
 if was.kind then
-  return answer('refused', was.kind, 0)
+--@include idle_pool
+  if not forget_idle_pool() then
+    return answer('refused', was.kind)
+  end
+  was = read_lock()
 end
 if was.owner == claim then
   -- This writes in any case, because a client may ask whether replicas have what it has written.

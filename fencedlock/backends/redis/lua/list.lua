@@ -13,7 +13,7 @@ for _, key in ipairs(found[2]) do
   if string.sub(key, -1) == '}' then
     lock = key
     local held = redis.pcall('HMGET', key, 'owner', 'token', 'holder', 'beat', 'pool')
-    if held[1] and left_of_lease(held[2], held[3], held[4]) > 0 or held[5] and string.find(held[5], '^%d+ %d+ %d+ %S* %d* %d') then
+    if held[1] and left_of_lease(held[2], held[3], held[4]) > 0 or held[5] and string.find(held[5], '^%d+ %d+ [1-9]') then
       used[#used + 1] = key
     end
   elseif string.sub(key, -7) == '}:queue' then

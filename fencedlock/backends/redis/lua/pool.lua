@@ -1,152 +1,259 @@
--- All operations on a pool: a semaphore, a read-write lock or an election. core/pools.py has its rules.
+-- All operations on a pool: a semaphore or a read-write lock. core/pools.py has its rules.
 -- scripts.py makes one script of this text for each operation. It has the KEYS, ARGV and answers of
 -- the lock's script of that name, with these differences:
--- - a holder is 'lease_msms kind,value,permits host/pid/thread'; permits is 0 to read and -1 to write;
--- - a grant, also by a message, ends with its share: 'floor,slot,slot...';
+-- - a holder is 'lease_msms permits,limit,sponsor,parent... host/pid/thread', where permits is 0 to
+--   read and -1 to write;
+-- - a grant, also by a message, is followed by its share: 'joined,limit,slot,slot...';
+-- - busy and waiting name the clients that may hold, in place of the owner;
+-- - granted, busy and waiting end with the limit of the latest grant, or 0 if nobody held;
 -- - the count of renew is the number of permits that the hold keeps;
--- - 'refused kind limit' answers a claim that does not suit the name.
+-- - 'refused kind' answers a claim on a name that is in use as another kind.
 --
 -- Fields of the lock's hash besides token, ahead and abandoned (which is about the last writer):
---   kind, limit, and 'value N' for each value that handles may have
---   'held <claim>'  'token share permits until_us operation host/pid/thread'
---   pool            'at_us soonest_us used writer slots tokens', so that few calls read all holds:
---                   the time of the last call, a time before which no lease ends, the number of held
---                   permits, the writer's claim or '', 1 or 0 for each slot, and the held tokens in order
+--   kind            of the latest claims. It counts only while somebody holds or waits.
+--   'held <claim>'  'grant share permits until_us operation host/pid/thread'
+--   readers         the token that the present readers share
+--   lost            the last grant that has ended without a release
+--   pool            a summary, so that few calls have to read all holds. Its words are:
+--     at_us         the time of the last call
+--     soonest_us    a time before which no lease ends
+--     count, used   the numbers of holds and of held permits
+--     last_limit    the limit of the latest grant
+--     widest        a limit that no waiter's exceeds
+--     writer        the writer's claim, or ''
+--     slots         a character for each slot: 0 is free and 1 is held. If the previous holder of
+--                   the slot did not release it, a is free and A is held.
+--     clients       the clients that have had a grant since all holds were last read, with commas
+-- The hash of waiters also has 'limit <claim>' if a waiter's limit has changed since it arrived.
 --@include keys
 --@include now
 local OPERATION, claim, format = '@operation@', ARGV[1], string.format
 local HOLD = '^(%d+) (%S+) (%S+) (%d+) (%d+) (.*)$'
-local DEMAND = '^(%d+)ms (%a+),(%d+),(%S+) (.*)$'
-local has_demand = OPERATION == 'acquire' or OPERATION == 'set_limit'
-local lease_ms, wanted_kind, value, wanted, who = string.match(has_demand and ARGV[4] or '', DEMAND)
-if has_demand and now_us > tonumber(ARGV[3]) or OPERATION == 'renew' and now_us > tonumber(ARGV[4]) then
+local DEMAND = '^(%d+)ms (%-?%d+),(%d+),([^, ]*)%S* (.*)$'
+local SUMMARY = '^([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]*) ([^ ]*) (.*)'
+local IDLE = '0 0 0 0 0 0   ,'
+local is_acquire = OPERATION == 'acquire'
+if is_acquire and now_us > tonumber(ARGV[3]) or OPERATION == 'renew' and now_us > tonumber(ARGV[4]) then
   return { ok = 'late ' .. now }
 end
-local kind, limit, issued, ahead_us, abandoned, pool, own, is_known = unpack(call(
-  'HMGET', lock, 'kind', 'limit', 'token', 'ahead', 'abandoned', 'pool', 'held ' .. (claim or ''), 'value ' .. (value or '')))
-local at_us, soonest_us, used, writer, slots, tokens = string.match(pool or '0 0 0   ', '^([^ ]+) ([^ ]+) ([^ ]+) ([^ ]*) ([^ ]*) (.*)')
-at_us = tonumber(at_us)
+local lease_ms, wanted, limit, sponsor, who = string.match(is_acquire and ARGV[4] or '', DEMAND)
+local wanted_kind = (wanted == '0' or wanted == '-1') and 'rwlock' or 'semaphore'
+local kind, issued, ahead_us, abandoned, readers, pool, own =
+  unpack(call('HMGET', lock, 'kind', 'token', 'ahead', 'abandoned', 'readers', 'pool', 'held ' .. (claim or '')))
+local is_other_kind = is_acquire and kind ~= wanted_kind
+local at_us, soonest_us, count, used, last_limit, widest, writer, slots, clients =
+  string.match(not is_other_kind and pool or IDLE, SUMMARY)
+at_us, count = tonumber(at_us), tonumber(count)
+
+local function summary()
+  return now .. format(' %d %d %d %d %d ', soonest_us, count, used, last_limit, widest) .. writer .. ' ' .. slots .. ' ' .. clients
+end
+
+local function set_slot(slot, state)
+  slots = string.sub(slots, 1, slot) .. state .. string.sub(slots, slot + 2)
+end
+
+local function note_client(owner)
+  local client = string.match(owner, '^[^/-]*') .. ','
+  if not string.find(clients, ',' .. client, 1, true) then
+    clients = clients .. client
+  end
+end
 
 -- The ordinary grant and release of one permit or a reader, spelt out as in acquire.lua: nobody waits
 -- or writes, no lease has ended, and the last call was in this period.
-if writer == '' and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and (tokens == '' or now_us < tonumber(soonest_us)) then
-  if OPERATION == 'acquire' and kind == wanted_kind and is_known and not (own or ahead_us) and string.sub(ARGV[5], 1, 1) ~= 'b'
-    and (wanted == '0' or wanted == '1' and used + 1 <= tonumber(limit)) and math.max(issued, ARGV[2]) + BATCH <= now_us
-    and call('EXISTS', queue, withdrawn) == 0 then
-    local share, until_us = string.match(tokens, '^%d+') or '0', format('%d', now_us + lease_ms * 1000)
+if writer == '' and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and (count == 0 or now_us < tonumber(soonest_us)) then
+  if is_acquire and not (own or ahead_us) and string.sub(ARGV[5], 1, 1) ~= 'b'
+    and (wanted == '0' or wanted == '1' and used + 1 <= tonumber(limit) and not string.find(slots, 'a', 1, true))
+    and math.max(issued, ARGV[2]) + BATCH <= now_us and call('EXISTS', queue, withdrawn) == 0 then
+    local until_us = now_us + lease_ms * 1000
+    local limit_in_use = count > 0 and last_limit or '0'
+    local share = '0,' .. limit
     if wanted == '1' then
-      local free = string.find(slots, '0', 1, true) or #slots + 1
-      slots = string.sub(slots, 1, free - 1) .. '1' .. string.sub(slots, free + 1)
-      share, used = share .. format(',%d', free - 1), format('%d', used + 1)
+      local slot = (string.find(slots, '0', 1, true) or #slots + 1) - 1
+      set_slot(slot, '1')
+      share, used = share .. format(',%d', slot), used + 1
+    elseif count > 0 and readers then
+      share = readers .. ',0'
+    else
+      call('HSET', lock, 'readers', now)
     end
-    soonest_us = (tokens == '' or until_us - soonest_us < 0) and until_us or soonest_us
-    call('HSET', lock, 'token', now, 'held ' .. claim, now .. ' ' .. share .. ' ' .. wanted .. ' ' .. until_us .. ' 0 ' .. who,
-      'pool', now .. ' ' .. soonest_us .. ' ' .. used .. '  ' .. slots .. ' ' .. tokens .. now .. ' ')
-    return { ok = 'granted ' .. now .. ' ' .. now .. ' ' .. lease_ms .. ' ' .. abandoned .. ' ' .. share }
+    soonest_us = count == 0 and until_us or math.min(soonest_us, until_us)
+    count, last_limit = count + 1, limit
+    note_client(claim)
+    call('HSET', lock, 'token', now, 'pool', summary(), 'held ' .. claim, now .. ' ' .. share .. ' ' .. wanted .. format(' %d 0 ', until_us) .. who)
+    return { ok = 'granted ' .. now .. ' ' .. now .. ' ' .. lease_ms .. ' ' .. abandoned .. ' ' .. share .. ' ' .. limit_in_use }
   elseif OPERATION == 'release' and own and ARGV[3] == '0' then
-    local token, slot = string.match(own, '^([^ ]+) %d+,?(%d*) ')
+    local token, slot = string.match(own, '^([^ ]+) %d+,%d+,?(%d*) ')
     if token == ARGV[2] and call('EXISTS', queue) == 0 then
-      local from, to = string.find(tokens, token, 1, true)
       if slot ~= '' then
-        slots, used = string.sub(slots, 1, slot) .. '0' .. string.sub(slots, slot + 2), format('%d', used - 1)
+        set_slot(slot, '0')
+        used = used - 1
       end
+      count, widest = count - 1, 0
+      clients = count == 0 and ',' or clients
       call('HDEL', lock, 'held ' .. claim)
-      call('HSET', lock, 'pool', now .. ' ' .. soonest_us .. ' ' .. used .. '  ' .. slots .. ' ' .. string.sub(tokens, 1, from - 1) .. string.sub(tokens, to + 2))
+      call('HSET', lock, 'pool', summary())
       return { ok = 'released' }
     end
   end
 end
 
 --@include queue
-if not kind and has_demand then
+if is_other_kind then
 --@include lease
-  local held = call('HMGET', lock, 'owner', 'holder', 'beat')
-  if held[1] and left_of_lease(issued, held[2], held[3]) > 0 or issued and call('EXISTS', queue) == 1 then
-    return { ok = 'refused lock 0' }
+--@include idle_pool
+  local owner, holder, beat = unpack(call('HMGET', lock, 'owner', 'holder', 'beat'))
+  if kind and not forget_idle_pool() then
+    return { ok = 'refused ' .. kind }
+  elseif not kind and (owner and left_of_lease(issued, holder, beat) > 0 or issued and living_waiters()[1]) then
+    return { ok = 'refused lock' }
   end
-  kind, limit, is_known, abandoned = wanted_kind, value, true, '0'
-  call('HSET', lock, 'kind', kind, 'limit', limit, 'value ' .. value, '', 'more', 'a', 'abandoned', '0')
+  local was_abandoned = owner ~= 'kept' and (owner or abandoned == '1')
+  kind = wanted_kind
+  abandoned = kind == 'rwlock' and was_abandoned and '1' or '0'
+  call('HSET', lock, 'kind', kind, 'more', 'a', 'abandoned', abandoned)
   call('HDEL', lock, 'owner')
   call('PEXPIRE', lock, MEMORY_MS)
-elseif not has_demand then
+elseif not is_acquire then
   call('HDEL', lock, 'nothing') -- after this write, the others are allowed at maxmemory
 end
-limit, issued, ahead_us, wanted = tonumber(limit), issued or '0', tonumber(ahead_us) or 0, tonumber(wanted)
-soonest_us, used = tonumber(soonest_us), tonumber(used)
+issued, ahead_us = issued or '0', tonumber(ahead_us) or 0
+wanted, limit = tonumber(wanted), tonumber(limit)
+soonest_us, used, widest = tonumber(soonest_us), tonumber(used), tonumber(widest)
 
--- Frees all but the first slots of a share, and returns what is left of it.
-local function keep_slots(share, count)
-  return (string.gsub(share, ',(%d+)', function(slot)
-    count = count - 1
-    if count < 0 then
-      slots, used = string.sub(slots, 1, slot) .. '0' .. string.sub(slots, slot + 2), used - 1
+-- What the state of a slot becomes, by the way in which its hold ends.
+local RELEASED = { ['1'] = '0', A = '0' }
+local ABANDONED = { ['1'] = 'a', A = 'a' }
+local UNUSED = { ['1'] = '0', A = 'a' }
+
+-- Frees all but the first slots of a share, and returns what is left of the share.
+local function keep_slots(share, kept, ending)
+  local head, taken = string.match(share, '^(%d+,%d+)(.*)')
+  return head .. string.gsub(taken, ',(%d+)', function(slot)
+    kept = kept - 1
+    if kept < 0 then
+      set_slot(slot, ending[string.sub(slots, slot + 1, slot + 1)])
+      used = used - 1
       return ''
     end
-  end))
+  end)
 end
 
--- Ends a hold. If it is the writer's, later holders are told how_abandoned.
-local function remove(owner, hold, how_abandoned)
-  local token, share = string.match(hold, '^(%d+ )(%S+)')
-  local from, to = string.find(tokens, token, 1, true)
+-- Returns '1' if the last writer, or the previous holder of one of these slots, did not release.
+local function abandoned_of(share)
+  for slot in string.gmatch(string.match(share, '^%d+,%d+(.*)'), '%d+') do
+    if string.sub(slots, slot + 1, slot + 1) == 'A' then
+      return '1'
+    end
+  end
+  return abandoned
+end
+
+local function remove(owner, hold, ending)
   call('HDEL', lock, 'held ' .. owner)
-  tokens = string.sub(tokens, 1, from - 1) .. string.sub(tokens, to + 1)
-  keep_slots(share, 0)
+  keep_slots(string.match(hold, '^%d+ (%S+)'), 0, ending)
+  count = count - 1
+  clients = count == 0 and ',' or clients
   if owner == writer then
-    writer, abandoned = '', how_abandoned
+    writer = ''
+    abandoned = ending == UNUSED and abandoned or ending == ABANDONED and '1' or '0'
   end
 end
 
 local function save(reply)
-  call('HSET', lock, 'token', issued, 'abandoned', abandoned, 'pool',
-    now .. format(' %d %d ', soonest_us, used) .. writer .. ' ' .. slots .. ' ' .. tokens)
+  call('HSET', lock, 'token', issued, 'abandoned', abandoned, 'pool', summary())
   if at_us < now_us - now_us % PERIOD_US and call('PTTL', lock) < tonumber(MEMORY_MS) then
     call('PEXPIRE', lock, MEMORY_MS)
   end
   return reply and { ok = reply }
 end
 
-local function fits(permits)
-  return permits < 0 and tokens == '' or permits >= 0 and writer == '' and used + permits <= limit
+local function fits(permits, limit)
+  return permits < 0 and count == 0 or permits >= 0 and writer == '' and used + permits <= limit
 end
 
--- Makes the claim a holder, and returns its token and its share. For the token, see grant.lua.
-local function grant(owner, holder, until_us, floor)
-  local _, _, _, permits, who = string.match(holder, DEMAND)
+-- Makes the claim a holder, and returns the number of the grant (see grant.lua) and its share.
+local function grant(owner, who, permits, limit, until_us, floor)
   local above = math.max(issued + BATCH - 1, floor + BATCH - 1, now_us + ahead_us - 1)
-  local share = string.match(tokens, '^%d+') or '0'
-  for _ = 1, tonumber(permits) do
-    local free = string.find(slots, '0', 1, true) or #slots + 1
-    slots = string.sub(slots, 1, free - 1) .. '1' .. string.sub(slots, free + 1)
+  issued = above < now_us and now or format('%d', above + 1)
+  local share = format('0,%d', limit)
+  if permits < 0 then
+    writer = owner
+  elseif permits == 0 and readers and count > (writer == '' and 0 or 1) then
+    share = readers .. ',0'
+  elseif permits == 0 then
+    readers = issued
+    call('HSET', lock, 'readers', readers)
+  end
+  for _ = 1, permits do
+    local free = string.find(slots, '[0a]') or #slots + 1
+    set_slot(free - 1, string.sub(slots, free, free) == 'a' and 'A' or '1')
     share, used = share .. format(',%d', free - 1), used + 1
   end
-  issued = above < now_us and now or format('%d', above + 1)
-  call('HSET', lock, 'held ' .. owner, issued .. ' ' .. share .. ' ' .. permits .. format(' %d 0 ', until_us) .. who)
-  soonest_us = tokens == '' and until_us or math.min(soonest_us, until_us)
-  tokens, writer = tokens .. issued .. ' ', permits == '-1' and owner or writer
+  call('HSET', lock, 'held ' .. owner, issued .. ' ' .. share .. format(' %d %d 0 ', permits, until_us) .. who)
+  soonest_us = count == 0 and until_us or math.min(soonest_us, until_us)
+  count, last_limit = count + 1, limit
+  note_client(owner)
   return issued, share
 end
 
--- Grants to waiters in their order, as hand_off does. Returns true if one is left that lacks room.
+local function leave_queue(owner, place)
+  call('ZREM', queue, place)
+  call('HDEL', waiters, owner, 'limit ' .. owner)
+end
+
+-- Returns the number of permits of the holds that began before the waiter with this ticket arrived.
+local function used_before(ticket)
+  local fields, sum = call('HGETALL', lock), 0
+  for at = 1, #fields, 2 do
+    if string.sub(fields[at], 1, 5) == 'held ' then
+      local token, _, permits = string.match(fields[at + 1], HOLD)
+      sum = sum + (token - ahead_us <= tonumber(ticket) and permits or 0)
+    end
+  end
+  return sum
+end
+
+-- Grants to waiters in their order, as hand_off does. Returns true if the caller, unless it has a
+-- place, has to stay behind a waiter. Only a larger limit overtakes: see may_overtake in core/pools.py.
 local function serve(channels)
-  local passed_over = 0
+  local passed_over, widest_passed = 0, 0
+  local blocked_limit = -1 -- claims with a limit up to this one stay behind an earlier waiter
+  local shortest_ms = MAX_SPAN_MS
   for _ = 1, MAX_PLACES do
     local place, ticket = unpack(call('ZRANGE', queue, passed_over, passed_over, 'WITHSCORES'))
     if not place then
-      return false
+      widest = queue and widest_passed or widest
+      return (limit or 0) <= blocked_limit
     end
-    local owner, left_us, _, _, floor, holder = waiter(place, ticket)
-    local permits = owner and left_us > 0 and tonumber(string.match(holder, '^%S+ %a+,%d+,(%S+)') or '')
-    if permits and owner ~= claim and not listens(channels, owner) then
-      passed_over = passed_over + 1
-    elseif permits and not fits(permits) then
-      return true
+    local owner, left_us, _, span_ms, floor, holder = waiter(place, ticket)
+    local _, permits, its_limit, _, who = string.match(owner and left_us > 0 and holder or '', DEMAND)
+    permits = tonumber(permits)
+    if not permits or (permits > 0) ~= (kind == 'semaphore') then
+      leave_queue(owner or '', place)
     else
-      call('ZREM', queue, place)
-      call('HDEL', waiters, owner or '')
-      if permits then
-        local token, share = grant(owner, holder, now_us + left_us, floor)
-        publish(channels, string.match(owner, '^[^/]*'), owner .. ' ' .. token .. ' ' .. abandoned .. ' ' .. share)
+      its_limit = tonumber(permits > 0 and call('HGET', waiters, 'limit ' .. owner) or its_limit)
+      local has_turn = its_limit > blocked_limit and (owner == claim or listens(channels, owner))
+      if has_turn and fits(permits, its_limit) then
+        leave_queue(owner, place)
+        local token, share = grant(owner, who, permits, its_limit, now_us + left_us, floor)
+        publish(channels, string.match(owner, '^[^/]*'), owner .. ' ' .. token .. ' ' .. abandoned_of(share) .. ' ' .. share)
+        shortest_ms = math.min(shortest_ms, span_ms)
+      else
+        if has_turn then
+          if span_ms > shortest_ms then -- a new holder's lease may end before this waiter's next beat
+            ask_to_look(channels, owner)
+          end
+          local is_useful = math.max(widest, limit or 0) > math.max(its_limit, used)
+          if not is_useful or used_before(ticket) + permits <= its_limit then
+            return true
+          elseif widest <= its_limit then -- only the caller has a larger limit
+            return false
+          end
+          blocked_limit = its_limit
+        end
+        passed_over, widest_passed = passed_over + 1, math.max(widest_passed, its_limit)
       end
     end
   end
@@ -154,31 +261,26 @@ local function serve(channels)
 end
 
 -- Lets the caller's hold last until this time. Returns its token and its share.
-local function extend(until_us, operation, count)
+local function extend(until_us, operation, kept)
   local token, share, permits, before_us, stored, who = string.match(own, HOLD)
   if operation < tonumber(stored) then
     until_us, operation = math.max(until_us, before_us), stored
-  elseif count < tonumber(permits) then
-    share, permits = keep_slots(share, count), count
+  elseif kept < tonumber(permits) then
+    share, permits = keep_slots(share, kept, RELEASED), kept
   end
   soonest_us = math.min(soonest_us, until_us)
   call('HSET', lock, 'held ' .. claim, table.concat({ token, share, permits, format('%d', until_us), operation, who }, ' '))
   return token, share
 end
 
-if has_demand then
-  local is_set = OPERATION == 'set_limit' and ARGV[2] == 'set'
-  if kind ~= wanted_kind or not (is_known or is_set) or OPERATION == 'acquire' and wanted > limit and limit > 0 then
-    return { ok = format('refused %s %d', kind, limit) }
-  elseif OPERATION == 'acquire' and math.max(issued, ARGV[2]) >= MAX_TOKEN then
-    return redis.error_reply('ERR fencedlock: a token of this lock, or the floor, is too great to be counted exactly')
-  end
+if is_acquire and math.max(issued, ARGV[2]) >= MAX_TOKEN then
+  return redis.error_reply('ERR fencedlock: a token of this lock, or the floor, is too great to be counted exactly')
 end
 
 local holds, is_forced = {}, false
-if tokens ~= '' and (now_us >= soonest_us or now_us < at_us or OPERATION == 'inspect' or OPERATION == 'force_release') then
+if count > 0 and (now_us >= soonest_us or now_us < at_us or OPERATION == 'inspect' or OPERATION == 'force_release') then
   local fields = call('HGETALL', lock)
-  soonest_us, own = MAX_TOKEN, nil
+  soonest_us, own, clients = MAX_TOKEN, nil, ','
   for at = 1, #fields, 2 do
     local owner, hold = string.match(fields[at], '^held (.*)'), fields[at + 1]
     if owner then
@@ -189,11 +291,12 @@ if tokens ~= '' and (now_us >= soonest_us or now_us < at_us or OPERATION == 'ins
         call('HSET', lock, fields[at], hold)
       end
       if tonumber(until_us) <= now_us or OPERATION == 'force_release' and token == ARGV[1] then
-        remove(owner, hold, '1')
+        remove(owner, hold, ABANDONED)
         call('HSET', lock, 'lost', token)
         is_forced = is_forced or tonumber(until_us) > now_us
       else
         soonest_us, own = math.min(soonest_us, until_us), owner == claim and hold or own
+        note_client(owner)
         holds[#holds + 1] = { owner, who, token, permits, share, until_us - now_us, token - ahead_us }
       end
     end
@@ -201,7 +304,8 @@ if tokens ~= '' and (now_us >= soonest_us or now_us < at_us or OPERATION == 'ins
   save()
 end
 
-if OPERATION == 'acquire' then
+if is_acquire then
+  local limit_in_use = format(' %d', count > 0 and last_limit or 0)
   local mode, place, until_us = string.sub(ARGV[5], 1, 1), ARGV[6], now_us + lease_ms * 1000
   local ticket, is_blocked, token, share
   if not own and call('EXISTS', queue, withdrawn) > 0 then
@@ -210,8 +314,12 @@ if OPERATION == 'acquire' then
     end
     ticket = call('ZSCORE', queue, place)
     if ticket then
-      call('HDEL', waiters, claim)
+      call('HDEL', waiters, claim, 'limit ' .. claim)
       call('HSET', waiters, claim, now .. ' ' .. ARGV[2])
+      if limit ~= tonumber(string.match(place, ',(%d+),')) then
+        call('HSET', waiters, 'limit ' .. claim, format('%d', limit))
+      end
+      widest = math.max(widest, limit)
       call('PEXPIRE', waiters, QUEUE_TTL_MS)
     end
     is_blocked = serve(string.sub(ARGV[5], 4))
@@ -221,19 +329,24 @@ if OPERATION == 'acquire' then
     token, share = extend(until_us, -1)
   elseif mode == 'b' and not ticket then
     return save('gone')
-  elseif not ticket and (not is_blocked and fits(wanted) or wanted == 0 and string.match(writer, '.*/') == string.match(claim, '.*/')) then
-    token, share = grant(claim, ARGV[4], until_us, ARGV[2])
+  elseif sponsor ~= '' and (writer == sponsor or writer == '' and call('HGET', lock, 'held ' .. sponsor)) then
+    token, share = grant(claim, who, wanted, limit, until_us, ARGV[2])
+    leave_queue(claim, place)
+  elseif not ticket and not is_blocked and fits(wanted, limit) then
+    token, share = grant(claim, who, wanted, limit, until_us, ARGV[2])
   elseif mode == 't' then
-    return save('busy')
+    return save('busy ' .. clients .. limit_in_use)
   else
     if not ticket then
       local last = tonumber(call('ZRANGE', queue, '-1', '-1', 'WITHSCORES')[2]) or 0
       call('ZADD', queue, last < now_us and now or format('%d', last + 1), place)
+      widest = math.max(widest, limit)
     end
     call('PEXPIRE', queue, QUEUE_TTL_MS)
-    return save(format('waiting %s %d', issued, tokens == '' and MAX_SPAN_MS or (soonest_us - now_us) / 1000 + 1))
+    local recheck_ms = count == 0 and MAX_SPAN_MS or (soonest_us - now_us) / 1000 + 1
+    return save(format('waiting %s %d ', issued, recheck_ms) .. clients .. limit_in_use)
   end
-  return save('granted ' .. now .. ' ' .. token .. ' ' .. lease_ms .. ' ' .. abandoned .. ' ' .. share)
+  return save('granted ' .. now .. ' ' .. token .. ' ' .. lease_ms .. ' ' .. abandoned_of(share) .. ' ' .. share .. limit_in_use)
 end
 
 local is_ours = own and string.match(own, '^%d+') == ARGV[2]
@@ -248,7 +361,7 @@ if OPERATION == 'renew' then -- ARGV[7] is channels
   serve(ARGV[7])
   return save('renewed ' .. now .. ' ' .. ARGV[3])
 elseif OPERATION == 'inspect' then
-  return { kind or 'lock', limit or 0, holds, living_waiters() }
+  return kind and { issued, holds, living_waiters() } or {}
 end
 
 --@include tombstone
@@ -258,24 +371,16 @@ if OPERATION == 'release' then
   if is_ours and ARGV[5] then -- a lost hold keeps its permits for the lock_delay
     extend(now_us + ARGV[6] * 1000, 2 ^ 31, math.huge)
   elseif own then
-    remove(claim, own, is_ours and '0' or '1')
+    remove(claim, own, is_ours and RELEASED or ABANDONED)
   end
   reply, channels = is_ours and 'released' or 'lost ' .. (kind and call('HGET', lock, 'lost') ~= ARGV[2] and ARGV[2] or 0), ARGV[4]
 elseif OPERATION == 'withdraw' then
-  call('ZREM', queue, ARGV[4])
-  call('HDEL', waiters, claim)
+  leave_queue(claim, ARGV[4])
   add_tombstone(claim, tonumber(ARGV[2]))
   if own then
-    remove(claim, own, abandoned)
+    remove(claim, own, UNUSED)
   end
   reply, channels = 'withdrawn', ARGV[3]
-elseif OPERATION == 'set_limit' then -- ARGV: claim, 'set' or 'add', not_after_us, holder, channels
-  if not (withdrawn and call('ZSCORE', withdrawn, claim)) then
-    limit = ARGV[2] == 'set' and wanted or limit + wanted
-    call('HSET', lock, 'limit', format('%d', limit), format('value %d', ARGV[2] == 'set' and limit or value), '')
-    add_tombstone(claim, tonumber(ARGV[3]))
-  end
-  reply, channels = 'gone', ARGV[5]
 end
 if not kind then -- the server has lost its data, or the name is that of a lock
   return { ok = reply }

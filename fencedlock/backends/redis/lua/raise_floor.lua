@@ -17,4 +17,7 @@ if needed_us > was.ahead_us then
   call('HSET', lock, 'ahead', string.format('%.0f', needed_us), 'more', 'a')
   call('PEXPIRE', lock, math.max(MEMORY_MS, was.left_ms))
 end
+if was.kind and tonumber(call('HGET', lock, 'readers') or 0) <= tonumber(ARGV[1]) then
+  call('HDEL', lock, 'readers') -- later readers must not share this token
+end
 return answer('raised')

@@ -1,0 +1,28 @@
+-- The function that lets a name change its kind. A script includes this file after queue.lua.
+--
+-- KEYS: see keys.lua. For the fields of a pool, see pool.lua.
+
+-- Removes what is left of a pool and returns true, unless somebody holds it or waits for it.
+local function forget_idle_pool()
+  local fields, expired = call('HGETALL', lock), {}
+  for at = 1, #fields, 2 do
+    if string.sub(fields[at], 1, 5) == 'held ' then
+      local permits, until_us = string.match(fields[at + 1], '^%d+ %S+ (%S+) (%d+)')
+      if tonumber(until_us) > now_us then
+        return false
+      end
+      expired[#expired + 1] = { field = fields[at], is_writer = permits == '-1' }
+    end
+  end
+  if living_waiters()[1] then
+    return false
+  end
+  call('HDEL', lock, 'kind', 'pool', 'readers', 'lost')
+  for _, hold in ipairs(expired) do
+    call('HDEL', lock, hold.field)
+    if hold.is_writer then
+      call('HSET', lock, 'abandoned', '1')
+    end
+  end
+  return true
+end

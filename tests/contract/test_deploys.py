@@ -1,0 +1,142 @@
+"""The limit and the kind of a name are those of the code that uses it now."""
+
+from __future__ import annotations
+
+import itertools
+import pickle
+
+import pytest
+
+import fencedlock
+from fencedlock import Client, ConfigurationError
+from tests.actors import NewActor
+from tests.conftest import eventually, is_free
+from tests.servers import LockServer
+
+pytestmark = [
+    pytest.mark.not_on_quorum,
+    pytest.mark.filterwarnings("ignore:the .*handle of held lock:ResourceWarning"),
+]
+
+
+def test_the_limit_follows_a_deploy_and_a_rollback(
+    actor: NewActor, backend: LockServer, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    service = actor()
+    for limit in (2, 6, 2):
+        semaphore = service.make("BoundedSemaphore", name, limit)
+        assert sum(service.do(semaphore.acquire, False) for _ in range(8)) == limit
+        service.do(semaphore.release, limit)
+        info = service.client.inspect(name)
+        assert (info.kind, info.limit) == ("lock", None)
+    assert backend.leftovers(name) <= {":withdrawn"}
+    assert "two limits" not in caplog.text
+
+
+def test_two_limits_are_logged_once_and_the_larger_bounds_the_total(
+    actor: NewActor, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    old, new = actor(), actor()
+    two, six = old.make("Semaphore", name, 2), new.make("Semaphore", name, 6)
+    old.do(two.acquire)
+    assert sum(new.do(six.acquire, False) for _ in range(8)) == 5
+    assert not any(old.do(two.acquire, False) for _ in range(3))
+    assert old.client.inspect(name).limit == 6
+    assert caplog.text.count("6 here and 2 elsewhere") == 1
+    assert caplog.text.count("2 here and 6 elsewhere") == 1
+
+
+def test_a_smaller_limit_neither_blocks_a_larger_one_nor_starves(
+    actor: NewActor, name: str
+) -> None:
+    old, new = actor(), actor()
+    first = new.take("permit", name, limit=3)
+    waiting = old.queue(name, old.make("Semaphore", name, 1).acquire)
+    second = new.take("permit", name, limit=3)
+    new.do(first.release)
+    assert new.take("permit", name, 0, limit=3) is None
+    assert not waiting.done()
+    new.do(second.release)
+    assert waiting.result(60)
+
+
+def test_a_paused_object_blocks_nobody_and_resumes(actor: NewActor, name: str) -> None:
+    waiter, other = actor(), actor()
+    semaphore = waiter.make("Semaphore", name, 1)
+    held = other.take("permit", name)
+    waiting = waiter.queue(name, semaphore.acquire)
+    other.do(semaphore.set_limit, 0)
+    other.do(held.release)
+    other.do(other.take("permit", name).release)
+    eventually(lambda: is_free(other.client, name))
+    assert not waiting.done()
+    other.do(semaphore.set_limit, 1)
+    assert waiting.result(60)
+
+
+def test_a_waiter_keeps_its_place_when_its_limit_changes(actor: NewActor, name: str) -> None:
+    holder, first, second = actor(), actor(), actor()
+    held, ours = holder.make("Semaphore", name, 3), first.make("Semaphore", name, 2)
+    holder.do(held.acquire, n=3)
+    waiting = first.queue(name, ours.acquire)
+    behind = second.queue(name, second.make("Semaphore", name, 4).acquire, n=2)
+    holder.do(ours.set_limit, 4)
+    assert waiting.result(60)
+    assert not behind.done()
+
+
+def test_a_grant_under_a_limit_that_was_lowered_is_not_used(actor: NewActor, name: str) -> None:
+    holder, waiter = actor(), actor()
+    held, ours = holder.make("Semaphore", name, 2), waiter.make("Semaphore", name, 2)
+    holder.do(held.acquire, n=2)
+    waiting = waiter.queue(name, ours.acquire)
+    ours._limit.set(1)  # as if the request that tells the server were still on its way
+    holder.do(held.release)
+    eventually(
+        lambda: (
+            waiting.done() or [each.limit for each in holder.client.inspect(name).waiters] == [1]
+        )
+    )
+    assert not waiting.done()
+    holder.do(held.release)
+    assert waiting.result(60)
+
+
+def test_a_release_without_a_permit_changes_only_its_object(
+    actor: NewActor, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    service = actor()
+    stray, later = service.make("Semaphore", name, 2), service.make("BoundedSemaphore", name, 2)
+    for _ in range(3):
+        service.do(stray.release)
+    assert caplog.text.count("released without a permit") == 1
+    assert sum(service.do(later.acquire, False) for _ in range(6)) == 2
+    assert sum(service.do(stray.acquire, False) for _ in range(6)) == 3
+
+
+def test_a_copy_cannot_release_for_the_original(client: Client, name: str) -> None:
+    semaphore = client.Semaphore(name, 2)
+    copy = pickle.loads(pickle.dumps(semaphore))
+    with semaphore, pytest.raises(fencedlock.NotOwnedError, match="unpickled"):
+        copy.release()
+    with copy:
+        assert copy.limit == 2
+
+
+def test_kinds_conflict_only_while_the_name_is_in_use(actor: NewActor, name: str) -> None:
+    old, new = actor(), actor()
+    kinds = {"lock": "lock", "permit": "semaphore", "reader": "rwlock", "writer": "rwlock"}
+    for before, after in itertools.permutations(kinds, 2):
+        if kinds[before] == kinds[after]:
+            continue
+        held = old.take(before, name)
+        number = int(old.get(held, "token"))
+        for timeout in (0, 30):
+            with pytest.raises(ConfigurationError, match=f"kind {kinds[before]}"):
+                new.take(after, name, timeout)
+        old.do(held.release)
+        eventually(lambda: is_free(old.client, name))
+        held = new.take(after, name, 0)
+        assert int(new.get(held, "token")) > number
+        assert not new.get(held, "abandoned")
+        new.do(held.release)

@@ -1,0 +1,147 @@
+"""A holder that waits for its own work goes on, or is told. It never blocks the name for ever."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import fencedlock
+from fencedlock import Client, WouldDeadlockError
+from fencedlock.core.claims import Claim
+from fencedlock.runtime import nesting
+from tests.conftest import Connect, eventually, is_free
+from tests.contenders import visit
+from tests.servers import LockServer
+
+pytestmark = pytest.mark.not_on_quorum
+
+
+@pytest.fixture
+def threads(client: Client) -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(4) as pool:
+        yield pool
+        client.close()
+
+
+@pytest.fixture
+def stalls_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shortens the time until a wait counts as stalled, without the risks of a short lease."""
+    usual = vars(Claim)["stall_seconds"].fget
+    monkeypatch.setattr(Claim, "stall_seconds", property(lambda claim: usual(claim) / 50))
+    monkeypatch.setattr(Claim, "first_beat_at", 0.0)
+
+
+def queue_writer(client: Client, name: str, threads: ThreadPoolExecutor) -> Future[Any]:
+    writing = threads.submit(visit, client.RWLock(name).write)
+    eventually(lambda: client.inspect(name).waiters)
+    return writing
+
+
+def test_the_tasks_of_a_reader_pass_a_waiting_writer(
+    client: Client, name: str, threads: ThreadPoolExecutor
+) -> None:
+    rw = fencedlock.asyncio.RWLock(name, client=client)
+
+    async def read(depth: int) -> Any:
+        async with rw.read.within(0) as token:
+            return await asyncio.create_task(read(depth - 1)) if depth else token
+
+    async def main() -> None:
+        async with rw.read as token:
+            writing = queue_writer(client, name, threads)
+            in_thread = asyncio.to_thread(visit, client.RWLock(name).read)
+            assert set(await asyncio.gather(read(0), read(2), in_thread)) == {token}
+            assert not threads.submit(client.RWLock(name).read.acquire, False).result()
+        assert writing.result(60) > token
+
+    asyncio.run(main())
+
+
+@pytest.mark.usefixtures("stalls_soon")
+def test_the_thread_pool_of_a_reader_passes_a_waiting_writer(
+    client: Client, name: str, threads: ThreadPoolExecutor
+) -> None:
+    rw = client.RWLock(name)
+    with rw.read as token:
+        writing = queue_writer(client, name, threads)
+        assert set(threads.map(visit, [rw.read] * 10, timeout=60)) == {token}
+    assert writing.result(60) > token
+
+
+@pytest.mark.usefixtures("stalls_soon")
+@pytest.mark.parametrize("sides", ["write read", "read write", "write write"])
+def test_a_task_that_its_parent_excludes_is_told(sides: str, client: Client, name: str) -> None:
+    rw = fencedlock.asyncio.RWLock(name, client=client)
+    outer, inner = (getattr(rw, side) for side in sides.split())
+
+    async def child() -> None:
+        assert not await inner.acquire(timeout=0.3)
+        with pytest.raises(WouldDeadlockError, match="inside a hold"):
+            await inner.acquire()
+
+    async def main() -> None:
+        async with outer:
+            await asyncio.create_task(child())
+
+    asyncio.run(main())
+    eventually(lambda: is_free(client, name))
+
+
+def test_nested_limited_calls_share_a_permit(client: Client, name: str) -> None:
+    @fencedlock.limited(name, 1, client=client, busy="raise")
+    def call(depth: int) -> Any:
+        return call(depth - 1) if depth else fencedlock.assert_held(name)
+
+    @fencedlock.limited(name, 1, client=client, busy="raise")
+    async def await_call(depth: int) -> Any:
+        with pytest.raises(fencedlock.AcquireTimeoutError):
+            await asyncio.create_task(await_call(0))  # concurrent work needs its own permit
+        return await await_call(depth - 1) if depth else call(0)
+
+    assert call(3) < asyncio.run(await_call(2))
+
+
+@pytest.mark.usefixtures("stalls_soon")
+def test_holders_on_two_hosts_that_both_need_another_permit_are_told(
+    backend: LockServer, connect: Connect, name: str, threads: ThreadPoolExecutor
+) -> None:
+    both_inside = threading.Barrier(2)
+
+    def nest() -> None:
+        semaphore = connect(backend.url).Semaphore(name, 2)
+        with semaphore:
+            both_inside.wait(60)
+            with semaphore.permit():
+                pass
+
+    calls = [threads.submit(nest) for _ in range(2)]
+    errors = [error for each in calls if (error := each.exception(60))]
+    assert {isinstance(error, WouldDeadlockError) for error in errors} == {True}
+
+
+@pytest.mark.usefixtures("stalls_soon")
+def test_a_nested_wait_goes_on_while_another_holder_works(
+    client: Client, name: str, threads: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    semaphore = client.Semaphore(name, 2)
+    check = nesting.raise_if_parents_wait
+    checked = threading.Event()
+
+    def check_and_tell(*arguments: Any) -> None:
+        check(*arguments)
+        checked.set()
+
+    def nest() -> int:
+        with semaphore, semaphore.permit() as inner:
+            return inner.slot
+
+    monkeypatch.setattr(nesting, "raise_if_parents_wait", check_and_tell)
+    with semaphore.permit():
+        nested = threads.submit(nest)
+        assert checked.wait(60)
+    assert nested.result(60) == 0
