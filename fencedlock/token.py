@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass
+from typing import NamedTuple
 
 _SLOT_NAME = re.compile(r"(.*)#slot(0|[1-9][0-9]{0,17})", re.DOTALL)
 
@@ -29,17 +29,13 @@ def split_slot(lock: str) -> NameAndSlot:
     return NameAndSlot(match[1], int(match[2]))
 
 
-@dataclass(frozen=True, slots=True, init=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class FencingToken:
     """The number of one outermost hold of a lock; it is greater than all issued before it.
 
     ``lock`` is the lock's name, ``value`` the number. Tokens of one lock can be ordered. Ordering
     tokens of two locks (``<``, ``<=``, ``>``, ``>=``) raises ``TypeError``, because the numbers of
     two locks are unrelated. The truth value of a token is always True.
-
-    ``floor`` is the least number that was still good when this one was issued. A store keeps the
-    highest floor that it has seen, and refuses a token whose number is below it. For a lock the
-    floor is the number itself. For a permit or a reader it is that of the oldest holder beside it.
 
     A token is deliberately not an ``int``. Database drivers bind subclasses of ``int`` as text or
     as their ``repr``, and MySQL accepts stale tokens when it compares them with text. Bind
@@ -50,24 +46,6 @@ class FencingToken:
 
     lock: str
     value: int
-    floor: int = field(compare=False)
-
-    def __init__(self, lock: str, value: int, floor: int | None = None) -> None:
-        object.__setattr__(self, "lock", lock)
-        object.__setattr__(self, "value", value)
-        if floor is not None:
-            object.__setattr__(self, "floor", floor)
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> int:
-            if name == "floor":  # none was given, or the token was pickled before floors existed
-                return self.value
-            raise AttributeError(f"'FencingToken' object has no attribute {name!r}")
-
-    def __repr__(self) -> str:
-        floor = "" if self.floor == self.value else f", floor={self.floor!r}"
-        return f"FencingToken(lock={self.lock!r}, value={self.value!r}{floor})"
 
     def __int__(self) -> int:
         return self.value

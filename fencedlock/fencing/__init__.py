@@ -57,9 +57,6 @@ def checked_resource(token: FencingToken, resource: str | None) -> str:
             f"lock.token), not {type(token).__name__}: {token!r:.80}"
         )
     _check_value(token.value)
-    _check_value(token.floor)
-    if token.floor > token.value:
-        raise TypeError(f"a token's floor can't be above its value: {token!r:.200}")
     _check_name("lock", token.lock)
     if resource is not None:
         _check_name("resource", resource)

@@ -30,7 +30,6 @@ HEADER = "Fencing-Token"
 _PLAIN = " !#$&'()*+,/:;<=>?@[]^`{|}"
 _WRITTEN = re.compile(
     r'"((?:[\x20\x21\x23\x24\x26-\x5b\x5d-\x7e]|%[0-9A-Fa-f]{2})+)"[ \t]*;[ \t]*([0-9]{1,19})'
-    r"(?:;floor=([0-9]{1,19}))?"
 )
 
 
@@ -38,13 +37,11 @@ def format_token(token: FencingToken) -> str:
     """Return the value of the header for this token.
 
     It is the lock's name, percent-encoded where it is not plain ASCII, and the decimal number.
-    ``;floor=`` and the floor follow if that is another number.
     Raises TypeError if ``token`` is not a FencingToken, and ConfigurationError if the lock's name
     can't be that of a resource.
     """
     checked_resource(token, None)
-    floor = "" if token.floor == token.value else f";floor={token.floor}"
-    return f'"{quote(token.lock, safe=_PLAIN)}";{token}{floor}'
+    return f'"{quote(token.lock, safe=_PLAIN)}";{token}'
 
 
 def parse_token(value: str) -> FencingToken:
@@ -52,9 +49,7 @@ def parse_token(value: str) -> FencingToken:
     found = _WRITTEN.fullmatch(value.strip())
     try:
         if found:
-            token = FencingToken(
-                unquote(found[1], errors="strict"), int(found[2]), int(found[3] or found[2])
-            )
+            token = FencingToken(unquote(found[1], errors="strict"), int(found[2]))
             checked_resource(token, None)
             return token
     except (TypeError, ValueError):

@@ -39,12 +39,12 @@ class MonotonicFence:
         """
         name = checked_resource(token, resource)
         with self._mutex:
-            highest = self._highest.get(name) or FencingToken(token.lock, 0)
+            highest = self._highest.get(name, token)
             if highest.lock != token.lock:
                 raise other_lock(token, name, highest.lock)
             if highest > token:
                 raise stale_token(token, name, int(highest))
-            self._highest[name] = FencingToken(token.lock, max(highest.value, token.floor))
+            self._highest[name] = token
 
     @contextmanager
     def guard(self, token: FencingToken, resource: str | None = None) -> Iterator[None]:

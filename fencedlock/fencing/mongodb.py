@@ -83,8 +83,7 @@ class MongoFence:
         # Only a change collides with other transactions, and an equal token is none.
         checks = {"$add": [{"$ifNull": ["$fence.checks", 0]}, Int64(1)]}
         values = {field: {"$literal": value} for field, value in fields.items()}
-        floor = {"$max": ["$fence.token", Int64(token.floor)]}
-        values["fence"] = {"token": floor, "lock": lock, "checks": checks}
+        values["fence"] = {"token": number, "lock": lock, "checks": checks}
         passes = {"$or": [is_new, is_later]}
         changes = {
             field: {"$cond": [passes, value, f"${field}"]} for field, value in values.items()
@@ -110,7 +109,7 @@ def _judged(document: Any, token: FencingToken) -> Any:
         raise ConfigurationError(f"document {name!r} has a field 'fence' of its own: rename it")
     if fence.get("lock") != token.lock:
         raise other_lock(token, name, str(fence.get("lock")))
-    if not token.floor <= fence["token"] <= int(token):
+    if fence["token"] != int(token):
         raise stale_token(token, name, int(fence["token"]))
     accepted(token)
     return document

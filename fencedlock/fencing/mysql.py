@@ -117,13 +117,13 @@ class MySQLFence(SQLFence):
         names = {"resource": resource.encode().hex(), "lock": token.lock.encode().hex()}
         # Galera lets only changed rows collide, and an equal token is no change. So the statement
         # names the row twice: it makes the token negative, and then positive again.
-        row = "(UNHEX(:resource), -1 - :floor, UNHEX(:lock))"
+        row = "(UNHEX(:resource), -1 - :token, UNHEX(:lock))"
         yield Statement(
             f"INSERT INTO {self._table} (resource, token, lock_name) VALUES {row}, {row} "
             "ON DUPLICATE KEY UPDATE token = -1 - IF(token >= 0 AND (lock_name IS NULL OR "
-            "lock_name = UNHEX(:lock)), GREATEST(token, :floor), token), lock_name = "
+            "lock_name = UNHEX(:lock)), GREATEST(token, :token), token), lock_name = "
             "COALESCE(lock_name, UNHEX(:lock))",
-            {**names, "token": int(token), "floor": token.floor},
+            {**names, "token": int(token)},
         )
         stored, lock_hex = yield Statement(
             f"SELECT token, HEX(lock_name) FROM {self._table} WHERE resource = UNHEX(:resource) "
@@ -134,7 +134,7 @@ class MySQLFence(SQLFence):
         lock_name = bytes.fromhex(
             lock_hex if isinstance(lock_hex, str) else bytes(lock_hex).decode()
         ).decode()
-        if lock_name != token.lock or not token.floor <= int(stored) <= int(token):
+        if lock_name != token.lock or int(stored) != int(token):
             raise self.refused(token, resource, stored, lock_name)
 
     def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:

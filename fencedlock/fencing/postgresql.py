@@ -141,7 +141,7 @@ class PostgreSQLFence(SQLFence):
         passed = yield Statement(
             f"WITH raised AS ({self.upsert_sql()}) SELECT set_config('fencedlock.passed', "
             "CAST(txid_current() AS text), true) FROM raised",
-            {"resource": resource, "token": int(token), "floor": token.floor, "lock": token.lock},
+            {"resource": resource, "token": int(token), "lock": token.lock},
             Gives.ROW,
         )
         if passed is None:

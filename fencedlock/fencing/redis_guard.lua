@@ -2,7 +2,7 @@
 --
 -- KEYS[1] is the resource's fence, a hash with the fields token and lock. The user's keys follow.
 -- ARGV[1] is the token and ARGV[2] its lock. ARGV[3] is the time in ms for which a fence lives at
--- least after its last use, or 0 for ever. ARGV[4] is the token's floor. The user's arguments follow.
+-- least after its last use, or 0 for ever. The user's arguments follow.
 --
 -- If the token is refused, the guard returns the error FENCEDLOCKSTALE <token> or FENCEDLOCKOTHER
 -- <lock in hex>, and changes nothing. A hash with a token and without a lock is that of a lock
@@ -17,7 +17,7 @@ do
     if lock and lock ~= ARGV[2] then return redis.error_reply('FENCEDLOCKOTHER ' .. string.gsub(lock, '.', function(byte) return string.format('%02x', string.byte(byte)) end)) end;
     if token and not lock then return redis.error_reply('FENCEDLOCKSAMEKEY ' .. KEYS[1]) end;
     if token and (#token > #ARGV[1] or (#token == #ARGV[1] and token > ARGV[1])) then return redis.error_reply('FENCEDLOCKSTALE ' .. token) end;
-    if not token or #token < #ARGV[4] or (#token == #ARGV[4] and token < ARGV[4]) then redis.call('HSET', KEYS[1], 'token', ARGV[4], 'lock', ARGV[2]) end;
+    if token ~= ARGV[1] then redis.call('HSET', KEYS[1], 'token', ARGV[1], 'lock', ARGV[2]) end;
     local life_ms, left_ms = tonumber(ARGV[3]), redis.call('PTTL', KEYS[1]);
     if life_ms == 0 and left_ms >= 0 then redis.call('PERSIST', KEYS[1]) end;
     if life_ms > 0 and left_ms < life_ms then redis.call('PEXPIRE', KEYS[1], 2 * life_ms) end;
@@ -27,5 +27,5 @@ local function theirs(list, first)
     for i = first, #list do own[i - first + 1] = list[i] end;
     return own;
 end;
-local KEYS, ARGV = theirs(KEYS, 2), theirs(ARGV, 5);
+local KEYS, ARGV = theirs(KEYS, 2), theirs(ARGV, 4);
 return (function()

@@ -131,12 +131,7 @@ class S3Fence:
         data, write_id = change(data), uuid.uuid4().hex
         if not isinstance(data, bytes | bytearray):
             raise TypeError(f"the data of an object is bytes, not {type(data).__name__}: encode it")
-        head = _Head(
-            max(head.token, token.floor),
-            token.lock,
-            head.version + 1,
-            [write_id, *head.recent][:RECENT],
-        )
+        head = _Head(int(token), token.lock, head.version + 1, [write_id, *head.recent][:RECENT])
         # Even a 412 does not say no: after a lost answer, boto3 sends the write again.
         doubtful[write_id] = head.version, data
         self._put(name, json.dumps(head._asdict()).encode() + b"\n" + data, **condition)

@@ -342,10 +342,9 @@ class SQLFence(ABC):
         """
         return (
             f"INSERT INTO {self._table} AS f (resource, token, lock_name) VALUES (:resource, "
-            ":floor, :lock) ON CONFLICT (resource) DO UPDATE SET token = CASE WHEN f.token > "
-            "excluded.token THEN f.token ELSE excluded.token END, lock_name = excluded.lock_name "
-            "WHERE f.token <= :token AND (f.lock_name IS NULL OR f.lock_name = excluded.lock_name) "
-            "RETURNING 1"
+            ":token, :lock) ON CONFLICT (resource) DO UPDATE SET token = excluded.token, "
+            "lock_name = excluded.lock_name WHERE f.token <= excluded.token AND (f.lock_name IS "
+            "NULL OR f.lock_name = excluded.lock_name) RETURNING 1"
         )
 
     def _quoted(self, name: str) -> str:
@@ -400,17 +399,11 @@ class PortableFence(SQLFence):
         raise NotImplementedError("the table is made by SQLAlchemy or Django")
 
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
-        values = {
-            "resource": resource,
-            "token": int(token),
-            "floor": token.floor,
-            "lock": token.lock,
-        }
+        values = {"resource": resource, "token": int(token), "lock": token.lock}
         columns = tuple(self._quoted(name) for name in ("resource", "token", "lock_name"))
         key, number, lock = columns
         raise_it = Statement(
-            f"UPDATE {self._table} SET {number} = CASE WHEN {number} > :floor THEN {number} "
-            f"ELSE :floor END, {lock} = :lock WHERE {key} = :resource "
+            f"UPDATE {self._table} SET {number} = :token, {lock} = :lock WHERE {key} = :resource "
             f"AND {number} <= :token AND ({lock} IS NULL OR {lock} = :lock)",
             values,
             Gives.COUNT,
@@ -420,7 +413,7 @@ class PortableFence(SQLFence):
         # Before the first INSERT there is no row to lock. If two transactions made a SELECT FOR
         # UPDATE that finds nothing, and then an INSERT, they would deadlock.
         insert = Statement(
-            f"INSERT INTO {self._table} ({', '.join(columns)}) VALUES (:resource, :floor, :lock)",
+            f"INSERT INTO {self._table} ({', '.join(columns)}) VALUES (:resource, :token, :lock)",
             values,
             Gives.INSERTED,
         )

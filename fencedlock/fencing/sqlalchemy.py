@@ -273,10 +273,8 @@ class SQLAlchemyFence:
 
 @functools.lru_cache(maxsize=64)
 def _text(sql: str) -> TextClause:
-    numbers = [
-        bindparam(each, type_=BigInteger) for each in ("token", "floor") if f":{each}" in sql
-    ]
-    return text(sql).bindparams(*numbers)
+    clause = text(sql)
+    return clause.bindparams(bindparam("token", type_=BigInteger)) if ":token" in sql else clause
 
 
 _Marks: TypeAlias = "weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[SessionTransaction]]"

@@ -88,12 +88,7 @@ class SQLiteFence(SQLFence):
         )
 
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
-        values = {
-            "resource": resource,
-            "token": int(token),
-            "floor": token.floor,
-            "lock": token.lock,
-        }
+        values = {"resource": resource, "token": int(token), "lock": token.lock}
         passed = yield Statement(self.upsert_sql(), values, Gives.ROW)
         if passed is None:
             found = yield Statement(
