@@ -342,7 +342,8 @@ class Client:
             or not 0 <= token.value <= MAX_FLOOR
         ):
             raise ConfigurationError(
-                f"a floor must be from 0 to {MAX_FLOOR}, not {token}: is it a token of this lock?"
+                f"a floor must be from 0 to {MAX_FLOOR}, not {token.value}: is it a token of this "
+                "lock?"
             )
         backend = self._table.backend
         bound = backend.bind_lock(split_slot(token.lock).name)

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
+from urllib.parse import quote, unquote
 
+MAX_TOKEN = 2**63 - 1
+"""The highest value of a token: the highest number that a BIGINT holds."""
+
+_TEXT_FORM = re.compile(r"([0-9]{1,19})@((?:[A-Za-z0-9_.~/:#-]|%[0-9A-Fa-f]{2})+)")
 _SLOT_NAME = re.compile(r"(.*)#slot(0|[1-9][0-9]{0,17})", re.DOTALL)
 
 
@@ -37,6 +43,10 @@ class FencingToken:
     tokens of two locks (``<``, ``<=``, ``>``, ``>=``) raises ``TypeError``, because the numbers of
     two locks are unrelated. The truth value of a token is always True.
 
+    ``str(token)`` is the text form, such as ``1795217931444040@orders/42``, and :meth:`parse` reads
+    it. The name is percent-encoded, so the text is ASCII without blanks or quotes. Use it in JSON,
+    task arguments, environment variables and HTTP headers.
+
     A token is deliberately not an ``int``. Database drivers bind subclasses of ``int`` as text or
     as their ``repr``, and MySQL accepts stale tokens when it compares them with text. Bind
     ``int(token)``.
@@ -47,11 +57,38 @@ class FencingToken:
     lock: str
     value: int
 
+    @classmethod
+    def parse(cls, text: str) -> FencingToken:
+        """Read a token from its text form.
+
+        Args:
+            text: The result of ``str(token)``. Surrounding whitespace is ignored.
+
+        Returns:
+            A token that is equal to the original.
+
+        Raises:
+            ValueError: The text is not exactly one token.
+            TypeError: ``text`` is not a string.
+        """
+        if not isinstance(text, str):
+            raise TypeError(f"parse() takes the result of str(token), not {type(text).__name__}")
+        match = _TEXT_FORM.fullmatch(text.strip())
+        if match is not None and int(match[1]) <= MAX_TOKEN:
+            with suppress(UnicodeDecodeError):
+                return cls(unquote(match[2], errors="strict"), int(match[1]))
+        raise ValueError(
+            f"a fencing token looks like '1795217931444040@orders/42', not {text!r:.200}: "
+            "send str(token)"
+        )
+
     def __int__(self) -> int:
         return self.value
 
     def __str__(self) -> str:
-        return str(self.value)
+        # The number comes first because PyMySQL binds unknown objects as text, and MySQL compares
+        # text with a number by its leading digits. With the name first, stale tokens would pass.
+        return f"{self.value}@{quote(self.lock, safe='/:#')}"
 
     def __bool__(self) -> bool:
         return True

@@ -152,7 +152,9 @@ def test_a_forced_release_is_logged_on_both_sides(
     ):
         operator.force_release(name)
     lines = [record.getMessage() for record in caplog.records]
-    assert any(f"lock {name!r} was taken from" in line and str(token) in line for line in lines)
+    assert any(
+        f"lock {name!r} was taken from" in line and str(int(token)) in line for line in lines
+    )
     assert any(f"lock {name!r} was lost" in line and "force_release" in line for line in lines)
 
 

@@ -17,8 +17,8 @@ class TestToken:
         token = FencingToken("a", 5)
         assert (int(token), str(token), f"{token}", bool(FencingToken("a", 0))) == (
             5,
-            "5",
-            "5",
+            "5@a",
+            "5@a",
             True,
         )
         assert not isinstance(token, int)

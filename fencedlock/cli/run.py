@@ -32,7 +32,6 @@ from fencedlock.errors import (
     FencedLockError,
     LockLostError,
 )
-from fencedlock.fencing.http import format_token
 from fencedlock.multi import MultiLock
 from fencedlock.runtime import takeover
 
@@ -127,7 +126,7 @@ def _hold(client: Client, options: argparse.Namespace, watchdog: socket.socket) 
         URL_VARIABLE: client.recipe.url,
         "FENCEDLOCK_NAME": locks[0].name,
         "FENCEDLOCK_TOKEN": " ".join(map(str, together.tokens)),
-        "FENCEDLOCK_HEADER": format_token(locks[0].token),
+        "FENCEDLOCK_TOKEN_NUMBER": " ".join(str(token.value) for token in together.tokens),
         "FENCEDLOCK_SLOT": " ".join(str(lock.slot) for lock in locks if hasattr(lock, "slot")),
         "FENCEDLOCK_HELD": "\n".join(above + held),
     }

@@ -26,7 +26,7 @@ from fencedlock.core.pools import READ
 from fencedlock.errors import ConfigurationError, StaleTokenError
 from fencedlock.runtime.client_state import all_states, holds_named
 from fencedlock.runtime.nesting import enclosing_holds
-from fencedlock.token import FencingToken, split_slot
+from fencedlock.token import MAX_TOKEN, FencingToken, split_slot
 
 MAX_RESOURCE_BYTES = 2600
 """The most bytes in UTF-8 that the name of a lock or resource may have.
@@ -34,10 +34,6 @@ MAX_RESOURCE_BYTES = 2600
 PostgreSQL can index no longer ones: its limit is 2704 bytes with overhead. MySQL's InnoDB can index
 longer ones.
 """
-
-MAX_TOKEN = 2**63 - 1
-"""The highest value of a token: the highest number that a BIGINT holds."""
-
 
 NO_TRANSACTION = (
     "the check was made outside of a transaction, where it protects nothing: {begin}, check the "
@@ -53,8 +49,8 @@ def checked_resource(token: FencingToken, resource: str | None) -> str:
     """
     if not isinstance(token, FencingToken):
         raise TypeError(
-            "a fence checks the whole FencingToken of a lock ('with lock as token:', or "
-            f"lock.token), not {type(token).__name__}: {token!r:.80}"
+            "a fence checks the whole FencingToken of a lock ('with lock as token:', lock.token, "
+            f"or FencingToken.parse(text)), not {type(token).__name__}: {token!r:.80}"
         )
     _check_value(token.value)
     _check_name("lock", token.lock)
@@ -94,10 +90,10 @@ def stale_token(token: FencingToken, resource: str, stored: int | None) -> Stale
     count_refusal(token)
     seen = "a higher one" if stored is None else str(stored)
     return StaleTokenError(
-        f"token {token} of lock {token.lock!r} is stale: resource {resource!r} has seen {seen}, so "
-        "somebody else has held the lock since. Roll back, and do not retry with this token: "
-        "acquire the lock again. (If tokens that were just acquired are refused too, the lock "
-        "server was changed: see Client.raise_floor)",
+        f"token {token.value} of lock {token.lock!r} is stale: resource {resource!r} has seen "
+        f"{seen}, so somebody else has held the lock since. Roll back, and do not retry with this "
+        "token: acquire the lock again. (If tokens that were just acquired are refused too, the "
+        "lock server was changed: see Client.raise_floor)",
         presented=int(token),
         stored=stored,
         lock=token.lock,

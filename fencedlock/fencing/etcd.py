@@ -132,8 +132,8 @@ class EtcdFence:
             pass
         since = "nobody holds it now" if now is None else f"token {now} holds it now"
         return StaleTokenError(
-            f"token {token} of lock {token.lock!r} is stale: that hold has ended, and {since}. "
-            "Nothing was written; do not retry with this token: acquire the lock again",
+            f"token {token.value} of lock {token.lock!r} is stale: that hold has ended, and "
+            f"{since}. Nothing was written; do not retry with this token: acquire the lock again",
             presented=int(token),
             stored=now,
             lock=token.lock,

@@ -1,6 +1,6 @@
 """Tokens over HTTP: a header, middleware that refuses stale requests, and hooks for clients.
 
-The header looks like ``Fencing-Token: "orders/42";1795217931444040``. The middleware answers a
+The header looks like ``Fencing-Token: 1795217931444040@orders/42``. The middleware answers a
 stale request with 409 and a problem (RFC 9457), a malformed one with 400, and one that needs a
 token and has none with 428 (RFC 6585).
 
@@ -16,7 +16,6 @@ import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, MutableMapping
 from http import HTTPStatus
 from typing import Any, Generic, Protocol, TypeVar
-from urllib.parse import quote, unquote
 
 from fencedlock.errors import ConfigurationError, StaleTokenError
 from fencedlock.fencing import checked_resource
@@ -26,38 +25,6 @@ from fencedlock.token import FencingToken
 # --- the header
 
 HEADER = "Fencing-Token"
-
-_PLAIN = " !#$&'()*+,/:;<=>?@[]^`{|}"
-_WRITTEN = re.compile(
-    r'"((?:[\x20\x21\x23\x24\x26-\x5b\x5d-\x7e]|%[0-9A-Fa-f]{2})+)"[ \t]*;[ \t]*([0-9]{1,19})'
-)
-
-
-def format_token(token: FencingToken) -> str:
-    """Return the value of the header for this token.
-
-    It is the lock's name, percent-encoded where it is not plain ASCII, and the decimal number.
-    Raises TypeError if ``token`` is not a FencingToken, and ConfigurationError if the lock's name
-    can't be that of a resource.
-    """
-    checked_resource(token, None)
-    return f'"{quote(token.lock, safe=_PLAIN)}";{token}'
-
-
-def parse_token(value: str) -> FencingToken:
-    """Return the token of a header's value. Raises ValueError for anything but one token."""
-    found = _WRITTEN.fullmatch(value.strip())
-    try:
-        if found:
-            token = FencingToken(unquote(found[1], errors="strict"), int(found[2]))
-            checked_resource(token, None)
-            return token
-    except (TypeError, ValueError):
-        pass
-    raise ValueError(
-        f'a {HEADER} header looks like "orders/42";1795217931444040, not {value!r:.200}'
-    )
-
 
 # --- the answer to a refused request
 
@@ -166,7 +133,8 @@ class _Middleware(Generic[App, Request]):
         try:
             if len(values) > 1:
                 raise ValueError(f"there must be one {HEADER} header, not {len(values)}")
-            token = parse_token(values[0])
+            token = FencingToken.parse(values[0])
+            checked_resource(token, None)
         except ValueError as error:
             raise _RefusedError(HTTPStatus.BAD_REQUEST, str(error)) from error
         if self._fence is not None:
@@ -284,7 +252,7 @@ class TokenHeader:
     The token is that of a held lock of any class, also of ``fencedlock.asyncio``, or a given one.
     Use it as ``httpx.Client(event_hooks={"request": [TokenHeader(lock)]})``, or as
     ``auth=TokenHeader(lock)`` with httpx (also with its AsyncClient) and with requests. With a
-    client that has no hooks, pass ``headers={HEADER: format_token(lock.token)}``.
+    client that has no hooks, pass ``headers={HEADER: str(lock.token)}``.
 
     A request raises NotOwnedError if the thread or task that sends it does not hold the lock.
     Making the hook raises TypeError for anything but a lock or a FencingToken.
@@ -299,7 +267,7 @@ class TokenHeader:
 
     def __call__(self, request: Any) -> Any:
         """Set the header of a request that is about to be sent."""
-        request.headers[HEADER] = format_token(
+        request.headers[HEADER] = str(
             self._lock if isinstance(self._lock, FencingToken) else self._lock.token
         )
         return request

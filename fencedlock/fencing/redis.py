@@ -175,7 +175,7 @@ class RedisFence:
 
         Text is encoded here, because the clients' own encodings differ.
         """
-        return [str(token), token.lock.encode(), self._life_ms]
+        return [str(token.value), token.lock.encode(), self._life_ms]
 
     @staticmethod
     def _raise_if_long(parts: Sequence[Any]) -> None:

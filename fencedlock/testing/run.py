@@ -216,7 +216,7 @@ class Run:
             if maker is None:
                 note = self._make(name, request, function, pickles)
             else:
-                note, use = maker.candidate, self._hold(f"{name} {maker.token}", _SHARED)
+                note, use = maker.candidate, self._hold(f"{name} {int(maker.token)}", _SHARED)
                 self._borrowed[name] = int(maker.token), request
                 request.addfinalizer(partial(self._borrowed.pop, name, None))
                 request.addfinalizer(partial(_release, use))
@@ -264,7 +264,7 @@ class Run:
         self.release()
         if self._presence is not None:
             _release(self._presence)
-        users = f"{made.name} {made.token}"
+        users = f"{made.name} {int(made.token)}"
         with ExitStack() as turn:
             while True:
                 if not self._living(self._prefix).locked:

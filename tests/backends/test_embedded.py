@@ -106,7 +106,7 @@ import sys, fencedlock
 with fencedlock.connect(sys.argv[1], ttl=10) as client:
     sys.stdin.readline()
     with client.FairLock("x") as token:
-        print(token, flush=True)
+        print(int(token), flush=True)
     sys.stdin.readline()
 """
 

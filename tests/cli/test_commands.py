@@ -59,8 +59,11 @@ def shell(server: RedisServer, tmp_path: Path) -> Iterator[Shell]:
 def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
     shell: Shell, client: fencedlock.Client
 ) -> None:
-    run = shell(f"echo in | {RUN} x --at-least 600 -- sh -c 'cat; echo $FENCEDLOCK_TOKEN; exit 3'")
-    assert run.stdout.read().split() == ["in", str(client.inspect("x").token)]
+    script = "cat; echo $FENCEDLOCK_TOKEN $FENCEDLOCK_TOKEN_NUMBER; exit 3"
+    run = shell(f"echo in | {RUN} x --at-least 600 -- sh -c '{script}'")
+    words = run.stdout.read().split()
+    number = client.inspect("x").token
+    assert words == ["in", f"{number}@x", str(number)]
     assert (run.wait(), shell(f"{RUN} -n x -- true").wait()) == (3, 75)
 
 
@@ -179,7 +182,7 @@ def test_an_operator_finds_a_lock_and_breaks_it(
             "lock",
             "semaphore",
         ]
-        assert f"token {token}" in call("show", name)[1]
+        assert f"token {int(token)}" in call("show", name)[1]
         assert call("wait", name, "-w0")[0] == 75
         assert (call("break", name)[0], call("break", name, "-y", "--token=1")[0]) == (2, 1)
         assert json.loads(call("break", name, "-y", "--json")[1])["broken"] == [int(token)]

@@ -130,7 +130,7 @@ def take_turns(url: str, name: str, log: Path) -> None:
     while True:
         with lock as token, log.open("a") as lines:
             fcntl.flock(lines, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            line = f"{token} {os.getpid()} {time.monotonic_ns()}"
+            line = f"{int(token)} {os.getpid()} {time.monotonic_ns()}"
             print(line.ljust(63), file=lines, flush=True)  # across pages, half of it could be read
             time.sleep(0.02)
 

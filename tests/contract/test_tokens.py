@@ -104,7 +104,7 @@ def test_large_tokens_are_written_as_whole_numbers(client: fencedlock.Client, na
         info = client.inspect(name)
     assert int(token) == info.token == info.issued
     assert 0 < int(token) < 2**53
-    assert str(token).isdigit()
+    assert fencedlock.FencingToken.parse(str(token)) == token
 
 
 @pytest.mark.parametrize("wait", [False, True])

@@ -29,7 +29,7 @@ READ = "SELECT balance FROM accounts WHERE id = 'a'"
 def write_sql(balance: int, token: FencingToken) -> tuple[str, str]:
     return (
         f"UPDATE accounts SET balance = {balance} WHERE id = 'a'",
-        f"INSERT INTO history VALUES ({token}, {balance})",
+        f"INSERT INTO history VALUES ({int(token)}, {balance})",
     )
 
 

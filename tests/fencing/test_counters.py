@@ -42,11 +42,11 @@ def count(kind: str, database: Database, url: str, name: str, log: Path) -> None
         while True:
             with suppress(fencedlock.LockLostError), lock as token:
                 try:
-                    lines.write(f"{token} begun\n")
+                    lines.write(f"{int(token)} begun\n")
                     counter = counter or COUNTERS[kind](kind, database)
-                    lines.write(f"{token} {counter.update(token, change)}\n")
+                    lines.write(f"{int(token)} {counter.update(token, change)}\n")
                 except Exception as error:
-                    lines.write(f"{token} {type(error).__name__}\n")
+                    lines.write(f"{int(token)} {type(error).__name__}\n")
                     if counter is not None:
                         with suppress(Exception):
                             counter.close()

@@ -63,7 +63,7 @@ def test_a_holder_frozen_past_its_lease_writes_nothing(
     fence = EtcdFence(client)
     with client.FairLock(name) as token:
         with pytest.raises(
-            fencedlock.StaleTokenError, match=f"token {token} holds it now"
+            fencedlock.StaleTokenError, match=f"token {int(token)} holds it now"
         ) as caught:
             fence.transaction(old, put={f"{name}/a": "stale"})
         assert caught.value.stored == int(token)

@@ -31,8 +31,6 @@ from fencedlock.fencing.http import (
     ASGIFencing,
     TokenHeader,
     WSGIFencing,
-    format_token,
-    parse_token,
     raise_if_stale,
 )
 from fencedlock.fencing.memory import MonotonicFence
@@ -42,48 +40,14 @@ from tests.servers import RedisServer
 OLD, NEW = FencingToken("orders/42", 5), FencingToken("orders/42", 6)
 
 
-class TestHeader:
-    def test_it_looks_as_documented(self) -> None:
-        assert (
-            format_token(FencingToken("orders/42", 1795217931444040))
-            == '"orders/42";1795217931444040'
-        )
-
-    @pytest.mark.parametrize(
-        "lock", ["orders/42", "Bestellung ü", 'a"b\\c%20', "\r\nX: y", "日本", "a,b;c=d", "~!*'()"]
-    )
-    def test_every_name_travels(self, lock: str) -> None:
-        written = format_token(FencingToken(lock, 5))
-        assert written.isascii()
-        assert written.isprintable()
-        assert parse_token(f"  {written} ") == FencingToken(lock, 5)
-
-    @pytest.mark.parametrize(
-        "value",
-        [
-            "",
-            "5",
-            '"a"',
-            '"a";',
-            '"a";x',
-            '"";5',
-            "a;5",
-            '"a";-5',
-            '"a";5;',
-            '"a";1,"b";2',
-            '"a";99999999999999999999',
-            '"%ff";5',
-            '"%00";1',
-            '"a%zz";5',
-        ],
-    )
-    def test_anything_else_is_refused(self, value: str) -> None:
-        with pytest.raises(ValueError, match="looks like"):
-            parse_token(value)
-
-    def test_what_is_no_token_is_refused(self) -> None:
-        with pytest.raises(TypeError):
-            format_token(5)  # type: ignore[arg-type]
+@pytest.mark.parametrize(
+    "value", ["5", "5@%00", "1@a,2@a", pytest.param("5@" + "a" * 3000, id="long")]
+)
+def test_a_header_that_no_store_could_check_is_a_bad_request(value: str) -> None:
+    statuses = []
+    environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": value}
+    WSGIFencing(lambda *_: [])(environ, lambda status, *_: statuses.append(status))
+    assert statuses == ["400 Bad Request"]
 
 
 class Service:
@@ -164,9 +128,7 @@ def serve(request: pytest.FixtureRequest) -> Callable[..., Any]:
 
 
 def post(url: str, token: FencingToken | None) -> httpx.Response:
-    return httpx.post(
-        url, headers={} if token is None else {HEADER: format_token(token)}, timeout=20
-    )
+    return httpx.post(url, headers={} if token is None else {HEADER: str(token)}, timeout=20)
 
 
 def _raw_request(
@@ -212,7 +174,7 @@ class TestMiddleware:
             assert HEADER in refused.json()["detail"]
             assert httpx.get(url).status_code == 200
             post(url, NEW)
-            assert httpx.get(url, headers={HEADER: format_token(OLD)}).status_code == 409, (
+            assert httpx.get(url, headers={HEADER: str(OLD)}).status_code == 409, (
                 "a token that comes is checked"
             )
         assert service.accepted == [None, NEW]
@@ -224,7 +186,7 @@ class TestMiddleware:
             assert (refused.status_code, refused.json()["status"]) == (400, 400)
             assert httpx.request("LOCK", url).status_code == 428, "all but the safe methods"
             assert httpx.head(url, headers={HEADER: "5"}).status_code == 400
-            twice = [(HEADER, format_token(OLD)), (HEADER, format_token(NEW))]
+            twice = [(HEADER, str(OLD)), (HEADER, str(NEW))]
             assert httpx.post(url, headers=twice).status_code == 400
         assert service.accepted == []
 
@@ -277,7 +239,7 @@ def test_an_answer_that_has_begun_is_not_replaced() -> None:
     scope = {
         "type": "http",
         "method": "POST",
-        "headers": [(b"fencing-token", format_token(OLD).encode())],
+        "headers": [(b"fencing-token", str(OLD).encode())],
     }
     with pytest.raises(StaleTokenError):
         asyncio.run(ASGIFencing(app)(scope, None, send))  # type: ignore[arg-type]
@@ -300,7 +262,7 @@ def test_a_refusal_replaces_an_answer_that_wsgi_has_not_sent() -> None:
         raise StaleTokenError("late", presented=1, stored=2)
 
     begun: list[Any] = []
-    environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": format_token(OLD)}
+    environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": str(OLD)}
     WSGIFencing(app)(environ, lambda *arguments: begun.append(arguments))
     assert [status for status, *_ in begun] == ["200 OK", "409 Conflict"]
     assert begun[1][2][0] is StaleTokenError, "PEP 3333 wants exc_info for a second call"
@@ -309,7 +271,7 @@ def test_a_refusal_replaces_an_answer_that_wsgi_has_not_sent() -> None:
 def test_an_answer_of_wsgi_passes_as_it_is() -> None:
     """It may have no end, and the server closes it."""
     answer = iter([b"tick"])
-    environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": format_token(OLD)}
+    environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": str(OLD)}
     assert WSGIFencing(lambda *_: answer, MonotonicFence())(environ, lambda *_: None) is answer
 
 
@@ -335,7 +297,7 @@ def test_a_guard_in_the_service_refuses_what_became_stale_since_the_check() -> N
         raise AssertionError("the guard let a stale token in")
 
     begun: list[Any] = []
-    environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": format_token(OLD)}
+    environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": str(OLD)}
     WSGIFencing(app, fence)(environ, lambda *arguments: begun.append(arguments))
     assert (begun[0][0], balances) == ("409 Conflict", {"a": 100})
 
@@ -348,7 +310,7 @@ def test_the_state_of_a_connection_keeps_no_token_for_the_next_request() -> None
 
     state: dict[str, Any] = {}
     for method, headers in (
-        ("POST", [(b"fencing-token", format_token(OLD).encode())]),
+        ("POST", [(b"fencing-token", str(OLD).encode())]),
         ("GET", []),
     ):
         scope = {"type": "http", "method": method, "headers": headers, "state": state}
@@ -435,14 +397,14 @@ class TestClients:
             lock = getattr(fencedlock.asyncio, cls)(name, client=client)
             async with lock as token:
                 request = TokenHeader(lock)(httpx.Request("GET", "http://localhost"))
-                assert request.headers[HEADER] == format_token(token)
+                assert request.headers[HEADER] == str(token)
 
         asyncio.run(main())
         with getattr(client, cls)(name):
             lock = client.Lock(f"{name}/2")
             with lock:
                 request = TokenHeader(lock)(httpx.Request("GET", "http://localhost"))
-                assert request.headers[HEADER] == format_token(lock.token)
+                assert request.headers[HEADER] == str(lock.token)
 
     async def post_async(self, url: str, send: TokenHeader) -> int:
         async with httpx.AsyncClient(auth=send) as http:
@@ -480,7 +442,7 @@ def order_while_frozen(parent: Connection, lock_url: str, name: str, service_url
     ):
         parent.send(int(token))
         parent.recv()
-        response = httpx.post(service_url, headers={HEADER: format_token(token)}, timeout=20)
+        response = httpx.post(service_url, headers={HEADER: str(token)}, timeout=20)
         parent.send((response.status_code, response.json()))
 
 
@@ -527,7 +489,7 @@ def test_two_requests_at_once_do_not_share_a_state() -> None:
                         "type": "http",
                         "method": "POST",
                         "path": path,
-                        "headers": [(b"fencing-token", format_token(token).encode())],
+                        "headers": [(b"fencing-token", str(token).encode())],
                         "state": state,
                     },
                     None,  # type: ignore[arg-type]
