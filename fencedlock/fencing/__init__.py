@@ -26,7 +26,7 @@ from fencedlock.core.pools import READ
 from fencedlock.errors import ConfigurationError, StaleTokenError
 from fencedlock.runtime.client_state import all_states, holds_named
 from fencedlock.runtime.nesting import enclosing_holds
-from fencedlock.token import MAX_TOKEN, FencingToken, split_slot
+from fencedlock.token import MAX_TOKEN, FencingToken, slot_name, split_slot
 
 MAX_RESOURCE_BYTES = 2600
 """The most bytes in UTF-8 that the name of a lock or resource may have.
@@ -44,9 +44,13 @@ NO_TRANSACTION = (
 def checked_resource(token: FencingToken, resource: str | None) -> str:
     """Return the resource that the token is presented for: the lock's name, if none is given.
 
+    The slots of a semaphore are held concurrently, so each slot has its own fence for a resource.
+    For a permit's token, the result ends in the token's slot.
+
     Raises TypeError if ``token`` is not a FencingToken, and ConfigurationError if a name can't be
     that of a resource.
     """
+    _refuse_several(token)
     if not isinstance(token, FencingToken):
         raise TypeError(
             "a fence checks the whole FencingToken of a lock ('with lock as token:', lock.token, "
@@ -54,9 +58,38 @@ def checked_resource(token: FencingToken, resource: str | None) -> str:
         )
     _check_value(token.value)
     _check_name("lock", token.lock)
-    if resource is not None:
+    if resource is None:
+        return token.lock
+    _check_name("resource", resource)
+    slot = split_slot(token.lock).slot
+    if slot is not None:
+        resource = slot_name(split_slot(resource).name, slot)
         _check_name("resource", resource)
-    return token.lock if resource is None else resource
+    return resource
+
+
+def refuse_shared_by_slots(token: FencingToken, what: str, name: object) -> None:
+    """Raise ConfigurationError for a permit's token, unless ``name`` ends in the token's slot.
+
+    This is for objects and documents that contain their own fence, which has room for one token.
+    """
+    semaphore, slot = split_slot(token.lock)
+    if slot is not None and split_slot(str(name)).slot != slot:
+        raise ConfigurationError(
+            f"{what} {name!r} remembers only one token, so it would refuse other valid permits of "
+            f"semaphore {semaphore!r}: protect it with a lock, or use one {what} for each slot, "
+            "with a name that ends in token.lock",
+            lock=token.lock,
+            token=token,
+        )
+
+
+def _refuse_several(token: object) -> None:
+    if isinstance(token, tuple | list) and any(isinstance(each, FencingToken) for each in token):
+        raise TypeError(
+            f"a fence checks one FencingToken at a time, not a {type(token).__name__} of them: "
+            "check each one before you read ('for token in tokens:')"
+        )
 
 
 def _check_value(value: int) -> None:
@@ -120,7 +153,7 @@ def count_refusal(token: FencingToken) -> None:
     """Count a stale token in the statistics of this process."""
     for state in all_states:
         if state.statistics is not None:
-            state.statistics._count("stale_tokens", token.lock)
+            state.statistics._count("stale_tokens", split_slot(token.lock).name)
 
 
 def accepted(token: FencingToken) -> None:

@@ -10,7 +10,14 @@ from bson import Int64
 from pymongo import ReturnDocument
 
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing import NO_TRANSACTION, accepted, checked_resource, other_lock, stale_token
+from fencedlock.fencing import (
+    NO_TRANSACTION,
+    accepted,
+    checked_resource,
+    other_lock,
+    refuse_shared_by_slots,
+    stale_token,
+)
 from fencedlock.token import FencingToken
 
 
@@ -61,9 +68,11 @@ class MongoFence:
 
         Raises StaleTokenError, and changes nothing, if the document has seen a higher token. Raises
         ConfigurationError if the token is of another lock, or if a field's name is not a plain one.
+        A permit's token raises it too, unless ``document_id`` ends in ``token.lock``.
         After an error of PyMongo's connection, the fields may or may not be set.
         """
         checked_resource(token, None)
+        refuse_shared_by_slots(token, "document", document_id)
         for field in fields or ():
             if field in ("_id", "fence") or "." in field or field.startswith("$"):
                 raise ConfigurationError(

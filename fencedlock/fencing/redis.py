@@ -12,7 +12,7 @@ from fencedlock.backends.redis.scripts import lock_key
 from fencedlock.core.checks import checked_namespace
 from fencedlock.errors import ConfigurationError
 from fencedlock.fencing import accepted, checked_resource, other_lock, stale_token
-from fencedlock.token import FencingToken
+from fencedlock.token import FencingToken, slot_name, split_slot
 
 LIFE_SECONDS = 7 * 24 * 3600.0
 """The default life of a fence: 7 days, as long as a lock's last token is remembered by default."""
@@ -60,9 +60,12 @@ class RedisFence:
         """Return the key of the resource's fence.
 
         In the name of the resource, braces, percent signs and control characters are
-        percent-encoded.
+        percent-encoded. The slot of a semaphore follows the hash tag, as in
+        ``fences:{gpus}#slot0``, so that all permits can write the same keys in a cluster.
         """
-        return lock_key(self.prefix, resource)
+        name, slot = split_slot(resource)
+        key = lock_key(self.prefix, name)
+        return key if slot is None else slot_name(key, slot)
 
     def set(
         self,
@@ -256,7 +259,7 @@ class FencedScript:
                     token, resource, bytes.fromhex(rest.split(" ")[0]).decode()
                 ) from None
             if type(error).__name__ in _SLOT_ERRORS and "slot" in str(error):
-                tag = key.removeprefix(f"{self._fence.prefix}:")
+                tag = split_slot(key).name.removeprefix(f"{self._fence.prefix}:")
                 raise ConfigurationError(
                     f"in a cluster all keys of one call must share a slot with the fence {key!r}: "
                     f"name them '{tag}:…', or pass resource="

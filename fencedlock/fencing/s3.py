@@ -16,7 +16,13 @@ from fencedlock.clock import Deadline
 from fencedlock.core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock.core.waiting import pause_seconds
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
-from fencedlock.fencing import accepted, checked_resource, other_lock, stale_token
+from fencedlock.fencing import (
+    accepted,
+    checked_resource,
+    other_lock,
+    refuse_shared_by_slots,
+    stale_token,
+)
 from fencedlock.token import FencingToken
 
 RECENT = 32
@@ -76,11 +82,14 @@ class S3Fence:
 
         Raises StaleTokenError, and has written nothing, if the resource has seen a higher token.
         Raises BackendUnavailableError if it is not known whether the data was written. Raises
-        ConfigurationError for an object of another lock or without a fence,
+        ConfigurationError for an object of another lock or without a fence, and for a permit's
+        token unless the resource ends in ``token.lock``. Raises
         BackendMisconfiguredError if the store ignores conditions, and boto3's errors if nothing
         was written.
         """
-        name, deadline = checked_resource(token, resource), Deadline(self._timeout)
+        name = checked_resource(token, resource)
+        refuse_shared_by_slots(token, "object", resource or name)
+        deadline = Deadline(self._timeout)
         doubtful: dict[str, tuple[int, bytes]] = {}
         failures, is_changing, is_unsure = 0, False, False
 

@@ -1,0 +1,121 @@
+"""Under one resource, a fence refuses the earlier holder of a slot, and no other slot's holder."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import pytest
+from redis.crc import key_slot
+
+from fencedlock import Client, ConfigurationError, FencingToken, StaleTokenError
+from fencedlock.fencing.http import WSGIFencing
+from fencedlock.fencing.memory import MonotonicFence
+from fencedlock.fencing.redis import RedisFence
+from fencedlock.token import slot_name
+from tests.databases import s3_client
+from tests.fencing.stores import STORES, Store
+
+OLDEST = FencingToken(slot_name("gpus", 0), 5)
+LOST = FencingToken(slot_name("gpus", 1), 6)
+NEWEST = FencingToken(slot_name("gpus", 1), 7)
+
+
+def assert_fences_each_slot(check: Callable[[FencingToken], object]) -> None:
+    for token in (LOST, OLDEST, NEWEST, OLDEST):
+        check(token)
+    with pytest.raises(StaleTokenError):
+        check(LOST)
+
+
+@pytest.mark.parametrize("store_name", STORES)
+def test_in_sql(store_name: str, open_store: Callable[..., Store]) -> None:
+    store = open_store(store_name)
+    store.fence = type(store.fence)(strict=True)
+    store.fence.check = partial(store.fence.check, resource="results")
+    store.begin()
+    try:
+        assert_fences_each_slot(store.check)
+    finally:
+        store.rollback()
+
+
+def test_two_slots_write_a_protected_table_concurrently(open_store: Callable[..., Any]) -> None:
+    first = open_store("psycopg")
+    first.fence.protect(first.connection, "history")
+    first.commit()
+    second = open_store("psycopg", first.database)
+    for store, token in ((first, NEWEST), (second, OLDEST)):
+        store.fence.check(store.connection, token, "results")
+        store.run(f"INSERT INTO history VALUES ({int(token)}, 0)")
+
+
+def test_in_the_middleware_and_a_guard() -> None:
+    fence = MonotonicFence()
+    service = WSGIFencing(lambda *_: [], fence, resource=lambda _: "results")
+    refusals = []
+
+    def check(token: FencingToken) -> None:
+        environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": str(token)}
+        service(environ, lambda status, *_: refusals.append(status))
+        with fence.guard(token, "results"):
+            pass
+
+    assert_fences_each_slot(check)
+    assert refusals == ["409 Conflict"]
+
+
+def test_in_redis(raw: Any, name: str) -> None:
+    fence = RedisFence()
+    assert_fences_each_slot(lambda token: fence.delete(raw, token, name, resource=name))
+    with raw.pipeline() as pipeline, pytest.raises(StaleTokenError):
+        fence.check(pipeline, LOST, name)
+    assert key_slot(fence.key(LOST.lock).encode()) == key_slot(b"{gpus}:results")
+
+
+@pytest.mark.slow
+def test_in_s3(new_database: Callable[[str], Any], name: str) -> None:
+    from fencedlock.fencing.s3 import S3Fence
+
+    with closing(s3_client(new_database("s3")["port"])) as s3:
+        fence = S3Fence(s3, "shop", name)
+        with pytest.raises(ConfigurationError, match="one object for each slot"):
+            fence.put(OLDEST, b"x", "results")
+        assert_fences_each_slot(fence.check)
+
+
+@pytest.mark.slow
+def test_in_mongodb(new_database: Callable[[str], Any]) -> None:
+    from pymongo import MongoClient
+
+    from fencedlock.fencing.mongodb import MongoFence
+
+    database = new_database("mongodb")
+    with MongoClient[Any]("127.0.0.1", int(database["port"])) as client:
+        fence = MongoFence(client[database["name"]].fences)
+        with pytest.raises(ConfigurationError, match="one document for each slot"):
+            fence.update(OLDEST, 1)
+        assert_fences_each_slot(lambda token: fence.update(token, f"results/{token.lock}"))
+        with client.start_session() as session:
+            assert_fences_each_slot(
+                lambda token: session.with_transaction(lambda _: fence.check(session, token, "all"))
+            )
+
+
+def test_several_tokens_are_checked_one_by_one() -> None:
+    with pytest.raises(TypeError, match="for token in tokens"):
+        MonotonicFence().check((OLDEST, NEWEST))  # type: ignore[arg-type]
+
+
+def test_a_refusal_counts_for_the_semaphore(client: Client) -> None:
+    statistics = client.statistics(["gpus"])
+    assert_fences_each_slot(MonotonicFence().check)
+    assert statistics._counts["stale_tokens", "gpus"] == 1
+
+
+def test_a_slot_raises_the_floor_of_its_semaphore(client: Client, name: str) -> None:
+    client.raise_floor(FencingToken(slot_name(name, 1), 2**51))
+    with client.Semaphore(name, 2).permit() as permit:
+        assert int(permit.token) > 2**51
