@@ -226,7 +226,9 @@ class SQLFence(ABC):
         the connection is not one of a known driver.
         """
         resource = checked_resource(token, resource)
-        driver = self.driver_of(connection)
+        return self._check(self.driver_of(connection), token, resource)
+
+    def _check(self, driver: Driver, token: FencingToken, resource: str) -> Any:
         return self._run(driver, self.steps(driver, token, resource))
 
     # --- for the fences of the databases

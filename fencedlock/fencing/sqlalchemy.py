@@ -16,6 +16,7 @@ from sqlalchemy import (
     String,
     Table,
     TextClause,
+    Transaction,
     bindparam,
     event,
     inspect,
@@ -41,6 +42,7 @@ from fencedlock.fencing.sql import (
     parts_of,
 )
 from fencedlock.fencing.sqlite import SQLiteFence
+from fencedlock.fencing.sqlite_guard import FrameworkGuard
 from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
@@ -243,6 +245,8 @@ class SQLAlchemyFence:
             )
         driver = SQLAlchemyDriver(connection, fence)
         fence.run(driver, fence.steps(driver, token, resource))
+        if connection.dialect.name == "sqlite":
+            _guard_transaction(connection, FrameworkGuard(driver.raw(), token))
 
     def _create(self, connection: Connection) -> None:
         fence = self._fence_for(connection.dialect)
@@ -275,6 +279,28 @@ class SQLAlchemyFence:
 def _text(sql: str) -> TextClause:
     clause = text(sql)
     return clause.bindparams(bindparam("token", type_=BigInteger)) if ":token" in sql else clause
+
+
+_guards: weakref.WeakKeyDictionary[Transaction, FrameworkGuard] = weakref.WeakKeyDictionary()
+"""The guards of the SQLite transactions that have passed a check."""
+
+_listened_to: weakref.WeakSet[Connection] = weakref.WeakSet()
+
+
+def _guard_transaction(connection: Connection, guard: FrameworkGuard) -> None:
+    transaction = connection.get_transaction()
+    assert transaction is not None
+    _guards[transaction] = guard
+    if connection not in _listened_to:
+        event.listen(connection, "before_cursor_execute", _ask_guard, named=True)
+        event.listen(connection, "commit", _ask_guard, named=True)
+        _listened_to.add(connection)
+
+
+def _ask_guard(conn: Connection, statement: str = "COMMIT", **_: object) -> None:
+    transaction = conn.get_transaction()
+    if transaction is not None and transaction in _guards:
+        _guards[transaction].before_statement(statement)
 
 
 _Marks: TypeAlias = "weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[SessionTransaction]]"

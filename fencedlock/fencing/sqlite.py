@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from fencedlock.errors import ConfigurationError
 from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps, Style
+from fencedlock.fencing.sqlite_guard import TraceGuard
 from fencedlock.token import FencingToken
 
 MIN_VERSION = (3, 37)
@@ -56,6 +57,9 @@ class SQLiteFence(SQLFence):
     Begin transactions with ``BEGIN IMMEDIATE``. A transaction that begins otherwise, and has only
     read when another one writes, can't write any more. Raises ConfigurationError also if this
     Python's SQLite is older.
+
+    Some errors make SQLite roll back the whole transaction, including its check. Later writes then
+    raise ``sqlite3.OperationalError`` until you roll back or check again.
     """
 
     drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
@@ -86,6 +90,25 @@ class SQLiteFence(SQLFence):
             "    lock_name TEXT\n"
             ") STRICT"
         )
+
+    def _check(self, driver: Driver, token: FencingToken, resource: str) -> Any:
+        connection = driver.connection
+        steps = self.steps(driver, token, resource)
+        if not driver.is_async:
+            TraceGuard.before_check(connection)
+            self.run(driver, steps)
+            TraceGuard.after_check(connection, token)
+            return None
+
+        async def check() -> None:
+            # aiosqlite has no public way to call a function in the thread of its connection.
+            await connection._execute(TraceGuard.before_check, connection._conn)
+            await self.run_async(driver, steps)
+            await connection._execute(TraceGuard.after_check, connection._conn, token)
+
+        # Python shows this name in its warning when the await was forgotten.
+        check.__qualname__ = "SQLiteFence.check"
+        return check()
 
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
         values = {"resource": resource, "token": int(token), "lock": token.lock}

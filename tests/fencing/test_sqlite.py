@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.sqlite import SQLiteFence
+from tests.fencing.stores import STORES, Store
 
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 FENCE = SQLiteFence()
@@ -102,3 +104,149 @@ def test_another_table_of_an_attached_database(
     with pytest.raises(StaleTokenError):
         fence.check(connection, OLD)
     assert repr(fence) == "SQLiteFence('side.Fences')"
+
+
+WRITE = "UPDATE accounts SET balance = balance + 1"
+CONFLICT = "INSERT OR ROLLBACK INTO accounts (id, balance) VALUES ('a', 0)"
+MODES: list[dict[str, object]] = [{"isolation_level": each} for each in ("", "IMMEDIATE", None)]
+if sys.version_info >= (3, 12):
+    MODES += [{"autocommit": True}, {"autocommit": False}]
+Open = Callable[..., sqlite3.Connection]
+
+
+def conflict(connection: sqlite3.Connection) -> None:
+    connection.execute(CONFLICT)
+
+
+def trigger(connection: sqlite3.Connection) -> None:
+    connection.execute("CREATE TRIGGER t DELETE ON accounts BEGIN SELECT RAISE(ROLLBACK, ''); END")
+    connection.execute("DELETE FROM accounts")
+
+
+def full_disk(connection: sqlite3.Connection) -> None:
+    connection.execute("PRAGMA max_page_count = 20")
+    connection.execute("INSERT INTO accounts VALUES ('b', ?)", [bytes(200_000)])
+
+
+def interrupt(connection: sqlite3.Connection) -> None:
+    connection.create_function("stop", 0, connection.interrupt)
+    connection.execute("UPDATE accounts SET balance = stop()")
+
+
+def check_and_undo(
+    connection: sqlite3.Connection,
+    token: FencingToken = OLD,
+    undo: Callable[[sqlite3.Connection], None] = conflict,
+) -> None:
+    if not connection.in_transaction:
+        connection.execute("BEGIN")
+    FENCE.check(connection, token)
+    connection.execute(WRITE)  # from now on the statement is cached
+    with pytest.raises(sqlite3.Error):
+        undo(connection)
+    assert not connection.in_transaction
+
+
+@pytest.mark.parametrize("undo", [conflict, trigger, full_disk, interrupt])
+@pytest.mark.parametrize("mode", MODES, ids=str)
+def test_writes_fail_after_sqlite_has_rolled_back(
+    connect: Open, mode: dict[str, object], undo: Callable[[sqlite3.Connection], None]
+) -> None:
+    connection = connect(**mode)
+    for write in (WRITE, f"-- a\n/* b */ WITH c AS (SELECT 1) {WRITE}", "DROP TABLE accounts"):
+        check_and_undo(connection, OLD, undo)
+        for _ in range(2):
+            assert connection.execute("SELECT balance FROM accounts").fetchall() == [(0,)]
+            with pytest.raises(sqlite3.OperationalError, match="readonly"):
+                connection.execute(write)
+        connection.execute("ROLLBACK")
+    connection.execute(WRITE)
+
+
+@pytest.mark.parametrize("store_name", [name for name in STORES if "sqlite" in name])
+def test_writes_fail_through_every_driver(
+    store_name: str, open_store: Callable[..., Store]
+) -> None:
+    store = open_store(store_name)
+    store.begin()
+    store.check(OLD)
+    with pytest.raises(Exception, match="UNIQUE"):
+        store.run(CONFLICT)
+    open_store("sqlite3", store.database).update(NEW, lambda _: None)
+    for _ in range(2):
+        with pytest.raises(Exception, match=r"readonly|whole transaction again"):
+            store.run(WRITE)
+    store.rollback()
+    store.run(WRITE)
+    assert store.read() == 2
+
+
+@pytest.mark.parametrize("store_name", [name for name in STORES if name.endswith("-sqlite")])
+def test_a_framework_does_not_commit_what_was_rolled_back(
+    store_name: str, open_store: Callable[..., Store]
+) -> None:
+    store = open_store(store_name)
+    store.begin()
+    store.check(OLD)
+    with pytest.raises(Exception, match="UNIQUE"):
+        store.run(CONFLICT)
+    with pytest.raises(ConfigurationError, match="whole transaction again"):
+        store.commit()
+    if not store_name.startswith("django"):  # whose block has ended
+        store.rollback()
+    store.update(OLD, lambda _: None)
+    store.run(WRITE)
+
+
+@pytest.mark.parametrize("was_refused", [False, True])
+@pytest.mark.parametrize("level", ["", None])
+def test_the_transaction_can_be_run_again(
+    connect: Open, level: str | None, was_refused: bool
+) -> None:
+    connection = connect(isolation_level=level)
+    check_and_undo(connection)
+    if was_refused:
+        with pytest.raises(sqlite3.OperationalError):
+            connection.executescript(WRITE)
+    if level is None:
+        connection.execute("BEGIN IMMEDIATE")
+    with connection:
+        FENCE.check(connection, OLD)
+        connection.execute(WRITE)
+    assert connect().execute("SELECT balance FROM accounts").fetchall() == [(1,)]
+
+
+def test_writes_pass_after_the_lock_was_released(connect: Open) -> None:
+    connection = connect()
+    with fencedlock.connect("memory://") as client, client.RLock("undone") as token, connection:
+        check_and_undo(connection, token)
+    connection.execute(WRITE)
+
+
+@pytest.mark.parametrize("end", ["COMMIT", "end", "ROLLBACK", "RELEASE a"])
+def test_an_ordinary_transaction_leaves_the_connection_as_it_was(connect: Open, end: str) -> None:
+    connection = connect()
+    traced: list[str] = []
+    connection.set_trace_callback(traced.append)
+    references = sys.getrefcount(connection)
+    connection.execute("SAVEPOINT a")
+    FENCE.check(connection, OLD)
+    FENCE.check(connection, NEW)
+    with pytest.raises(sqlite3.IntegrityError):
+        connection.execute("INSERT INTO accounts VALUES ('a', 0)")  # undoes only itself
+    for sql in (WRITE, end, WRITE):
+        connection.execute(sql)
+    assert traced.count(WRITE) == 2
+    assert sys.getrefcount(connection) == references
+
+
+def test_an_interrupt_in_the_guard_stops_the_statement(connect: Open) -> None:
+    def trace(sql: str) -> None:
+        if sql == WRITE:
+            raise KeyboardInterrupt
+
+    connection = connect()
+    connection.set_trace_callback(trace)
+    FENCE.check(connection, OLD)
+    with pytest.raises(sqlite3.OperationalError, match="interrupted"):
+        connection.execute(WRITE)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 from django.db import DatabaseError, IntegrityError, connections
@@ -15,6 +15,7 @@ from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import Driver, Gives, PortableFence, SQLFence, parts_of
 from fencedlock.fencing.sqlite import SQLiteFence
+from fencedlock.fencing.sqlite_guard import FrameworkGuard
 from fencedlock.token import FencingToken
 
 
@@ -49,6 +50,46 @@ class DjangoDriver(Driver):
 
     def origin(self, error: Exception) -> Exception:
         return error.__cause__ if isinstance(error.__cause__, Exception) else error
+
+
+class _SQLiteHooks:
+    """Shows the statements of a connection to the guard of its transaction, if there is one."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self.guard: FrameworkGuard | None = None
+        self._connection = connection
+        self._own_commit = connection.commit
+        self._own_rollback = connection.rollback
+        # Django has no hook that runs before a commit or after a rollback.
+        connection.commit = self._commit  # type: ignore[method-assign]
+        connection.rollback = self._rollback  # type: ignore[method-assign]
+        connection.execute_wrappers.insert(0, self)  # execute_wrapper() removes the last one
+
+    @classmethod
+    def of(cls, connection: BaseDatabaseWrapper) -> _SQLiteHooks:
+        """Return the hooks of the connection, which are installed at the first call."""
+        found = (each for each in connection.execute_wrappers if isinstance(each, cls))
+        return next(found, None) or cls(connection)
+
+    def __call__(self, execute: Callable[..., object], sql: str, *arguments: object) -> object:
+        self._ask_guard(sql)
+        return execute(sql, *arguments)
+
+    def _ask_guard(self, sql: str) -> None:
+        if self.guard is not None and self.guard.connection is self._connection.connection:
+            self.guard.before_statement(sql)
+
+    def _commit(self) -> None:
+        try:
+            self._ask_guard("COMMIT")
+        except ConfigurationError:
+            self._rollback()  # discards the callbacks of on_commit()
+            raise
+        self._own_commit()
+
+    def _rollback(self) -> None:
+        self._own_rollback()
+        self.guard = None
 
 
 class DjangoFence:
@@ -125,6 +166,8 @@ class DjangoFence:
         )
         driver = DjangoDriver(connection)
         fence.run(driver, fence.steps(driver, token, name))
+        if connection.vendor == "sqlite":
+            _SQLiteHooks.of(connection).guard = FrameworkGuard(driver.raw(), token)
 
     @staticmethod
     def _connection(using: str | BaseDatabaseWrapper) -> BaseDatabaseWrapper:
