@@ -388,6 +388,13 @@ class Backend(Protocol):
     def lock_names(self, prefix: str) -> Iterator[str]:
         """Return the names of the locks that are held or waited for now."""
 
+    def was_disconnected(self) -> bool:
+        """Return True if a connection has broken since the last call. Sends no request.
+
+        The server may have restarted without its data, so the heartbeat verifies all holds.
+        """
+        return False
+
     def maintain(self, now: float) -> float | None:
         """Do the work that is due, for example close idle connections.
 

@@ -47,6 +47,9 @@ MAX_SLEEP_SECONDS = 3600.0
 
 STANDSTILL_SECONDS = 1.0
 
+CONNECTION_CHECK_SECONDS = 0.2
+"""The interval at which a client that has holds checks whether a connection has broken."""
+
 TELL_SECONDS = 0.03
 """The time after which the server learns of a new depth. A nested call that ends sooner saves that.
 """
@@ -91,6 +94,8 @@ class Heartbeat:
         """The holds whose depth the server may have to learn, with the local time for that."""
         self._cleanups = Cleanups()
         self._sleeps_until = math.inf
+        self._check_at: float | None = None
+        """The local time of the next check of the connections. None while there are no holds."""
         self._watch = Watch(state)
         self._watch_at = float("inf")
         self._wake_at = float("inf")
@@ -125,8 +130,12 @@ class Heartbeat:
     def begin(self, hold: Hold, delay_seconds: float, due: float) -> None:
         """Send beats for a new hold, which is among :meth:`holds` from then on."""
         self._schedules.newcomers[hold] = delay_seconds, due
-        if (due < self._wake_at or not self._worker.running) and hold.deadline != math.inf:
-            self._expect(due)
+        if (
+            due < self._wake_at or self._check_at is None or not self._worker.running
+        ) and hold.deadline != math.inf:
+            check_at = self._check_at or now_seconds() + CONNECTION_CHECK_SECONDS
+            self._expect(min(due, check_at))
+            self._check_at = check_at  # last, so that the next hold makes up for an interrupt
 
     def tell_soon(self, hold: Hold) -> None:
         """Send a beat for the hold soon, unless the server need not learn anything by then."""
@@ -271,6 +280,7 @@ class Heartbeat:
                 if self._stop_by is not None:
                     self._finish_cleanups(self._stop_by)
                     return
+                self._verify_if_disconnected()
                 now = now_seconds()
                 with self._mutex:
                     due = self._schedules.take_due(now)
@@ -294,6 +304,22 @@ class Heartbeat:
                 logger.exception("unexpected error in the heartbeat, which goes on")
                 if self._stop_by is not None:
                     return
+
+    def _verify_if_disconnected(self) -> None:
+        """Renew the holds now if a connection has broken, because the server may have lost them."""
+        now = now_seconds()
+        if self._check_at is not None and now < self._check_at:
+            return
+        self._check_at = None  # first, because a hold may begin now
+        with self._mutex:
+            if not self._schedules.has_leases():
+                return
+        self._check_at = now + CONNECTION_CHECK_SECONDS
+        if self._state.backend.was_disconnected():
+            with self._mutex:
+                for hold in self.holds():
+                    if hold.state is LeaseState.HELD:  # the others are being retried already
+                        self.add(hold, 0.0)
 
     def _plan_to_wake(self, maintain_at: float | None) -> None:
         with self._mutex:
@@ -326,6 +352,7 @@ class Heartbeat:
         """Return the local time at which the thread has to wake."""
         untold_at = min(list(self._untold.values()), default=float("inf"))
         due = min(self._schedules.next_due(), self._cleanups.due, untold_at, self._watch_at)
+        due = min(due, self._check_at or math.inf)
         if maintain_at is not None:
             due = min(due, maintain_at)
         if planned_at > now_seconds():
@@ -626,6 +653,15 @@ class Schedules:
             *list(self.newcomers),
             *(target for schedule in self._by_delay.values() for target in schedule),
         ]
+
+    def has_leases(self) -> bool:
+        """Return True if one of the targets is a hold whose lease can end."""
+        self.settle()
+        return any(
+            isinstance(target, Hold) and target.deadline != math.inf
+            for schedule in self._by_delay.values()
+            for target in schedule
+        )
 
     def next_ones(self) -> list[tuple[Any, float]]:
         """Return the next target of each delay, with the local time of its beat."""

@@ -198,6 +198,7 @@ class Connections:
     def __init__(self, connector: Connector) -> None:
         self._connector = connector
         self._place = (-1, -1)
+        self._checked_place = connector.server.starts, connector.link.cuts
         self.on_new: Callable[[], object] = lambda: None
         self.on_switch: Callable[[], object] = lambda: None
 
@@ -287,6 +288,13 @@ class Connections:
         if isinstance(error, FencedLockError):
             return error
         return BackendError(f"the lock server refused: {error}")
+
+    def was_disconnected(self) -> bool:
+        server, link = self._connector.server, self._connector.link
+        place = server.starts, link.cuts
+        has_changed = place != self._checked_place
+        self._checked_place = place
+        return has_changed
 
     def trim(self, _now: float) -> None:
         return None

@@ -50,6 +50,10 @@ class EtcdBackend(Backend):
         self.leases: Leases = Leases(connections, self._namespace, self.lock_delay_seconds)
         self.places: Places = Places()
         self.inbox: Inbox = Inbox(connections, self.request_timeout_seconds)
+        self.disconnected_at: float = 0.0
+        """The local time at which a broken connection was last noticed. A lease that was renewed
+        before that time may be gone.
+        """
         self.highest_revision: int = 0
         """The highest revision of the cluster that this client has seen; 0 before the first."""
 
@@ -151,6 +155,12 @@ class EtcdBackend(Backend):
     def listen(self, listener: Listener, timeout_seconds: float) -> None:  # noqa: ARG002
         self.inbox.open(listener)
 
+    def was_disconnected(self) -> bool:
+        if not self.connections.was_disconnected():
+            return False
+        self.disconnected_at = now_seconds()
+        return True
+
     def maintain(self, now: float) -> float | None:
         times = [
             at
@@ -236,7 +246,7 @@ class _Round:
         return Renewed(ticket.lease.deadline) if ours else NotOurs()
 
     def _refresh(self, lease: Lease) -> None:
-        if lease.is_fresh(now_seconds()):
+        if lease.is_fresh(now_seconds()) and lease.asked_at >= self._backend.disconnected_at:
             return
         if lease in self._failed:
             raise self._failed[lease]

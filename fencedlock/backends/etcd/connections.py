@@ -20,6 +20,7 @@ from fencedlock.backends.etcd.grpc_process import (
     Gate,
     core,
     forkables,
+    is_disconnected,
     load_grpc,
     make_interruptible,
 )
@@ -179,6 +180,7 @@ class Connections:
         """Maps each open stream to its endpoint."""
         self._proxies: set[int] = set()
         self._forks = 0
+        self._has_failed = False
         forkables.add(self)
         raise_if_patched_too_late()
         visit, inside = object(), self._gate.inside
@@ -561,6 +563,7 @@ class Connections:
         The new channel resolves the host name, reads the certificates and connects again.
         """
         with self._mutex:
+            self._has_failed = True
             now = now_seconds()
             if (
                 index not in self._channels
@@ -579,6 +582,17 @@ class Connections:
             stream.cancel()
         for channel in too_many:
             channel.close()
+
+    def was_disconnected(self) -> bool:
+        """Return True if a call has failed since the last check, or if there is no connection."""
+        with self._mutex:
+            has_failed = self._has_failed
+            self._has_failed = False
+            channel = self._channel_in_use()
+            return has_failed or channel is None or is_disconnected(channel)
+
+    def _channel_in_use(self) -> Any:
+        return self._channels.get(self._index)
 
     def maintain(self, now: float) -> float | None:
         """Close the channels that were replaced a while ago.
@@ -690,6 +704,9 @@ class ReadyConnections(Connections):
             make_interruptible(self._known_channel)
             self._calls.clear()
         return super()._callable(index, method)
+
+    def _channel_in_use(self) -> Any:
+        return self._known_channel
 
     def _channel(self, index: int) -> Any:  # noqa: ARG002 - there is only one channel
         if os.getpid() != self._pid:

@@ -60,6 +60,21 @@ class _InterruptibleCondition(threading.Condition):
     __exit__ = property(attrgetter("_lock.__exit__"))
 
 
+def is_disconnected(channel: Any) -> bool:
+    """Return True if the channel is known to have no connection. Does not connect it.
+
+    The public ``subscribe()`` would start a thread that stays inside gRPC during a fork.
+    """
+    try:
+        return bool(channel._channel.check_connectivity_state(False) != _CHANNEL_READY)
+    except (AttributeError, ValueError):
+        return False  # the channel is of another class, or its owner has closed it
+
+
+_CHANNEL_READY = 2
+"""``GRPC_CHANNEL_READY`` of gRPC's C interface."""
+
+
 def make_interruptible(channel: Any) -> None:
     """Make sure that an exception of a signal handler can't leave the channel's mutex taken.
 

@@ -183,6 +183,9 @@ class RedisBackend(RedisServer, Backend):
     def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:  # noqa: ARG002
         self._inbox.wait(wakeup, timeout_seconds)
 
+    def was_disconnected(self) -> bool:
+        return self.connections.was_disconnected()
+
     def maintain(self, now: float) -> float | None:
         return self.connections.trim(now)
 

@@ -632,6 +632,9 @@ class ClusterBackend(Backend):
         else:
             node.wait(claim, wakeup, timeout_seconds)
 
+    def was_disconnected(self) -> bool:
+        return True in [node.was_disconnected() for node in list(self._masters.values())]
+
     def maintain(self, now: float) -> float | None:
         due = [node.maintain(now) for node in list(self._masters.values())]
         return min((at for at in due if at is not None), default=None)

@@ -82,6 +82,8 @@ class Connections:
         self._generation = 0
         """The number of changes of the master that were noticed."""
         self._trim_at = 0.0
+        self._has_lost_one = False
+        """True if a connection that worked has ended since :meth:`was_disconnected` was called."""
         self.on_new: Callable[[], object] = _do_nothing
         """Called when a connection was opened, which may lead to another server than before."""
         self.on_switch: Callable[[], object] = _do_nothing
@@ -364,6 +366,12 @@ class Connections:
         self._attend()
 
     def _end(self, wire: Wire) -> None:
+        # Whatever the reason, this may have been the last connection that could show a restart.
+        if wire.answered or (wire.sock is not None and weakref.ref(wire) in self._kept):
+            self._has_lost_one = True
+        self._close(wire)
+
+    def _close(self, wire: Wire) -> None:
         wire.close()
         reference = weakref.ref(wire)
         self._known.discard(reference)
@@ -381,6 +389,18 @@ class Connections:
             wakeup.wake()
             return
 
+    def was_disconnected(self) -> bool:
+        """Return True if a connection has ended since the last call, even an idle one."""
+        for wire in list(self._idle):
+            used_at = wire.used_at
+            # If a call has taken the connection meanwhile, what can be read is its response.
+            if wire.is_readable() and wire in list(self._idle) and wire.used_at == used_at:
+                self.close_idle()
+        if not self._has_lost_one:
+            return False
+        self._has_lost_one = False
+        return True
+
     def trim(self, now: float) -> float | None:
         """Close idle connections that no call has needed for a while, except for the last.
 
@@ -394,7 +414,8 @@ class Connections:
                         self._idle.remove(wire)
                     except ValueError:
                         continue  # taken meanwhile
-                    self.drop(wire)
+                    self._close(wire)
+                    self._attend()
         return self._trim_at if len(self._idle) > 1 else None
 
     def close(self) -> None:

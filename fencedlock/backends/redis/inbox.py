@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 import re
-import select
 import socket
 from collections.abc import Callable
 from typing import Any
 
 from fencedlock.backends.redis.connections import Connections
 from fencedlock.backends.redis.scripts import pack
-from fencedlock.backends.redis.wire import NOT_NOW, Wire, limit_waiting
+from fencedlock.backends.redis.wire import NOT_NOW, Wire, limit_waiting, make_poll
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Listener
 from fencedlock.core.claims import ThreadWaker
@@ -383,7 +382,8 @@ class _Stream:
                 wakeup.alarm = self.wake
                 seconds = 0.0 if wakeup.woken else min(until, self._silent_at) - now_seconds()
                 # A poll object that is in use can't be used by a nested call.
-                poll, self._poll = self._poll or self._make_poll(), None
+                poll = self._poll or make_poll(self.descriptor, self._kicked)
+                self._poll = None
                 ready = poll.poll(1000 * max(0.0, seconds))
                 wakeup.alarm, self._poll = None, poll
                 for descriptor, _ in ready:
@@ -434,12 +434,6 @@ class _Stream:
                 self.cut = True
             if self.cut:
                 self.hang_up()
-
-    def _make_poll(self) -> Any:
-        poll = getattr(select, "poll", _Select)()  # eventlet removes select.poll
-        poll.register(self.descriptor, getattr(select, "POLLIN", 0))
-        poll.register(self._kicked, getattr(select, "POLLIN", 0))
-        return poll
 
     def close(self) -> None:
         """Close the sockets that wake the reader, because nobody reads the stream any more."""
@@ -514,17 +508,3 @@ class _Stream:
             logger.warning(
                 "ignored a message on the inbox that is no notification: %r", message[:100]
             )
-
-
-class _Select:
-    """The part of ``select.poll`` that :class:`_Stream` needs, made with ``select.select``."""
-
-    def __init__(self) -> None:
-        self._descriptors: list[int] = []
-
-    def register(self, descriptor: Any, _events: int) -> None:
-        self._descriptors.append(descriptor if isinstance(descriptor, int) else descriptor.fileno())
-
-    def poll(self, timeout_ms: float) -> list[tuple[int, int]]:
-        ready, _, _ = select.select(self._descriptors, [], [], timeout_ms / 1000)
-        return [(descriptor, 0) for descriptor in ready]

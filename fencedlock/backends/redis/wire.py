@@ -10,6 +10,7 @@ from __future__ import annotations
 import _socket
 import codecs
 import re
+import select
 import socket
 import ssl
 import struct
@@ -73,6 +74,28 @@ def limit_waiting(sock: Any, timeout_seconds: float) -> None:
     limit = struct.pack("ll", int(timeout_seconds), max(1, int(timeout_seconds % 1 * 1e6)))
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
+
+
+def make_poll(*sockets: int | socket.socket) -> Any:
+    """Return a poll object that tells which of these sockets can be read."""
+    poll = getattr(select, "poll", _Select)()  # eventlet removes select.poll
+    for sock in sockets:
+        poll.register(sock, getattr(select, "POLLIN", 0))
+    return poll
+
+
+class _Select:
+    """The part of ``select.poll`` that the library needs, made with ``select.select``."""
+
+    def __init__(self) -> None:
+        self._descriptors: list[int] = []
+
+    def register(self, descriptor: Any, _events: int) -> None:
+        self._descriptors.append(descriptor if isinstance(descriptor, int) else descriptor.fileno())
+
+    def poll(self, timeout_ms: float) -> list[tuple[int, int]]:
+        ready, _, _ = select.select(self._descriptors, [], [], timeout_ms / 1000)
+        return [(descriptor, 0) for descriptor in ready]
 
 
 class BoundedSocket:
@@ -176,6 +199,13 @@ class Wire:
         """Set how long each call may wait for its answer from now on."""
         limit_waiting(self.sock, timeout_seconds)
         self.timeout_seconds = timeout_seconds
+
+    def is_readable(self) -> bool:
+        """Return True if something has arrived, or if the connection has ended. Does not wait."""
+        try:
+            return bool(make_poll(self.sock.fileno()).poll(0))
+        except (OSError, ValueError):
+            return True  # another thread has closed it
 
     def post(self, packed: bytes) -> None:
         """Send a command. If the connection has ended, whoever reads the answer finds that out."""

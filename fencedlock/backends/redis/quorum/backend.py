@@ -318,6 +318,9 @@ class QuorumBackend(Backend):
         # No other server takes over: one that was replaced has forgotten its locks.
         self._beat_holds, self._wake_by = on_switch, wake_by
 
+    def was_disconnected(self) -> bool:
+        return True in [node.was_disconnected() for node in self._nodes]
+
     def maintain(self, now: float) -> float | None:
         for claim_id, at in self._looks.copy().items():
             if at <= now and self._looks.pop(claim_id, None) is not None:
