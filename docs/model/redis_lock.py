@@ -46,6 +46,8 @@ class Lock(NamedTuple):
     """The waiting claims, each with the time for which it counts as alive."""
     tombstones: tuple[tuple[str, int], ...] = ()
     """The claims whose packets are refused, each with the time for which they are."""
+    awaited: tuple[str, ...] = ()
+    """The waiters that keep their turn after a failover, even if they do not listen yet."""
 
 
 Answer = tuple[Any, ...]
@@ -81,6 +83,9 @@ def hand_over(
         if left > 0 and listens(claim):
             made = grant(rest, claim, left, abandoned)
             return made, (claim, made.token, abandoned)
+        if left > 0 and claim in lock.awaited:
+            passed_over += lock.queue[place:]
+            break
         if left > 0:
             passed_over += ((claim, left),)
     return lock._replace(owner="", left=0, abandoned=abandoned, queue=passed_over), None
@@ -133,7 +138,8 @@ def acquire(  # noqa: C901, PLR0911 - in the order of acquire.lua
         lock, wakeup = hand_over(lock, abandoned, listens, claim, lease)
     else:
         lock = lock._replace(queue=tuple(each for each in lock.queue if each[0] != claim))
-    if lock.token == before and (mode == "t" or not (fair and others)):
+    is_reserved = fair and any(each in lock.awaited for each, _ in lock.queue)
+    if lock.token == before and not is_reserved and (mode == "t" or not (fair and others)):
         lock = grant(lock, claim, lease, abandoned)
     if lock.owner == claim:
         return lock, ("granted", lock.token, lock.left, lock.abandoned), None

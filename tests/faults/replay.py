@@ -19,7 +19,7 @@ import redis
 
 from fencedlock.backends.redis.scripts import Script, scripts_of
 from tests.simulation.comparison import Comparison
-from tests.simulation.redis_comparison import STEPS, equal, lock_of
+from tests.simulation.redis_comparison import STEPS, awaited_in, equal, lock_of
 from tests.simulation.redis_store import COMMANDS, RedisStore
 
 EARLIER_US = (0, 100, 1000, 5000)
@@ -139,7 +139,11 @@ class Replay(Comparison):
         sha = text if call[0].upper() == "EVALSHA" else _sha(text)
         name, count = self._scripts.get(sha, ""), int(call[2])
         keys, rest = call[3 : 3 + count], call[3 + count :]
-        listeners = {command[1].rpartition(":")[2] for command in done if command[0] == "PUBLISH"}
+        listeners = {
+            command[1].rpartition(":")[2]
+            for command in done
+            if command[0] == "PUBLISH" and not command[2].endswith(" look")
+        }
         step, began_us = STEPS.get(name), self._now_us
         if step is None:
             self._carry_out(done)
@@ -150,11 +154,16 @@ class Replay(Comparison):
         def listens(claim: str) -> bool:
             return claim.partition("/")[0] in listeners
 
-        possible = []
-        for later_us in EARLIER_US:
-            before = lock_of(self._store, keys, began_us + later_us)
-            possible.append((before, *step(before, rest, began_us + later_us, listens)))
+        times_us = [began_us + later_us for later_us in EARLIER_US]
+        states = {at_us: lock_of(self._store, keys, at_us) for at_us in times_us}
         self._carry_out(done)
+        # A waiter that this script has missed is awaited, however late the script read the clock.
+        beats = [command[2:] for command in done if command[:2] == ["HSET", keys[2]]]
+        noted = [claim for claim, beat in beats if len(beat.split()) == 3]
+        possible = []
+        for at_us, state in states.items():
+            before = state._replace(awaited=(*noted, *awaited_in(self._store, keys, at_us)))
+            possible.append((before, *step(before, rest, at_us, listens)))
         after = lock_of(self._store, keys, began_us)
         is_possible = any(equal(before, expected, after) for before, expected, _ in possible)
         before, expected, answer = possible[0]

@@ -44,8 +44,9 @@ class RedisComparison(Comparison):
         def listens(claim: str) -> bool:
             return server._listeners(f"fencedlock:inbox:{claim.partition('/')[0]}") > 0
 
-        expected, answer = step(before, arguments, now_us, listens)
         reply = run()
+        before = before._replace(awaited=awaited_in(server.store, keys, now_us))
+        expected, answer = step(before, arguments, now_us, listens)
         said, after = _words(reply)[0], lock_of(server.store, keys, server.time_us())
         impossible = ""
         if said != answer[0] or not equal(before, expected, after):
@@ -66,6 +67,12 @@ def equal(before: Lock, expected: Lock, after: Lock) -> bool:
         and [claim for claim, _ in expected.queue] == [claim for claim, _ in after.queue]
         and {claim for claim, _ in expected.tombstones} == {claim for claim, _ in after.tombstones}
     )
+
+
+def awaited_in(store: RedisStore, keys: list[str], now_us: int) -> tuple[str, ...]:
+    """Return the waiters that were missed after a failover less than a second ago."""
+    missed = {claim: beat.split()[2:] for claim, beat in (store._of(keys[2]) or {}).items()}
+    return tuple(claim for claim, at in missed.items() if at and 0 <= now_us - int(at[0]) < 10**6)
 
 
 def lock_of(store: RedisStore, keys: list[str], now_us: int) -> Lock:

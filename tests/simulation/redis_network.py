@@ -200,6 +200,7 @@ class Connections:
         self._place = (-1, -1)
         self._checked_place = connector.server.starts, connector.link.cuts
         self.on_new: Callable[[], object] = lambda: None
+        self.on_failure: Callable[[], object] = lambda: None
         self.on_switch: Callable[[], object] = lambda: None
 
     def ask(self, packed: bytes, timeout_seconds: float) -> Any:
@@ -232,6 +233,7 @@ class Connections:
                 continue
             if outcome == OK:
                 return (replies if isinstance(talk, partial) else replies[0]), sent + 1
+            self.on_failure()
             sent += outcome != REFUSED
             self._place = (-1, -1)
             if outcome == CUT and not again and now_seconds() < until:

@@ -187,7 +187,8 @@ class RedisBackend(RedisServer, Backend):
         return self.connections.was_disconnected()
 
     def maintain(self, now: float) -> float | None:
-        return self.connections.trim(now)
+        due = self.connections.trim(now), self._end_suspicion(now)
+        return min((at for at in due if at is not None), default=None)
 
     def close(self, timeout_seconds: float) -> None:
         self._inbox.close(timeout_seconds)  # event loops close theirs

@@ -14,7 +14,7 @@ from fencedlock.backends.redis.connections import Connections
 from fencedlock.backends.redis.inbox import Inbox
 from fencedlock.backends.redis.lock import Floors, RedisLock, RedisTicket
 from fencedlock.backends.redis.loop_calls import InboxLoopCalls
-from fencedlock.backends.redis.scripts import bulks, keys_of, lock_key, pack, scripts_of
+from fencedlock.backends.redis.scripts import keys_of, lock_key, pack, scripts_of
 from fencedlock.backends.redis.wire import Connector, Wire
 from fencedlock.clock import Deadline, now_seconds
 from fencedlock.core.backend import (
@@ -181,8 +181,6 @@ class ClusterTicket(RedisTicket):
     """Also remembers the master at which the claim waits."""
 
     node: RedisBackend | None = None
-    first_node: RedisBackend | None = None
-    """The master that has answered its first question."""
     polls: bool = False
     """True if it was told to wait without a place, because the slot is half moved."""
 
@@ -285,7 +283,6 @@ class ClusterLock:
             self._raise_if_queued(lock, claim)
             has_queue = type(lock) is not _HashOnly
             answer = lock.acquire(claim, join and has_queue, left)
-            ticket.first_node = ticket.first_node or cast("RedisBackend", lock._server)
             if join and isinstance(answer, Busy):
                 ticket.polls = True
                 return Waiting(now_seconds(), 0, now_seconds() + POLL_SECONDS, answer.owner)
@@ -294,18 +291,7 @@ class ClusterLock:
         return self._ask(ask, timeout_seconds, waiting=claim if join else None)
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
-        first: RedisBackend | None = hold.claim.ticket.first_node
-
-        def ask(lock: RedisLock, left: float) -> ReleaseAnswer:
-            has_moved = lock._server is not first and first in self._cluster.masters()
-            if has_moved and type(lock) is not _HashOnly:
-                node = copy.copy(lock._server)
-                node.channels = "2" + node.channels[1:]  # see lua/hand_off.lua
-                node.release_arguments = bulks("0", node.channels)
-                lock = RedisLock(node, self.name, keys_of(self._key))
-            return lock.release(hold, left, attempts)
-
-        return self._ask(ask, timeout_seconds)
+        return self._ask(lambda lock, left: lock.release(hold, left, attempts), timeout_seconds)
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
         def ask(lock: RedisLock, left: float) -> None:
@@ -421,6 +407,7 @@ class ClusterBackend(Backend):
             return False  # the slot is on its way, and some of the lock's keys are on either side
         with self._mutex:
             self._map.insert(0, _Slots(slot, slot, place))
+            self._node(place).suspect_failover()
         self.refresh(deadline)
         return True
 
@@ -494,6 +481,9 @@ class ClusterBackend(Backend):
     def _use(self, found: list[_Slots]) -> None:
         with self._mutex:
             before, self._map = self._map, found
+            if before:
+                for changed in set(found) - set(before):
+                    self._node(changed.master).suspect_failover()
             present = {each.master for each in found}
             gone = [place for place in list(self._masters) if place not in present]
             left = [self._masters.pop(place) for place in gone]

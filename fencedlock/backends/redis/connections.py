@@ -86,6 +86,8 @@ class Connections:
         """True if a connection that worked has ended since :meth:`was_disconnected` was called."""
         self.on_new: Callable[[], object] = _do_nothing
         """Called when a connection was opened, which may lead to another server than before."""
+        self.on_failure: Callable[[], object] = _do_nothing
+        """Called when a connection has failed or the server can't serve, as in a failover."""
         self.on_switch: Callable[[], object] = _do_nothing
         """Called when the server turns out to be no longer the master."""
 
@@ -277,9 +279,11 @@ class Connections:
                 if now < until and (
                     (cut and wire.answered) or (silent and wire.timeout_seconds < timeout_seconds)
                 ):
+                    self.on_failure()
                     self.close_idle()
                     return now, until, attempts
                 if attempts > 1 and (silent or cut):
+                    self.on_failure()
                     return now, now + timeout_seconds, attempts - 1
             ours = self.refusal(error)
             if isinstance(ours, BackendUnavailableError):
@@ -297,7 +301,10 @@ class Connections:
         """
         if meaning_of(error)[0] is Meaning.MOVED_AWAY:
             self.hang_up()
-        return self._connector.error_for(error)
+        ours = self._connector.error_for(error)
+        if isinstance(ours, BackendUnavailableError):
+            self.on_failure()
+        return ours
 
     # --- taking, opening and closing
 
@@ -395,6 +402,7 @@ class Connections:
             used_at = wire.used_at
             # If a call has taken the connection meanwhile, what can be read is its response.
             if wire.is_readable() and wire in list(self._idle) and wire.used_at == used_at:
+                self.on_failure()
                 self.close_idle()
         if not self._has_lost_one:
             return False
@@ -431,6 +439,7 @@ class Connections:
         released by a copy of the request.
         """
         self._generation += 1
+        self.on_failure()
         self.mistrust()
         self.on_switch()
 

@@ -164,8 +164,9 @@ class RedisLock:
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
         # Not by RedisServer.call, because each release runs this.
+        pack = self.pack_release
         reply, sent = self._server.connections.converse(
-            self.pack_release(hold), timeout_seconds, now_seconds(), attempts
+            pack(hold), timeout_seconds, now_seconds(), attempts, None, pack, (hold,)
         )
         if type(reply) is not bytes:
             raise self._server.refused(reply)
@@ -198,7 +199,12 @@ class RedisLock:
         ).encode()
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
-        self._server.call(self.pack_withdraw(claim), timeout_seconds)
+        pack = self.pack_withdraw
+        reply, _ = self._server.connections.converse(
+            pack(claim), timeout_seconds, now_seconds(), 1, None, pack, (claim,)
+        )
+        if type(reply) is not bytes:
+            raise self._server.refused(reply)
 
     def pack_withdraw(self, claim: Claim) -> bytes:
         """Return the packed call of withdraw.lua."""
@@ -379,6 +385,11 @@ def clock_jumps() -> BackendUnavailableError:
     )
 
 
+FAILOVER_SECONDS = 5.0
+"""The time after a failover within which every living waiter has sent a beat, and so has found the
+new master.
+"""
+
 _MIN_RECHECK_MS = 10
 """The least time after which a waiter asks again about a lease that has just run out."""
 _DEAF_RECHECK_MS = 500
@@ -463,16 +474,33 @@ class RedisServer(ServerTime):
         self.connections.on_switch = self._switched
         connector.watch(self.connections.hang_up)
         self._tell_switch: Callable[[], object] = lambda: None
-        self.channels: str = f"{not in_cluster:d} {inbox_prefix}"
-        """The last argument of scripts that hand over a lock. It says whether other servers pass
-        messages on, and where the inboxes are.
-        """
+        self.connections.on_failure = self.suspect_failover
+        self._usual_channels = f"{not in_cluster:d} {inbox_prefix}"
+        self._suspects_until = 0.0
+        self._use_channels(self._usual_channels)
+        self.floors: Floors = Floors()
+
+    def _use_channels(self, channels: str) -> None:
+        self.channels: str = channels
+        """The last argument of scripts that hand over a lock: see ``lua/queue.lua``."""
         self.release_arguments: str = bulks("0", self.channels)
         """The last arguments of a release whose claim has no unanswered packet."""
         self.acquire_arguments: _AcquireArguments = _AcquireArguments(
             self.channels, self.holder_text
         )
-        self.floors: Floors = Floors()
+
+    def suspect_failover(self) -> None:
+        """Tell the scripts for a while that waiters which do not listen may be reconnecting."""
+        self._suspects_until = now_seconds() + FAILOVER_SECONDS
+        self._use_channels(f"2 {self._inbox_prefix}")
+
+    def _end_suspicion(self, now: float) -> float | None:
+        """End :meth:`suspect_failover` if it is due. Otherwise return the local time for that."""
+        if now < self._suspects_until:
+            return self._suspects_until
+        if self.channels != self._usual_channels:
+            self._use_channels(self._usual_channels)
+        return None
 
     def inbox_of(self, client_id: str) -> Inbox:
         """Return the inbox of the client, or of one of its event loops."""

@@ -156,8 +156,7 @@ class RedisLoopCalls:
         def on_reply(reply: Any, sent: int) -> None:
             on_answer(answer_to_release(reply, sent))
 
-        packed = _lock_of(hold).pack_release(hold)
-        self._begin(packed, timeout_seconds, on_reply)
+        self._begin(partial(_lock_of(hold).pack_release, hold), timeout_seconds, on_reply)
 
     def withdraw(
         self, claim: Claim, timeout_seconds: float, on_end: Callable[[bool], object]
@@ -165,8 +164,7 @@ class RedisLoopCalls:
         def on_reply(reply: Any, _sent: int) -> None:
             on_end(not isinstance(reply, Exception))
 
-        packed = _lock_of(claim).pack_withdraw(claim)
-        self._begin(packed, timeout_seconds, on_reply)
+        self._begin(partial(_lock_of(claim).pack_withdraw, claim), timeout_seconds, on_reply)
 
     def threads_of(self, bound: BoundLock) -> Executor:  # noqa: ARG002
         return self._threads
@@ -200,13 +198,13 @@ class RedisLoopCalls:
             raise self._server.refused(reply)
         return reply, sent
 
-    def _begin(self, packed: bytes, timeout_seconds: float, on_reply: OnReply) -> None:
+    def _begin(self, make: Callable[[], bytes], timeout_seconds: float, on_reply: OnReply) -> None:
         """Call a script without waiting for its answer, which ``on_reply`` receives."""
 
         def reply_to(reply: Any, sent: int) -> None:
             on_reply(self._server.refused(reply), sent)
 
-        self._pipe.ask(Question(lambda: packed, now_seconds(), timeout_seconds, on_reply=reply_to))
+        self._pipe.ask(Question(make, now_seconds(), timeout_seconds, on_reply=reply_to))
 
 
 def _lock_of(target: Claim | Hold) -> RedisLock:

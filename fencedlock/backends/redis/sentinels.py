@@ -172,7 +172,9 @@ class Sentinels:
     def _listen(self, client: Any) -> None:
         channel = client.pubsub(ignore_subscribe_messages=True)
         try:
-            channel.subscribe("+switch-master")
+            # The sentinel that leads a failover names the new master from the promotion on, but
+            # announces the switch only when all replicas follow.
+            channel.subscribe("+switch-master", "+promoted-slave")
             while not self._closed:
                 self._ask_all()
                 channel.get_message(timeout=LOOK_SECONDS)

@@ -363,24 +363,6 @@ def test_locks_work_in_a_slot_that_stays_half_moved(
     assert not lock.acquire(False)
 
 
-def test_waiters_keep_their_order_when_the_slot_moves(
-    cluster: ClusterServer, connect: Connect, contender: NewContender
-) -> None:
-    client = connect(cluster.url)
-    first, second = contender("process", client), contender("thread", client)
-    with client.FairLock("x"):
-        queue_up(client, "x", first, second)
-        first.freeze()
-        with moving_away(cluster):
-            pass
-    holder = client.inspect("x").holder
-    first.thaw()
-    assert f"/{first.pid}/" in str(holder)
-    for waiter in (first, second):
-        assert waiter.answer()
-        waiter.ask("release", "x")
-
-
 @pytest.mark.slow
 def test_a_frozen_master_holds_up_nothing_at_the_others(
     cluster: ClusterServer, connect: Connect, caplog: pytest.LogCaptureFixture

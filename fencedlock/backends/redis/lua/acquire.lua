@@ -124,7 +124,7 @@ elseif ticket then
   call('ZREM', queue, place)
   call('HDEL', waiters, claim)
 end
-if not winner and (mode == 't' or not (fair and others)) then
+if not (winner or awaited_ms) and (mode == 't' or not (fair and others)) then
   winner, granted = claim, grant(was, claim, holder, now, lease_ms, floor)
 end
 settle(was)
@@ -134,4 +134,4 @@ end
 if mode == 't' then
   return answer('busy', winner or '')
 end
-return answer('waiting', granted or string.format('%.0f', was.issued), winner and read_lock().left_ms or 0, winner or '')
+return answer('waiting', granted or string.format('%.0f', was.issued), winner and read_lock().left_ms or awaited_ms or 0, winner or '')

@@ -3,26 +3,13 @@
 -- KEYS: see keys.lua. For channels, see queue.lua.
 --@include queue
 
--- Has the first waiter that can be reached ask the server again, because the lock opens sooner than
--- it knows. Others learn that by their beats.
-local function ask_first_to_look(channels)
-  local line = call('ZRANGE', queue, 0, MAX_LOOKED_AT - 1, 'WITHSCORES')
-  for at = 1, #line, 2 do
-    local claim, left_us = waiter(line[at], line[at + 1])
-    if claim and left_us > 0 and listens(channels, claim) then
-      ask_to_look(channels, claim)
-      break
-    end
-  end
-end
-
 -- Grants the free lock to the first waiter that is alive and can be reached. Returns its claim and
 -- its token, or nil if there is none, after which the lock has no owner.
 -- Places of waiters that are not alive any more are dropped. A grant lasts for as long as the
 -- waiter still counts as alive, and its heartbeat extends it.
 -- If nobody listens to a waiter's inbox, its process is gone or cut off. This waiter keeps its
--- ticket until its deadline, and the next waiter is served at once. The caller needs no notification,
--- because it reads the answer.
+-- ticket until its deadline, and the next waiter is served at once, except after a failover (see
+-- awaits). The caller needs no notification, because it reads the answer.
 -- was: see read_lock.
 -- first: the result of ZPOPMIN, if the script has called it already.
 -- caller, caller_lease_ms: the claim that asks for the lock by this script, and its lease, or nil.
@@ -56,6 +43,9 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
       passed_over = passed_over or {}
       passed_over[#passed_over + 1] = ticket
       passed_over[#passed_over + 1] = place
+      if awaits(channels, place, ticket, caller) then
+        break
+      end
     elseif claim then
       call('HDEL', waiters, claim)
     end

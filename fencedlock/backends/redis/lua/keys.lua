@@ -18,7 +18,8 @@
 -- 2 queue      sorted set: 'claim span_ms floor holder' of waiting claims by ticket, which is the
 --              time of their arrival, and rises in any case
 -- 3 waiters    hash: claim -> 'since_us floor' of its last beat. Before the first beat, a waiter
---              counts as alive for span_ms after its ticket.
+--              counts as alive for span_ms after its ticket. A third number is the time at which the
+--              waiter was missed after a failover (see queue.lua).
 -- 4 withdrawn  sorted set: claims that were given up, by the server's time until which their
 --              packets may still arrive
 local lock, queue, waiters, withdrawn = KEYS[1], KEYS[2], KEYS[3], KEYS[4]

@@ -234,7 +234,13 @@ local function serve(channels)
       leave_queue(owner or '', place)
     else
       its_limit = tonumber(permits > 0 and call('HGET', waiters, 'limit ' .. owner) or its_limit)
-      local has_turn = its_limit > blocked_limit and (owner == claim or listens(channels, owner))
+      local has_turn = its_limit > blocked_limit
+      if has_turn and owner ~= claim and not listens(channels, owner) then
+        if awaits(channels, place, ticket, claim) then
+          return true
+        end
+        has_turn = false
+      end
       if has_turn and fits(permits, its_limit) then
         leave_queue(owner, place)
         local token, share = grant(owner, who, permits, its_limit, now_us + left_us, floor)
@@ -343,7 +349,7 @@ if is_acquire then
       widest = math.max(widest, limit)
     end
     call('PEXPIRE', queue, QUEUE_TTL_MS)
-    local recheck_ms = count == 0 and MAX_SPAN_MS or (soonest_us - now_us) / 1000 + 1
+    local recheck_ms = awaited_ms or count == 0 and MAX_SPAN_MS or (soonest_us - now_us) / 1000 + 1
     return save(format('waiting %s %d ', issued, recheck_ms) .. clients .. limit_in_use)
   end
   return save('granted ' .. now .. ' ' .. token .. ' ' .. lease_ms .. ' ' .. abandoned_of(share) .. ' ' .. share .. limit_in_use)

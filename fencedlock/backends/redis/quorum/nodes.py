@@ -149,6 +149,9 @@ class Node(RedisBackend):
         self.may_have_restarted()
         super()._connected_anew()
 
+    def suspect_failover(self) -> None:
+        """Do nothing: no replica replaces this server, and the other servers keep the order."""
+
     def learn_run(self) -> None:
         """Ask the server since when it runs, if it may have restarted since the last answer."""
         while self._checked < self._newest:
