@@ -17,8 +17,10 @@ from fencedlock.core.backend import (
     Listener,
     ReleaseAnswer,
     SleepOn,
+    Waiting,
 )
 from fencedlock.core.claims import BoundLock, Claim, Hold
+from fencedlock.core.pools import Demand
 from fencedlock.errors import BackendUnavailableError
 from fencedlock.runtime.client_state import MIN_REQUEST_SECONDS
 
@@ -51,6 +53,28 @@ class _Lane:
             raise error
 
 
+class _Contenders:
+    """What the tasks share that are asking for one lock."""
+
+    def __init__(self) -> None:
+        self.turn = asyncio.Lock()
+        """Orders fair claims. Threads would bring them to the server in any order."""
+        self._busy_at: dict[Demand | None, float] = {}
+
+    def record(self, claim: Claim, answer: ClaimAnswer) -> None:
+        """Remember if the server's answer shows that the lock is busy for claims like this one."""
+        is_refused = isinstance(answer, (Busy, Waiting)) and not answer.no_service
+        if is_refused or (isinstance(answer, tuple) and claim.demand is None):
+            self._busy_at[claim.demand] = now_seconds()
+
+    def may_give_up(self, claim: Claim, since: float) -> bool:
+        """Return True if the claim's time is over, and the lock was busy after this local time.
+
+        Without that answer the claim has to ask, because the lock may be free or the server down.
+        """
+        return now_seconds() >= claim.give_up_at and self._busy_at.get(claim.demand, 0.0) >= since
+
+
 class ThreadCalls:
     """Implements :class:`fencedlock.core.backend.LoopCalls` by the blocking calls of a backend."""
 
@@ -59,7 +83,9 @@ class ThreadCalls:
         self._threads = threads
         self._asking: dict[Claim, Future[Any]] = {}
         """The questions of claims that are under way."""
-        self._turns: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
+        self._contenders: weakref.WeakValueDictionary[str, _Contenders] = (
+            weakref.WeakValueDictionary()
+        )
         self._lanes: defaultdict[Hashable, _Lane] = defaultdict(_Lane)
         self._ending: set[Future[Any]] = set()
         """The releases and withdrawals that are under way."""
@@ -76,16 +102,17 @@ class ThreadCalls:
     ) -> ClaimAnswer:
         if not (claim.patient and claim.fair):
             return await self._acquire(claim, join, timeout_seconds)
-        # Threads would bring the tasks of this loop to the server in any order.
-        turn = self._turns.get(claim.bound.name)
-        if turn is None:
-            turn = self._turns[claim.bound.name] = asyncio.Lock()
+        began_at = now_seconds()
+        contenders = self._contenders_for(claim)
+        turn = contenders.turn
         taking = asyncio.ensure_future(turn.acquire())
         try:
             while not taking.done():
                 left = claim.give_up_at - now_seconds()
-                if left <= 0:
+                if contenders.may_give_up(claim, began_at):
                     return Busy()
+                if left <= 0:
+                    break
                 asked_at = now_seconds()
                 await asyncio.wait((taking,), timeout=min(timeout_seconds, left))
                 if not taking.done():
@@ -95,6 +122,10 @@ class ThreadCalls:
             if not (taking.cancel() or taking.cancelled()):
                 turn.release()
 
+    def _contenders_for(self, claim: Claim) -> _Contenders:
+        name = claim.bound.name
+        return self._contenders.get(name) or self._contenders.setdefault(name, _Contenders())
+
     def _lane(self, bound: BoundLock) -> _Lane:
         return self._lanes[self._backend.server_of(bound)]
 
@@ -103,12 +134,13 @@ class ThreadCalls:
 
     async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
         asked_at, lane = now_seconds(), self._lane(claim.bound)
+        contenders = self._contenders_for(claim)
 
         def ask() -> ClaimAnswer:
             lane.raise_if_silent(asked_at)
-            left = claim.give_up_at - now_seconds()
-            if left <= 0:
+            if contenders.may_give_up(claim, asked_at):
                 return Busy()
+            left = claim.give_up_at - now_seconds()
             try:
                 answer = claim.bound.acquire(
                     claim, join, min(timeout_seconds, max(left, MIN_REQUEST_SECONDS))
@@ -117,6 +149,7 @@ class ThreadCalls:
                 lane.failed_at = now_seconds()
                 raise
             lane.answered_at = now_seconds()
+            contenders.record(claim, answer)
             return answer
 
         asking = self._submit(ask, threads=lane.askers)

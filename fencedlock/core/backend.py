@@ -43,6 +43,8 @@ class Busy:
 
     owner: str = ""
     """The id of the claim that holds the lock. Empty if the server does not tell it."""
+    no_service: str = ""
+    """Why the servers have not granted the lock, if none has said that another claim holds it."""
 
 
 @dataclass(slots=True)

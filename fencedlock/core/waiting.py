@@ -107,12 +107,7 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
                 now = now_seconds()
                 if now >= deadline:
                     claim.closed = True
-                    if outcome.no_service:
-                        raise BackendUnavailableError(
-                            f"lock {claim.bound.name!r}: {outcome.no_service}",
-                            lock=claim.bound.name,
-                            owner=claim.id,
-                        )
+                    _raise_unless_busy(claim, outcome)
                     return None
                 if claim.is_paused:  # its limit was lowered, so it leaves the queue
                     claim.spent = True
@@ -147,6 +142,7 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
             failing_since, claim.rival = None, outcome.owner
             claim.may_exist = claim.ticket.unanswered or claim.issued is not None
             if not claim.patient or now_seconds() >= deadline:
+                _raise_unless_busy(claim, outcome)
                 return None
             if claim.is_paused:
                 yield Pause(min(deadline, now_seconds() + SLOW_SECONDS))
@@ -185,6 +181,15 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
         answer = yield Ask(join, give_up_at)
         assert answer is not None
         outcome = answer
+
+
+def _raise_unless_busy(claim: Claim, answer: Busy | Waiting) -> None:
+    """Raise BackendUnavailableError if the claim gives up although nobody may hold the lock."""
+    if answer.no_service:
+        name = claim.bound.name
+        raise BackendUnavailableError(
+            f"lock {name!r}: {answer.no_service}", lock=name, owner=claim.id
+        )
 
 
 def _give_up_at(deadline: float, failing_since: float | None, outage_timeout: float) -> float:

@@ -200,18 +200,24 @@ class QuorumLock:
             opens_at = self._opens_at(results, now)
             if claim.patient and opens_at:
                 reason = str(error_of_few(self._nodes, results))
-                return Waiting(asked_at, 0, opens_at, no_service=reason) if join else Busy()
+                if join:
+                    return Waiting(asked_at, 0, opens_at, no_service=reason)
+                return Busy(no_service=reason)
             raise_if_few(self._nodes, results)
             with self._mutex:
                 standing = ballot.standing(now)
+                is_busy = ballot.rival or [
+                    each for each in results if isinstance(each, (Busy, Waiting, Gone))
+                ]
+                reason = "" if is_busy else "too few lock servers have confirmed the grant in time"
                 again_at = ballot.doubtful_until(now) or self._settle(claim, standing, results, now)
             if join:
-                return Waiting(asked_at, 0, again_at, ballot.rival)
+                return Waiting(asked_at, 0, again_at, ballot.rival, reason)
             # Other claims may be about to end, like one that was released a moment ago.
             if ballot.is_outvoted(now) or again_at >= give_up_at:
                 break
             time.sleep(max(0.0, min(again_at - now, SPLIT_SECONDS)))
-        return Busy(ballot.rival)
+        return Busy(ballot.rival, reason)
 
     def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[Any]:
         """Ask all servers that have not granted the lock to this claim."""

@@ -1,0 +1,84 @@
+"""``acquire`` returns False only if a server has said that the lock is busy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import fencedlock.asyncio
+from fencedlock import BackendUnavailableError, errors
+from fencedlock.backends.redis.lock import RedisLock
+from tests.conftest import Connect
+from tests.etcd_servers import any_etcd
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=["single", "cluster", "quorum", "etcd"])
+def servers(request: pytest.FixtureRequest, own_server: Callable[..., Any]) -> Any:
+    kind = any_etcd() if request.param == "etcd" else request.param
+    return own_server(None if kind == "single" else kind)
+
+
+@pytest.mark.parametrize("cls", ["RLock", "FairLock"])
+def test_tasks_raise_if_all_servers_are_frozen(cls: str, servers: Any, connect: Connect) -> None:
+    lock = getattr(fencedlock.asyncio, cls)("x", client=connect(servers.url))
+
+    async def contend() -> list[object]:
+        async with lock:
+            pass
+        for server in getattr(servers, "nodes", [servers]):
+            server.freeze()
+        tries = [lock.acquire(timeout=0.2) for _ in range(12)]
+        outcomes = await asyncio.gather(*tries, return_exceptions=True)
+        for server in getattr(servers, "nodes", [servers]):
+            server.thaw()
+        return outcomes
+
+    outcomes = asyncio.run(contend())
+    assert all(isinstance(each, BackendUnavailableError) for each in outcomes), outcomes
+
+
+@pytest.mark.parametrize("cls", ["RLock", "FairLock"])
+def test_a_task_gets_a_free_lock_however_short_its_timeout(
+    cls: str, servers: Any, connect: Connect
+) -> None:
+    lock = getattr(fencedlock.asyncio, cls)("x", client=connect(servers.url))
+
+    async def take() -> None:
+        with suppress(BackendUnavailableError):  # the machine is busy
+            assert await lock.acquire(timeout=1e-9)
+            await lock.release()
+
+    asyncio.run(take())
+
+
+def test_a_quorum_in_quarantine_is_not_busy(
+    own_server: Callable[..., Any], connect: Connect
+) -> None:
+    url = own_server("quorum").url.partition("?")[0]
+    with pytest.raises(BackendUnavailableError):
+        connect(url, ttl=600).RLock("x").acquire(timeout=1e-9)
+
+
+@pytest.mark.parametrize("timeout", [0, 0.2])
+def test_a_quorum_that_goes_silent_before_it_agrees_on_the_token_is_not_busy(
+    timeout: float,
+    own_server: Callable[..., Any],
+    connect: Connect,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def lift(*_: object) -> bool:
+        raise errors.BackendUnavailableError("no reply in time")
+
+    quorum = own_server("quorum")
+    for number, server in enumerate(quorum.parts):
+        with server.node_client() as raw:
+            raw.hset("fencedlock:{x}", "token", 2**52 + 1000 * number)
+    monkeypatch.setattr(RedisLock, "lift", lift)
+    with pytest.raises(BackendUnavailableError):
+        connect(quorum.url).RLock("x").acquire(timeout=timeout)
