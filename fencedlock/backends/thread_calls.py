@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
@@ -45,12 +46,16 @@ class _Lane:
         Otherwise there are only many tasks, which the server serves one after another.
         """
         if self.failed_at > max(since, self.answered_at):
-            error = BackendUnavailableError(
-                "the lock server gave no answer in time to the questions before this one, so it "
-                "was not sent"
-            )
-            error.sent = False
-            raise error
+            raise _not_sent()
+
+
+def _not_sent() -> BackendUnavailableError:
+    error = BackendUnavailableError(
+        "the lock server gave no answer in time to the questions before this one, so it "
+        "was not sent"
+    )
+    error.sent = False
+    return error
 
 
 class _Contenders:
@@ -155,8 +160,17 @@ class ThreadCalls:
         asking = self._submit(ask, threads=lane.askers)
         self._asking[claim] = asking
         asking.add_done_callback(lambda _: self._asking.pop(claim, None))
-        answer: ClaimAnswer = await asyncio.wrap_future(asking)
-        return answer
+        answer: asyncio.Future[ClaimAnswer] = asyncio.wrap_future(asking)
+        try:
+            if claim.give_up_at != math.inf:
+                seconds = max(claim.give_up_at - asked_at, MIN_REQUEST_SECONDS)
+                await asyncio.wait((answer,), timeout=seconds)
+                # All threads may wait for a silent server, for callers that have more time.
+                if lane.answered_at < asked_at and asking.cancel():
+                    raise _not_sent()
+            return await answer
+        finally:
+            answer.cancel()
 
     async def beat(
         self, claims: Sequence[Claim], timeout_seconds: float

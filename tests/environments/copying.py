@@ -592,12 +592,12 @@ def handler_while_asking(url: str, name: str, how: str, first: str, server_pid: 
         if first != me:
             theirs.recv(1)
 
-    def in_recv() -> bool:
+    def awaits_reply() -> bool:
         frame = sys._current_frames()[threading.main_thread().ident or 0]
-        return "recv" in linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+        return "poll(" in linecache.getline(frame.f_code.co_filename, frame.f_lineno)
 
     def interrupt() -> None:
-        eventually(in_recv)
+        eventually(awaits_reply)
         os.kill(original, signal.SIGUSR1)
 
     signal.signal(signal.SIGUSR1, fork)

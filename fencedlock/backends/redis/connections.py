@@ -205,6 +205,7 @@ class Connections:
                 if talk is None:  # spelt out, because each acquisition runs it
                     sock = wire.sock
                     sock.sendall(packed)
+                    wire.wait_for_reply()
                     reply = sock.recv(_LINE_BYTES)
                     if not (
                         reply[:1] in SIGNS

@@ -14,6 +14,7 @@ import select
 import socket
 import ssl
 import struct
+import threading
 from collections.abc import Callable
 from importlib import import_module
 from types import ModuleType
@@ -65,6 +66,9 @@ def limit_waiting(sock: Any, timeout_seconds: float) -> None:
     A call that waits longer raises BlockingIOError. Python's own time limit polls before each call,
     which costs two more system calls for each round trip. Sockets that do not wait in the kernel
     need Python's limit.
+
+    The kernel's limit begins anew after each signal, because Python repeats the call. So a thread
+    that gets signals has to poll before it reads: see :meth:`Wire.wait_for_reply`.
     """
     if not is_plain(sock):
         sock.settimeout(timeout_seconds)
@@ -119,14 +123,23 @@ class BoundedSocket:
         self._bytes_left = max_bytes
 
     def recv(self, size: int) -> bytes:
+        self._wait()
         received: bytes = self.sock.recv(size)
         self._count(len(received))
         return received
 
     def recv_into(self, *arguments: Any) -> int:
+        self._wait()
         size: int = self.sock.recv_into(*arguments)
         self._count(size)
         return size
+
+    def _wait(self) -> None:
+        # Signals would extend the kernel's limit: see limit_waiting.
+        if self.sock.gettimeout() is None and self.sock.fileno() >= 0:
+            left_seconds = max(0.0, self._give_up_at - now_seconds())
+            if not make_poll(self.sock).poll(1000 * left_seconds):
+                raise TimeoutError("no reply in time")
 
     def _count(self, size: int) -> None:
         self._bytes_left -= size
@@ -151,6 +164,8 @@ class Wire:
     __slots__ = (
         "__weakref__",
         "_connection",
+        "_poll",
+        "_polling_thread",
         "answered",
         "connect_seconds",
         "generation",
@@ -164,6 +179,8 @@ class Wire:
         self.generation: int = generation
         """How often the master had changed when the connection was asked for."""
         self.sock: Any = None
+        self._poll: Any = None
+        self._polling_thread: int | None = None
         self.timeout_seconds: float = -1.0
         """How long a call may wait for its answer. It is set by :meth:`limit`."""
         self.connect_seconds: float = 0.0
@@ -192,6 +209,9 @@ class Wire:
                 "to no server that others can reach"
             )
         self.sock = sock.sock
+        if is_plain(self.sock):
+            self._poll = make_poll(self.sock)
+            self._polling_thread = threading.main_thread().ident
         self.used_at = now_seconds()
         self.connect_seconds = self.used_at - began_at
 
@@ -199,6 +219,16 @@ class Wire:
         """Set how long each call may wait for its answer from now on."""
         limit_waiting(self.sock, timeout_seconds)
         self.timeout_seconds = timeout_seconds
+
+    def wait_for_reply(self) -> None:
+        """In the main thread, wait until a reply can be read. Raises TimeoutError.
+
+        Frequent signals, such as those of a profiler, would keep ``recv`` waiting for ever. Signals
+        go to the main thread, so other threads save this system call.
+        """
+        is_main = threading.get_ident() == self._polling_thread
+        if is_main and not self._poll.poll(1000 * self.timeout_seconds):
+            raise TimeoutError("no reply in time")
 
     def is_readable(self) -> bool:
         """Return True if something has arrived, or if the connection has ended. Does not wait."""
@@ -222,6 +252,7 @@ class Wire:
         costs as much as the rest of the round trip, and our scripts answer with single lines.
         """
         self.sock.sendall(packed)
+        self.wait_for_reply()
         return self.lines(self.sock.recv(_CHUNK_BYTES), count)
 
     def lines(self, received: bytes, count: int) -> list[Any]:

@@ -481,6 +481,9 @@ class _Scripted:
     def sendall(self, packed: bytes) -> None:
         pass
 
+    def gettimeout(self) -> float:
+        return 1.0
+
     def recv(self, most: int) -> bytes:
         if not self._left:
             return b""

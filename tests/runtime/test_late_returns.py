@@ -1,0 +1,99 @@
+"""A call to a silent server ends in time, whatever else happens in its process."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import pytest
+
+import fencedlock.asyncio
+from fencedlock import BackendUnavailableError
+from tests.conftest import Connect
+
+pytestmark = pytest.mark.slow
+
+LATE_SECONDS = 15
+
+CALLS: dict[str, Callable[[fencedlock.Client, fencedlock.RLock], object]] = {
+    "try": lambda client, _held: client.RLock("y").acquire(blocking=False),
+    "inspect": lambda client, _held: client.inspect("x"),
+    "renew": lambda _client, held: held.renew(),
+}
+
+
+@contextmanager
+def frozen(servers: Any) -> Iterator[None]:
+    nodes = getattr(servers, "nodes", [servers])
+    for node in nodes:
+        node.freeze()
+    try:
+        yield
+    finally:
+        for node in nodes:
+            node.thaw()
+
+
+@contextmanager
+def constant_signals() -> Iterator[None]:
+    """Interrupt this thread again and again. Fail if the body ends only after the signals."""
+    ended = threading.Event()
+    target = threading.get_ident()
+    late_at = time.monotonic() + LATE_SECONDS
+
+    def send() -> None:
+        while not ended.wait(0.005) and time.monotonic() < late_at:
+            signal.pthread_kill(target, signal.SIGUSR2)
+
+    before = signal.signal(signal.SIGUSR2, lambda *_: None)
+    sender = threading.Thread(target=send)
+    sender.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        sender.join()
+        signal.signal(signal.SIGUSR2, before)
+    assert time.monotonic() < late_at
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("topology", [None, "cluster"])
+def test_signals_do_not_extend_a_timeout(
+    topology: str | None, call: str, own_server: Callable[..., Any], connect: Connect
+) -> None:
+    servers = own_server(topology)
+    client = connect(servers.url, ttl=600, socket_timeout=1)
+    held = client.RLock("x")
+    with held:
+        with client.RLock("y"):
+            pass
+        with frozen(servers), constant_signals(), suppress(BackendUnavailableError):
+            CALLS[call](client, held)
+
+
+def test_a_task_does_not_wait_behind_the_requests_of_more_patient_tasks(
+    own_server: Callable[..., Any], connect: Connect
+) -> None:
+    servers = own_server("cluster")
+    client = connect(servers.url, ttl=600, socket_timeout=100)
+
+    async def visit(seconds: float) -> None:
+        lock = fencedlock.asyncio.Lock("x", client=client)
+        if await lock.acquire(timeout=seconds):
+            await lock.release()
+
+    async def contend() -> None:
+        await visit(-1)
+        with frozen(servers):
+            patient = [asyncio.create_task(visit(-1)) for _ in range(8)]
+            with pytest.raises(BackendUnavailableError):
+                await asyncio.wait_for(asyncio.create_task(visit(0.2)), LATE_SECONDS)
+        await asyncio.gather(*patient)
+
+    asyncio.run(contend())
