@@ -153,6 +153,10 @@ def kind_of(request: Call) -> str | None:
         for operation in transaction.success
         if operation.HasField("request_delete_range")
     ]
+    if any(b"/permits/" in each.request_put.key for each in transaction.success):
+        return "renew" if len(transaction.compare) == 2 else "acquire"
+    if any(b"/permits/" in request.key for request in deleted):
+        return "withdraw" if len(transaction.compare) == 2 else "release"
     if b"holder" in puts:
         return "acquire" if b"grant" in puts else "renew"
     if any(request.key.endswith(b"/grant") and request.range_end for request in deleted):

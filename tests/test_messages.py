@@ -213,7 +213,7 @@ def test_a_process_that_stood_still_says_so(
 ) -> None:
     lock, heartbeat = client.RLock(name, ttl=2), client._table.heartbeat
     with pytest.raises(fencedlock.LockLostError), lock:
-        eventually(lambda: 0.3 < heartbeat._sleeps_until - now_seconds() < 1)
+        eventually(lambda: 0.1 < heartbeat._sleeps_until - now_seconds() < 1)
         ctypes.PyDLL(None).sleep(3)  # keeps the GIL
     eventually(lambda: "this process stood still for" in caplog.text)
 

@@ -21,7 +21,6 @@ from fencedlock.core.backend import (
     Waiting,
 )
 from fencedlock.core.claims import BoundLock, Claim, Hold
-from fencedlock.core.pools import Demand
 from fencedlock.errors import BackendUnavailableError
 from fencedlock.runtime.client_state import MIN_REQUEST_SECONDS
 
@@ -64,20 +63,23 @@ class _Contenders:
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
         """Orders fair claims. Threads would bring them to the server in any order."""
-        self._busy_at: dict[Demand | None, float] = {}
+        self._busy_at: dict[str, float] = {}
+        """When the lock was last found busy, by the text of the claim's demand."""
 
     def record(self, claim: Claim, answer: ClaimAnswer) -> None:
         """Remember if the server's answer shows that the lock is busy for claims like this one."""
         is_refused = isinstance(answer, (Busy, Waiting)) and not answer.no_service
         if is_refused or (isinstance(answer, tuple) and claim.demand is None):
-            self._busy_at[claim.demand] = now_seconds()
+            self._busy_at[str(claim.demand)] = now_seconds()
 
     def may_give_up(self, claim: Claim, since: float) -> bool:
         """Return True if the claim's time is over, and the lock was busy after this local time.
 
         Without that answer the claim has to ask, because the lock may be free or the server down.
         """
-        return now_seconds() >= claim.give_up_at and self._busy_at.get(claim.demand, 0.0) >= since
+        return (
+            now_seconds() >= claim.give_up_at and self._busy_at.get(str(claim.demand), 0.0) >= since
+        )
 
 
 class ThreadCalls:

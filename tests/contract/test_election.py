@@ -331,8 +331,9 @@ def test_a_candidate_outlasts_a_semaphore_of_its_name(
         running = ours.start()
         eventually(lambda: "retrying" in caplog.text or running.done())
         assert ours.call("leader") is None
-        ours.call("resign")
-        assert running.result(60) is None
+    ours.next_term()
+    ours.call("resign")
+    assert running.result(60) is None
 
 
 @pytest.mark.parametrize(

@@ -191,3 +191,26 @@ def test_a_write_whose_answer_was_lost_is_not_called_stale(
         with pytest.raises(fencedlock.BackendUnavailableError, match="not known"):
             fence.transaction(lock.token, put={name: "written"})
     assert value_of(etcd_server, name) == b"written"
+
+
+def test_exactly_the_slots_that_are_held_are_accepted(client: fencedlock.Client, name: str) -> None:
+    semaphore, fence = client.Semaphore(name, 3), EtcdFence(client)
+    with semaphore as old:
+        with semaphore.permit(2) as permit:
+            tokens = permit.tokens
+            assert all(fence.transaction(each, put={name: ""}) for each in (*tokens, old))
+        for each in (*tokens, FencingToken(tokens[0].lock, old.value)):
+            with pytest.raises(fencedlock.StaleTokenError):
+                fence.transaction(each, put={name: ""})
+
+
+def test_a_shared_token_is_accepted_until_its_last_reader_has_left(
+    etcd_server: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
+) -> None:
+    later, fence = connect(etcd_server.url).RWLock(name), EtcdFence(client)
+    with client.RWLock(name).read as token:
+        later.read.acquire()
+    assert fence.transaction(token, put={name: ""})
+    later.read.release()
+    with pytest.raises(fencedlock.StaleTokenError):
+        fence.transaction(token, put={name: ""})

@@ -13,7 +13,7 @@ from fencedlock.core.claims import BoundLock, Claim
 from fencedlock.core.waiting import Sleep, Step, wait_for_grant
 from fencedlock.runtime import acquiring
 from fencedlock.runtime.acquiring import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
-from fencedlock.runtime.client_state import ClientState
+from fencedlock.runtime.client_state import Resource
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.owners import Owner
 
@@ -88,7 +88,7 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
         client_id="c",
         claims={},
     )
-    wait = ThreadWait(cast("ClientState", state), claim, deadline, None)
+    wait = ThreadWait(cast("Resource", SimpleNamespace(state=state)), claim, deadline, None)
     grant = wait._sleep_once(answer)
 
     if isinstance(step, Sleep):
@@ -120,9 +120,9 @@ def test_a_sleep_without_a_grant_goes_on_by_the_steps(monkeypatch: pytest.Monkey
         listening=True,
         outage_timeout=5.0,
     )
-    grant = ThreadWait(cast("ClientState", state), claim, deadline, None).for_grant(
-        Waiting(ASKED_AT, 7, NOW + 60.0)
-    )
+    grant = ThreadWait(
+        cast("Resource", SimpleNamespace(state=state)), claim, deadline, None
+    ).for_grant(Waiting(ASKED_AT, 7, NOW + 60.0))
     assert grant is None
     assert claim.closed
     assert clock[0] == pytest.approx(deadline)

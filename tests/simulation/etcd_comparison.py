@@ -124,7 +124,7 @@ def _repair(store: EtcdStore, keys: LockKeys, lock: Lock, request: Any) -> tuple
 
 def _question(store: EtcdStore, keys: LockKeys, lock: Lock, request: Any) -> tuple[Lock, Answer]:
     hold = request.success[1].request_put
-    passes_over = len(request.compare) == 2
+    passes_over = all(compare.key != keys.queue for compare in request.compare)
     place = 0
     if not passes_over and request.compare[2].result == GREATER:
         place = request.compare[2].create_revision + 1
