@@ -41,11 +41,16 @@ MAX_AT_ONCE = 1000
 """The most permits of one acquisition. Its grant lists their slots."""
 
 
-class Part(SelfOwned):
-    """A handle for one hold of a pool."""
+class PermitBase(SelfOwned):
+    """What a permit has besides the methods of a Lock."""
 
     _part = "permit"
+    _demand = Demand(1)
     _timeout: float = -1
+    _in_statement = False
+    _is_asking = False
+    _exit: Callable[[], object] | None = None
+    """A weak reference to the ``__exit__`` of the semaphore's statement that has this permit."""
 
     def _another(self, demand: Demand, timeout: float | None = None, note: str = "") -> Self:
         """Return a new handle with these settings. Others read ``note`` after its holder."""
@@ -63,16 +68,6 @@ class Part(SelfOwned):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"can't pickle a {type(self).__name__}: pickle what it was made by")
-
-
-class PermitBase(Part):
-    """What a permit has besides the methods of a Lock."""
-
-    _demand = Demand(1)
-    _in_statement = False
-    _is_asking = False
-    _exit: Callable[[], object] | None = None
-    """A weak reference to the ``__exit__`` of the semaphore's statement that has this permit."""
 
     def _begin_asking(self, blocking: bool, timeout: float) -> float:
         """Refuse a second hold beside the first. Return the timeout that counts."""
@@ -122,9 +117,11 @@ class PermitBase(Part):
         return tokens[0]
 
 
-class _Statement(Part, Lock):
+class Permit(PermitBase, Lock):
+    """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
+
     def __enter__(self) -> Self:  # type: ignore[override]
-        if not self._is_reserved() and not self.acquire(timeout=self._timeout):
+        if not self.acquire(timeout=self._timeout):
             raise self._not_in_time(self._timeout)
         try:
             self._entered()
@@ -132,13 +129,6 @@ class _Statement(Part, Lock):
             self.release()
             raise
         return self
-
-    def _is_reserved(self) -> bool:
-        return False
-
-
-class Permit(PermitBase, _Statement):
-    """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
 
     def acquire(
         self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None

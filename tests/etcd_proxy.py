@@ -136,7 +136,7 @@ class _Handlers(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(partial(self._proxy.answer, method))
 
 
-def kind_of(request: Call) -> str | None:
+def kind_of(request: Call) -> str | None:  # noqa: PLR0911 - one for each operation
     """Return the operation of a lock that the request stands for: "acquire", "renew", "release" or
     "withdraw". None for any other request.
     """

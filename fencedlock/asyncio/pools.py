@@ -11,7 +11,6 @@ from fencedlock.errors import (
     FencedLockError,
 )
 from fencedlock.pools import (
-    Part,
     PermitBase,
     Pool,
     Reader,
@@ -29,20 +28,14 @@ if TYPE_CHECKING:
     from fencedlock.client import Client, LockOptions
 
 
-class _Statement(Part, Lock):
-    async def _begin(self) -> Self:
-        if not await self.acquire(timeout=self._timeout):
-            raise await self._in_thread(self._not_in_time, self._timeout)
-        return self
+class Permit(PermitBase, Lock):
+    """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
 
     async def __aenter__(self) -> Self:  # type: ignore[override]
-        await self._begin()
+        if not await self.acquire(timeout=self._timeout):
+            raise await self._in_thread(self._not_in_time, self._timeout)
         self._entered()
         return self
-
-
-class Permit(PermitBase, _Statement):
-    """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
 
     async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: ASYNC109
         """Do what :meth:`Lock.acquire` does. Raises ConfigurationError if the permit is in use."""

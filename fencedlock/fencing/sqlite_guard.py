@@ -19,6 +19,7 @@ from functools import partial
 from fencedlock.core.claims import Hold, LeaseState
 from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.client_state import holds_named
+from fencedlock.runtime.nesting import enclosing_holds
 from fencedlock.runtime.reporting import logger
 from fencedlock.token import FencingToken, split_slot
 
@@ -198,7 +199,9 @@ class TraceGuard:
 def _hold_of(token: FencingToken) -> Hold | None:
     """Return the hold of the token, or None unless this process has exactly one."""
     name = split_slot(token.lock).name
-    holds = [hold for _, hold in holds_named(name) if hold.token == token.value]
+    holds = [hold for _, hold in holds_named(name) if token in hold.fencing_tokens]
+    # Readers share their token, so the caller's own hold is the one that counts.
+    holds = [hold for hold in enclosing_holds(name) if hold in holds][-1:] or holds
     return holds[0] if len(holds) == 1 else None
 
 

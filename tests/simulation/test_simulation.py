@@ -24,6 +24,8 @@ from tests.simulation import etcd_plants
 SYSTEMS = pytest.mark.parametrize("system", ["redis", "etcd"])
 MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.1"))
 MAX_PLANT_MINUTES = 2
+FIRST_SEEDS = {"depth of another": "81"}
+"""Where the search begins for a bug that only one in dozens of runs shows. It is 1 otherwise."""
 OF_STORES = {"check after the read"}
 """The planted bugs that are in stores, which are not simulated."""
 
@@ -87,9 +89,10 @@ def test_the_same_seed_gives_the_same_history(system: str) -> None:
 )
 def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> None:
     plant = OF_ONE_SERVER.get(name) or etcd_plants.PLANTS[name]
+    seed = FIRST_SEEDS.get(name, "1")
     nemeses = ",".join(name for name in plant.nemeses if name != "step-client-clock")
     done = simulation(
-        *(system, "--seed", "1", "--nemeses", nemeses, "--plant", name, "--first"),
+        *(system, "--seed", seed, "--nemeses", nemeses, "--plant", name, "--first"),
         *("--minutes", f"{MAX_PLANT_MINUTES}", "--threads", str(plant.threads)),
     )
     assert done.returncode == 1, done.stdout + done.stderr
