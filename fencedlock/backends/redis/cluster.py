@@ -377,10 +377,10 @@ class ClusterBackend(Backend):
         return self._master_place(bound.slot)
 
     def _master_place(self, slot: int) -> Place | None:
-        with self._mutex:
-            for each in self._map:
-                if each.first <= slot <= each.last:
-                    return each.master
+        # Event loops call this, so it takes no mutex. The map is replaced, and never changed.
+        for each in self._map:
+            if each.first <= slot <= each.last:
+                return each.master
         return None
 
     def masters(self) -> list[RedisBackend]:
@@ -406,7 +406,7 @@ class ClusterBackend(Backend):
         if not moved:
             return False  # the slot is on its way, and some of the lock's keys are on either side
         with self._mutex:
-            self._map.insert(0, _Slots(slot, slot, place))
+            self._map = [_Slots(slot, slot, place), *self._map]
             self._node(place).suspect_failover()
         self.refresh(deadline)
         return True
@@ -423,33 +423,32 @@ class ClusterBackend(Backend):
             self._refresh_from = now + MAP_SECONDS
             known = dict.fromkeys((*(each.master for each in self._map), *self._nodes.first))
             places = sorted(known, key=lambda place: self._doubted.get(place, 0.0))
-            asked = [(place, self._node(place)) for place in places]
         deadline = deadline or Deadline(max(MAP_SECONDS, self.request_timeout_seconds))
         # A silent node must leave time for the others, and for the call that needs the answer.
         each_seconds = min(MAP_SECONDS, max(0.01, deadline.left() / 3))
         try:
             if self._map:
-                self._ask_for_slots(asked, each_seconds, each_seconds)
+                self._ask_for_slots(places, each_seconds, each_seconds)
                 return
-            error = self._ask_for_slots(asked, each_seconds, deadline.left())
+            error = self._ask_for_slots(places, each_seconds, deadline.left())
             if error is not None and deadline.left():  # perhaps the cluster is slow
-                error = self._ask_for_slots(asked, deadline.left(), deadline.left())
+                error = self._ask_for_slots(places, deadline.left(), deadline.left())
             if error is not None:
                 raise error
         finally:
             self._refresh_from = now_seconds() + REFRESH_SECONDS
 
     def _ask_for_slots(
-        self, asked: list[tuple[Place, RedisBackend]], each_seconds: float, max_seconds: float
+        self, places: list[Place], each_seconds: float, max_seconds: float
     ) -> BackendError | None:
         """Use what the first node says that answers. Return the last error if none does.
 
         After ``max_seconds``, no further node is asked. It is asked next time.
         """
         give_up_at, last = now_seconds() + max_seconds, None
-        for place, node in asked:
+        for place in places:
             try:
-                found = self._ask_slots(place, node, each_seconds)
+                found = self._ask_slots(place, each_seconds)
             except BackendError as error:
                 last = error
                 self._doubted[place] = now_seconds()
@@ -462,9 +461,9 @@ class ClusterBackend(Backend):
                 return None
         return last
 
-    def _ask_slots(self, place: Place, node: RedisBackend, seconds: float) -> list[_Slots]:
+    def _ask_slots(self, place: Place, seconds: float) -> list[_Slots]:
         """Ask a node who has which slots. Raises BackendError if it does not say that."""
-        reply = node.connections.ask(pack("CLUSTER", "SLOTS"), seconds)
+        reply = self.node_at(place).connections.ask(pack("CLUSTER", "SLOTS"), seconds)
         found = []
         try:
             for first, last, (host, port, *_), *_ in reply:

@@ -7,6 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import Any
 
@@ -21,6 +22,7 @@ import fencedlock.asyncio
 from fencedlock import ConfigurationError
 from fencedlock.cli import doctor, main
 from fencedlock.cli.doctor import examine
+from fencedlock.clock import Deadline
 from fencedlock.errors import BackendUnavailableError
 from tests.conftest import (
     Connect,
@@ -431,3 +433,17 @@ def test_another_node_is_asked_if_the_first_has_forgotten_a_slot(
         together.execute()
         with connect(f"redis+cluster://127.0.0.1:{cluster.port}").RLock("x").within(20):
             assert b"slots_assigned:16383" in raw.execute_command("CLUSTER", "INFO")
+
+
+def test_refreshing_the_slots_does_not_hold_up_other_calls(
+    cluster: ClusterServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """During an outage, the slots are refreshed ten times a second."""
+    client = connect(f"redis+cluster://127.0.0.1:{cluster.nodes[0].port},127.0.0.1:{free_port()}")
+    client.ping()
+    backend: Any = client._table.backend
+    monkeypatch.setattr(backend._nodes, "connector_of", lambda place: pytest.fail(f"made {place}"))
+    backend._refresh_from = 0.0
+    backend.refresh(Deadline(60))
+    with ThreadPoolExecutor() as threads, backend._mutex:
+        assert threads.submit(backend.server_of, backend.bind_lock("x")).result(30)
