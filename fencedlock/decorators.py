@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from importlib import import_module
@@ -42,6 +43,9 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 _BUSY = ("wait", "skip", "raise", "retry")
+
+_permits_of_calls: weakref.WeakSet[Handle] = weakref.WeakSet()
+"""The permits that ``@limited`` has made. Others may be handed on, so they are never shared."""
 
 
 class LimitOptions(TypedDict, total=False):
@@ -161,9 +165,9 @@ def limited(
     """Return a decorator for functions of which ``value`` calls run at a time, across all hosts.
 
     Each call holds a permit of the :class:`Semaphore` of this name. A call whose thread or task is
-    already inside such a call, or inside a ``with`` statement of the semaphore, shares that permit.
-    Other tasks need permits of their own, and get WouldDeadlockError if every holder has started
-    one that waits. The other arguments and the errors are those of :func:`exclusive`.
+    already inside such a call shares that permit. Other tasks and threads need permits of their
+    own, and get WouldDeadlockError if every holder waits for one of them. The other arguments and
+    the errors are those of :func:`exclusive`.
     """
     raise_if_no_name(name, "limited")
     checked_count("value", value, 0, MAX_VALUE)
@@ -172,9 +176,11 @@ def limited(
         cls = import_module("fencedlock.asyncio").Semaphore if is_async else Semaphore
         permit = cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
         for hold in enclosing_holds(name):
-            if hold.acquirer is current_owner() and hold.bound is permit._settings.resource.bound:
+            is_callers = hold.acquirer is current_owner() and hold.handle() in _permits_of_calls
+            if is_callers and hold.bound is permit._settings.resource.bound:
                 raise_if_lost(permit._settings.state, hold)
                 return _SharedPermit()
+        _permits_of_calls.add(permit)
         return permit
 
     return _decorator(name, make, busy, timeout)

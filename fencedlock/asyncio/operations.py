@@ -65,7 +65,7 @@ from fencedlock.runtime.takeover import holder_has_ended, take_over
 _NEVER = float("inf")
 
 
-async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
+async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str = ""
 ) -> bool:
     """Acquire for this owner, which does not hold the lock. True if it holds it now.
@@ -79,6 +79,7 @@ async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
     patient, ended, statistics = timeout_seconds > 0, "", state.statistics
     began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
+    previous = None
     while True:
         session = session_of(state)
         claim = Claim(
@@ -104,8 +105,13 @@ async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
                     answer = await _wait_in_line(session, claim, deadline)
             elif settings.demand is not None:
                 nesting.prepare(
-                    settings.resource, claim, settings.demand, is_endless=deadline == _NEVER
+                    settings.resource,
+                    claim,
+                    settings.demand,
+                    previous,
+                    is_endless=deadline == _NEVER,
                 )
+                previous = claim
                 answer = Busy() if claim.is_paused else None
             if answer is None:
                 seconds = (
@@ -293,8 +299,7 @@ async def _take(
     elif isinstance(step, KeepPlace):
         session.keep(claim)
     elif isinstance(step, Stalled):
-        nesting.join_older_reader(resource, claim, step.waiting_since)
-        if claim.demand is not None and claim.demand.parents:
+        if nesting.review(resource, claim, step):
             await session.in_thread(claim.bound, nesting.raise_if_parents_wait, resource, claim)
     else:
         telling = session.in_thread(claim.bound, tell_who_holds, state, claim, claim.give_up_at)

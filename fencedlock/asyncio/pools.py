@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from fencedlock.asyncio.locks import Answer, FairLock, Lock
 from fencedlock.asyncio.operations import Release
+from fencedlock.core.claims import Hold
 from fencedlock.errors import (
     FencedLockError,
 )
@@ -58,6 +61,24 @@ class _Releases(tuple[Release, ...]):
             yield from release.__await__()
 
 
+_entering: ContextVar[list[Hold] | None] = ContextVar("fencedlock", default=None)
+"""Where the ``async with`` statement that is about to begin keeps its hold."""
+
+
+class _ExitOfStatement:
+    """A descriptor that gives each ``async with`` statement an ``__aexit__`` that knows its hold.
+
+    The task does not tell which hold ends: asyncio closes an abandoned generator in a new task.
+    """
+
+    def __get__(self, semaphore: Semaphore | None, _cls: type) -> Callable[..., Awaitable[None]]:
+        if semaphore is None:  # contextlib.AsyncExitStack looks it up in the class
+            return lambda semaphore, *error: semaphore._leave([], *error)
+        entered: list[Hold] = []
+        _entering.set(entered)
+        return partial(semaphore._leave, entered)
+
+
 class Semaphore(SemaphoreBase[Permit]):
     """:class:`fencedlock.Semaphore` for tasks. The two share the permits of their name."""
 
@@ -103,15 +124,28 @@ class Semaphore(SemaphoreBase[Permit]):
             told.end(None)
 
     async def __aenter__(self) -> FencingToken:
+        entered = _entering.get()
+        _entering.set(None)
         permit = self.permit()
         permit._in_statement = True
         await self._take(permit, 1, current_owner())
+        if entered is not None:
+            entered.append(hold_of(permit))
         enclose(hold_of(permit))
         return hold_of(permit).fencing_token
 
-    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+    if TYPE_CHECKING:
+
+        async def __aexit__(self, *error: object) -> None: ...
+
+    else:
+        __aexit__ = _ExitOfStatement()
+
+    async def _leave(
+        self, entered: list[Hold], _kind: object, error: BaseException | None, _trace: object
+    ) -> None:
         try:
-            await self._release(*self._to_release(1, True))
+            await self._release(*self._to_release(1, True, entered[0] if entered else None))
         except FencedLockError as ours:
             if error is None:
                 raise

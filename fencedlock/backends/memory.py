@@ -36,6 +36,7 @@ from fencedlock.core.backend import (
 from fencedlock.core.checks import checked_name
 from fencedlock.core.claims import KEPT, BoundLock, Claim, Hold
 from fencedlock.core.pools import (
+    LONG_HOLD_SECONDS,
     READ,
     WRITE,
     Demand,
@@ -114,10 +115,15 @@ class _Entry:
         grants = self.grants.values()
         if not fits(demand.permits, [each.permits for each in grants], demand.limit.value):
             return False
+        long_ago = time.time() - LONG_HOLD_SECONDS
         for place in self.queue.values():
             if place.claim is claim:
                 break
-            older = [each.permits for each in grants if each.token <= place.issued]
+            older = [
+                each.permits
+                for each in grants
+                if each.token <= place.issued or each.since < long_ago
+            ]
             if not may_overtake(place.waiter(), older, demand.limit.value):
                 return False
         return True

@@ -22,7 +22,7 @@ from fencedlock.core.backend import (
     ReleaseAnswer,
     Waiting,
 )
-from fencedlock.core.pools import READ, WRITE, Demand, Share
+from fencedlock.core.pools import WRITE, Demand, Share
 from fencedlock.token import FencingToken, slot_name
 
 if TYPE_CHECKING:
@@ -242,7 +242,9 @@ class Claim:
     own_write: Hold | None = None
     """The hold by which the owner of this reader was also the writer when it asked."""
     generation: int = 0
-    """The length of the chain of readers that have sponsored each other up to this one."""
+    """How many readers in a row, up to this one, have passed the queue after a stall."""
+    root: Hold | None = None
+    """The outermost of the read holds that have sponsored this reader at once."""
     began_at: float = 0.0
     """The local time at which its acquisition began, if the client has statistics."""
     has_entered: bool = False
@@ -286,9 +288,7 @@ class Claim:
     @property
     def stall_seconds(self) -> float:
         """The interval at which a waiter checks whether a holder may be waiting for it."""
-        if self.demand is not None and (self.demand.parents or self.demand.permits == READ):
-            return self.span_seconds / 2
-        return _NO_END
+        return _NO_END if self.demand is None else self.span_seconds / 2
 
     @property
     def is_paused(self) -> bool:
@@ -299,14 +299,24 @@ class Claim:
         """Make this a claim on a pool."""
         self.demand = demand
 
-    def sponsor_by(self, hold: Hold) -> None:
+    def sponsor_by(self, hold: Hold, *, has_stalled: bool = False) -> None:
         """Let this reader skip the queue for as long as the server knows this hold."""
         assert self.demand is not None
         self.demand = self.demand._replace(sponsor=hold.claim_id)
         if hold.permits == WRITE:
             self.own_write = hold
-        else:
+        elif has_stalled:
             self.generation = hold.claim.generation + 1
+            self.root = None
+        else:
+            self.generation = hold.claim.generation
+            self.root = hold.claim.root or hold
+
+    def start_over(self, parents: tuple[str, ...]) -> None:
+        """End this claim, so that the next one of its call names these parents in the queue."""
+        assert self.demand is not None
+        self.demand = self.demand._replace(parents=parents)
+        self.spent = True
 
     def allot(self, grant: int, share: Share) -> None:
         """Record the share that belongs to the grant with this number."""
@@ -488,8 +498,8 @@ class Hold:
 
     def begin(self, now: float) -> None:
         """Record when a reader or writer has entered."""
-        own_write = self.claim.own_write
-        self.began_at = now if own_write is None else own_write.began_at
+        outer = self.claim.own_write or self.claim.root
+        self.began_at = now if outer is None else outer.began_at
 
     @property
     def slots(self) -> tuple[int, ...]:

@@ -22,6 +22,9 @@ READ = 0
 WRITE = -1
 """The ``permits`` of a claim that holds the name alone."""
 
+LONG_HOLD_SECONDS = 5.0
+"""The age from which a hold is not worth waiting for: see :func:`may_overtake`."""
+
 
 @dataclass(slots=True)
 class Limit:
@@ -113,9 +116,9 @@ def fits(permits: int, held: Collection[int], limit: int) -> bool:
 def may_overtake(waiter: Waiter, older: Collection[int], limit: int) -> bool:
     """Return True if a claim with this limit need not stay behind a waiter that does not fit.
 
-    ``older`` has the permits of the holds that began before the waiter arrived. While those alone
-    keep the waiter out, it does not block claims with a larger limit. Afterwards it does, so that
-    they can't starve it.
+    ``older`` has the permits of the holds that began before the waiter arrived, or more than
+    :data:`LONG_HOLD_SECONDS` ago. While those alone keep the waiter out, it does not block claims
+    with a larger limit. Otherwise it does, so that a stream of short holds can't starve it.
     """
     return limit > waiter.limit and not fits(waiter.permits, older, waiter.limit)
 

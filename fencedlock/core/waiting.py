@@ -67,6 +67,8 @@ class Stalled(NamedTuple):
     """Check whether a holder waits for this claim: see :mod:`fencedlock.runtime.nesting`."""
 
     waiting_since: float
+    is_endless: bool
+    """True if the claim waits without a timeout."""
 
 
 Step: TypeAlias = Ask | Sleep | Pause | KeepPlace | TellHolder | Stalled
@@ -109,12 +111,12 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
                     claim.closed = True
                     _raise_unless_busy(claim, outcome)
                     return None
-                if claim.is_paused:  # its limit was lowered, so it leaves the queue
+                if claim.is_paused or claim.spent:  # its demand has changed
                     claim.spent = True
                     return None
                 if now >= stalled_at:
                     stalled_at = now + claim.stall_seconds
-                    yield Stalled(asked_at)
+                    yield Stalled(asked_at, is_endless=deadline == _FOR_EVER)
                     continue
                 if claim.must_ask or now >= claim.recheck_at:
                     claim.must_ask = False

@@ -161,5 +161,5 @@ def accepted(token: FencingToken) -> None:
     name = split_slot(token.lock).name
     for _, hold in holds_named(name):
         # Readers share their token, and a check by one of them says nothing about the others' work.
-        if hold.permits != READ or hold in enclosing_holds(name):
+        if hold.permits != READ or hold in enclosing_holds(name)[-1:]:
             hold.note_accepted(token)

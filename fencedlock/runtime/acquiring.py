@@ -113,6 +113,7 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     patient, ended, statistics = timeout_seconds > 0, "", state.statistics
     began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
+    previous = None
     if cancel is not None:
         cancel.raise_if_cancelled(settings.resource.name)
     while True:
@@ -136,8 +137,13 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
                     answer = ThreadWait(settings.resource, claim, deadline, cancel).in_line()
             elif settings.demand is not None:
                 nesting.prepare(
-                    settings.resource, claim, settings.demand, is_endless=deadline == _NEVER
+                    settings.resource,
+                    claim,
+                    settings.demand,
+                    previous,
+                    is_endless=deadline == _NEVER,
                 )
+                previous = claim
                 answer = Busy() if claim.is_paused else None
             if answer is None:
                 seconds = (
@@ -544,8 +550,7 @@ class ThreadWait:
             self._wakeup.wait(step.until - now_seconds())
             self._raise_if_ended()
         elif isinstance(step, Stalled):
-            nesting.join_older_reader(self._resource, claim, step.waiting_since)
-            if claim.demand is not None and claim.demand.parents:
+            if nesting.review(self._resource, claim, step):
                 nesting.raise_if_parents_wait(self._resource, claim)
         else:
             tell_who_holds(state, claim, self._deadline)

@@ -13,15 +13,24 @@ from contextvars import ContextVar
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import Claim, Hold
 from fencedlock.core.pools import READ, Demand, is_deadlocked
+from fencedlock.core.waiting import Stalled
 from fencedlock.errors import ConfigurationError, WouldDeadlockError
 from fencedlock.runtime.client_state import Resource
+from fencedlock.runtime.joining import CallersWork
+from fencedlock.runtime.owners import current_owner
 from fencedlock.runtime.takeover import ASK_SECONDS
 
 MAX_ENCLOSING = 32
 """How many of its latest holds a context remembers, which bounds the cost of an acquisition."""
 
+MAX_STALLS = 12
+"""After so many stalls, a parent counts as waiting by means that can't be seen, such as a queue."""
+
 _enclosing: ContextVar[tuple[weakref.ref[Hold], ...]] = ContextVar("fencedlock", default=())
 """The holds inside which the calling code runs. Tasks and ``asyncio.to_thread`` inherit them."""
+
+_last_sponsor: ContextVar[weakref.ref[Hold] | None] = ContextVar("fencedlock", default=None)
+"""The reader that has ended the caller's last stall, so that its next job need not stall too."""
 
 
 def enclose(hold: Hold) -> None:
@@ -40,44 +49,87 @@ def _valid_holds() -> list[Hold]:
     return [hold for hold in holds if hold is not None and hold.wants_beats()]
 
 
-def prepare(resource: Resource, claim: Claim, demand: Demand, *, is_endless: bool) -> None:
-    """Give a new claim its demand. ``is_endless`` is True if it waits without a timeout.
+def prepare(
+    resource: Resource, claim: Claim, demand: Demand, previous: Claim | None, *, is_endless: bool
+) -> None:
+    """Give a new claim its demand. ``previous`` is the claim that the same call has made before.
 
-    Raises ConfigurationError if it asks for more permits than its limit, unless the limit is 0.
+    Raises ConfigurationError if it asks for more permits than its limit, unless the limit is 0 or
+    is being raised from there.
     """
-    if demand.permits > demand.limit.value > 0:
+    was_paused = previous is not None and previous.issued is None
+    if demand.permits > demand.limit.value > 0 and not was_paused:
         raise ConfigurationError(
             f"semaphore {resource.name!r} has a limit of {demand.limit.value}, so {demand.permits} "
             "permits would never be free: ask for fewer",
             lock=resource.name,
         )
     enclosing = enclosing_holds(resource.name)
-    if enclosing and is_endless:
-        demand = demand._replace(parents=tuple([hold.claim_id for hold in enclosing]))
+    if previous is not None and previous.demand is not None:
+        demand = demand._replace(parents=previous.demand.parents)
+    elif enclosing and is_endless:
+        parents = [hold.claim_id for hold in _in_the_way(enclosing, demand)]
+        demand = demand._replace(parents=tuple(parents))
     claim.ask_for(demand)
+    if demand.permits == READ and (sponsor := _sponsor_for(resource, claim, enclosing)):
+        claim.sponsor_by(sponsor)
+
+
+def _in_the_way(holds: list[Hold], demand: Demand) -> list[Hold]:
+    """Return these holds, or none if all of them only read, as the claim does."""
+    permits = {hold.permits for hold in holds} | {demand.permits}
+    return [] if permits == {READ} else holds
+
+
+def _sponsor_for(resource: Resource, claim: Claim, enclosing: list[Hold]) -> Hold | None:
+    """Return the hold that lets a new reader skip the queue, if there is one."""
+    writers = resource.state.resources.get((resource.name, "write"))
+    if writers is not None and (own_write := writers.holds.get(claim.owner.id)):
+        return own_write
+    last = _last_sponsor.get()
+    for hold in [*enclosing, None if last is None else last()]:
+        if hold is None or hold.permits != READ or hold.bound.name != resource.name:
+            continue
+        # Readers that start each other would starve a writer if they outlasted the first one.
+        if hold.wants_beats() and (hold.claim.root or hold).wants_beats():
+            return hold
+    return None
+
+
+def review(resource: Resource, claim: Claim, stall: Stalled) -> bool:
+    """Help a stalled claim, in its own thread or task. Return True if it may be deadlocked."""
+    demand = claim.demand
+    assert demand is not None
     if demand.permits == READ:
-        writers = resource.state.resources.get((resource.name, "write"))
-        own_write = None if writers is None else writers.holds.get(claim.owner.id)
-        readers = [hold for hold in enclosing if hold.permits == READ]
-        if own_write is not None:
-            claim.sponsor_by(own_write)
-        elif readers:
-            claim.sponsor_by(readers[-1])
+        _join_older_reader(resource, claim, stall.waiting_since)
+    if not stall.is_endless:
+        return False
+    sides = resource.state.resources_of(resource.name)
+    holds = [hold for side in sides for hold in list(side.holds.values()) if hold.wants_beats()]
+    work = CallersWork()
+    waiting = [hold for hold in holds if work.is_awaited_by(hold.acquirer or hold.owner)]
+    waiting += [hold for hold in enclosing_holds(resource.name) if hold.acquirer is current_owner()]
+    parents = {hold.claim_id for hold in _in_the_way(waiting, demand)}
+    if not parents.issubset(demand.parents):
+        claim.start_over(tuple(sorted(parents.union(demand.parents))))
+        return False
+    is_overdue = now_seconds() >= stall.waiting_since + MAX_STALLS * claim.stall_seconds
+    return bool(parents or (demand.parents and is_overdue))
 
 
-def join_older_reader(resource: Resource, claim: Claim, waiting_since: float) -> None:
+def _join_older_reader(resource: Resource, claim: Claim, waiting_since: float) -> None:
     """Let a stalled reader skip the queue if a reader of its client may be waiting for it.
 
-    A thread pool does not tell whose work it runs, so that may be any hold that is older than the
-    wait. The delay doubles with each generation of sponsored readers, or long readers could starve
+    That may be any hold that is older than the wait, because letting a reader in does no harm.
+    The delay doubles with each generation of sponsored readers, or long readers could starve
     a writer.
     """
     waited_seconds = now_seconds() - waiting_since
     for hold in list(resource.holds.values()):
         is_older = hold.permits == READ and hold.wants_beats() and hold.began_at <= waiting_since
         if is_older and waited_seconds / claim.stall_seconds >= 2**hold.claim.generation:
-            claim.sponsor_by(hold)
-            enclose(hold)  # so that the next job of this thread does not stall too
+            claim.sponsor_by(hold, has_stalled=True)
+            _last_sponsor.set(weakref.ref(hold))
             resource.state.look_again(claim.id)
             return
 
@@ -92,7 +144,7 @@ def raise_if_parents_wait(resource: Resource, claim: Claim) -> None:
         raise WouldDeadlockError(
             f"this call runs inside a hold of {claim.demand.kind} {resource.name!r}, and waits for "
             "it again while every holder has such a call waiting: release the outer hold first. "
-            "If the holder does not wait for this call, pass a timeout",
+            "If the holder does not wait for this call, give this call a timeout= argument",
             lock=resource.name,
             owner=claim.id,
         )

@@ -88,7 +88,7 @@ class Owner:
 class ThreadOwner(Owner):
     """One thread of one process."""
 
-    __slots__ = ("_life", "_native_id")
+    __slots__ = ("_life", "_native_id", "ident")
 
     kind = "thread"
 
@@ -96,6 +96,7 @@ class ThreadOwner(Owner):
         self._native_id = threading.get_native_id()
         super().__init__(f"{_host()}/{os.getpid()}/{self._native_id}")
         self._life = weakref.ref(life)
+        self.ident: int = _thread.get_ident()
 
     def alive(self) -> bool:
         return self._life() is not None
@@ -122,6 +123,11 @@ class TaskOwner(Owner):
         thread = this_thread.owner
         super().__init__(f"{thread.holder}/{shown}")
         self.thread: Owner | None = thread
+
+    @property
+    def task(self) -> object:
+        """The task, or None once it was collected."""
+        return self._task()
 
     def alive(self) -> bool:
         task = self._task()

@@ -140,3 +140,25 @@ def test_kinds_conflict_only_while_the_name_is_in_use(actor: NewActor, name: str
         assert int(new.get(held, "token")) > number
         assert not new.get(held, "abandoned")
         new.do(held.release)
+
+
+@pytest.mark.slow
+def test_a_smaller_limit_does_not_block_while_long_holds_last(actor: NewActor, name: str) -> None:
+    old, new = actor(), actor()
+    first = new.take("permit", name, limit=3)
+    waiting = old.queue(name, old.make("Semaphore", name, 1).acquire)
+    long = new.take("permit", name, limit=3)
+    new.do(first.release)
+    assert new.take("permit", name, limit=3).slot != long.slot
+    assert not waiting.done()
+
+
+def test_a_waiter_outlasts_a_limit_that_rises_in_steps(actor: NewActor, name: str) -> None:
+    waiter, other = actor(), actor()
+    semaphore, claims = waiter.make("Semaphore", name, 0), waiter.client._table.claims
+    waiting = waiter.begin(semaphore.acquire, n=2)
+    first = eventually(lambda: set(claims))
+    other.do(semaphore.release)
+    eventually(lambda: waiting.done() or set(claims) - first)
+    other.do(semaphore.release)
+    assert waiting.result(60)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -34,6 +35,7 @@ def stalls_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     usual = vars(Claim)["stall_seconds"].fget
     monkeypatch.setattr(Claim, "stall_seconds", property(lambda claim: usual(claim) / 50))
     monkeypatch.setattr(Claim, "first_beat_at", 0.0)
+    monkeypatch.setattr(nesting, "MAX_STALLS", 10**6)
 
 
 def queue_writer(client: Client, name: str, threads: ThreadPoolExecutor) -> Future[Any]:
@@ -70,6 +72,7 @@ def test_the_thread_pool_of_a_reader_passes_a_waiting_writer(
     with rw.read as token:
         writing = queue_writer(client, name, threads)
         assert set(threads.map(visit, [rw.read] * 10, timeout=60)) == {token}
+        assert not any(threads.map(nesting.enclosing_holds, [name] * 10))
     assert writing.result(60) > token
 
 
@@ -145,3 +148,101 @@ def test_a_nested_wait_goes_on_while_another_holder_works(
         nested = threads.submit(nest)
         assert checked.wait(60)
     assert nested.result(60) == 0
+
+
+@pytest.mark.usefixtures("stalls_soon")
+@pytest.mark.parametrize("how", ["result", "wait", "shutdown"])
+@pytest.mark.parametrize("role", ["permit", "writer"])
+def test_a_job_of_a_thread_pool_is_told(how: str, role: str, client: Client, name: str) -> None:
+    lock: Any = client.Semaphore(name) if role == "permit" else client.RWLock(name).write
+    with ThreadPoolExecutor(1) as pool, lock:
+        job = pool.submit(lock.acquire)
+        if how == "wait":
+            wait([job], 60)
+        elif how == "shutdown":
+            pool.shutdown()
+        assert isinstance(job.exception(60 if how == "result" else 0), WouldDeadlockError)
+
+
+@pytest.mark.usefixtures("stalls_soon")
+@pytest.mark.parametrize("how", ["gather", "wait", "wait_for", "group", "executor"])
+def test_work_that_a_task_awaits_is_told(how: str, client: Client, name: str) -> None:
+    semaphore = fencedlock.asyncio.Semaphore(name, client=client)
+
+    async def main() -> BaseException | None:
+        await semaphore.acquire()
+        loop = asyncio.get_running_loop()
+        with suppress(Exception):
+            async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+                if how == "executor":
+                    await (work := loop.run_in_executor(None, client.Semaphore(name).acquire))
+                work = (group if how == "group" else loop).create_task(semaphore.acquire())
+                if how == "gather":
+                    await asyncio.gather(work)
+                elif how == "wait":
+                    await asyncio.wait([work])
+                elif how == "wait_for":
+                    await asyncio.wait_for(work, 60)
+        await semaphore.release()
+        return work.exception()
+
+    assert isinstance(asyncio.run(main()), WouldDeadlockError)
+
+
+@pytest.mark.usefixtures("stalls_soon")
+def test_a_task_that_its_parent_does_not_await_is_told_only_much_later(
+    client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    semaphore = fencedlock.asyncio.Semaphore(name, client=client)
+    review = nesting.review
+    verdicts = []
+
+    def review_and_note(*arguments: Any) -> bool:
+        verdicts.append(review(*arguments))
+        return verdicts[-1]
+
+    async def main() -> None:
+        async with semaphore:
+            child = asyncio.create_task(semaphore.acquire())
+            await asyncio.to_thread(eventually, lambda: verdicts)
+            assert not any(verdicts)
+            monkeypatch.setattr(nesting, "MAX_STALLS", 2)
+            await asyncio.to_thread(eventually, child.done)
+        assert isinstance(child.exception(), WouldDeadlockError)
+
+    monkeypatch.setattr(nesting, "review", review_and_note)
+    asyncio.run(main())
+
+
+def test_readers_that_start_each_other_do_not_starve_a_writer(
+    client: Client, name: str, threads: ThreadPoolExecutor
+) -> None:
+    rw = fencedlock.asyncio.RWLock(name, client=client)
+    step = asyncio.Barrier(2)
+
+    async def grandchild() -> bool:
+        return await rw.read.acquire(False)
+
+    async def child() -> bool:
+        async with rw.read:
+            await step.wait()
+            await step.wait()
+            return await asyncio.create_task(grandchild())
+
+    async def main() -> None:
+        async with rw.read:
+            writing = queue_writer(client, name, threads)
+            orphan = asyncio.create_task(child())
+            await step.wait()
+        await step.wait()
+        assert not await orphan
+        assert writing.result(60)
+
+    asyncio.run(main())
+
+
+def test_limited_does_not_share_a_permit_that_may_have_been_handed_on(
+    client: Client, name: str
+) -> None:
+    with client.Semaphore(name).permit():
+        assert fencedlock.limited(name, 1, client=client, busy="skip")(lambda: True)() is None

@@ -384,3 +384,22 @@ def test_a_task_s_inner_statement_leaves_the_outer_permit(client: Client, name: 
             assert [each.token for each in client.inspect(name).holders] == [int(token)]
 
     asyncio.run(main())
+
+
+def test_a_generator_that_another_task_closes_releases_its_own_permit(
+    client: Client, name: str
+) -> None:
+    semaphore = fencedlock.asyncio.Semaphore(name, 2, client=client)
+
+    async def hold() -> Any:
+        async with semaphore:
+            yield
+
+    async def main() -> None:
+        async with semaphore as token:
+            generator = hold()
+            await anext(generator)
+            await asyncio.ensure_future(generator.aclose())
+            assert [each.token for each in client.inspect(name).holders] == [int(token)]
+
+    asyncio.run(main())

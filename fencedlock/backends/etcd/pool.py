@@ -40,6 +40,7 @@ from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Busy, ClaimAnswer, Gone, Grant, Holder, LockInfo, Waiter
 from fencedlock.core.claims import Claim
 from fencedlock.core.pools import (
+    LONG_HOLD_SECONDS,
     READ,
     WRITE,
     Demand,
@@ -174,6 +175,7 @@ class Turns:
         now = now_seconds()
         held = [each.permits for each in view.holders]
         is_pending = False
+        long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # wrong clocks cost only fairness
         for waiter, kind, arrival, version in view.places:
             if waiter.owner == claim.owner:
                 break
@@ -182,10 +184,14 @@ class Turns:
             if is_suspect or kind != view.kind:
                 continue
             if not fits(waiter.permits, held, waiter.limit):
-                older = [each.permits for each in view.holders if each.grant < arrival]
+                older = [
+                    each.permits
+                    for each in view.holders
+                    if each.grant < arrival or each.held_since < long_ago
+                ]
                 if may_overtake(waiter, older, claim.limit):
                     continue
-                return False, is_pending
+                return False, is_pending or waiter.limit < claim.limit
             if age >= SUSPICION_SECONDS:
                 self._note((waiter.owner, version), now)
             elif age >= DEFER_SECONDS and (waiter.permits != READ or version > 1):

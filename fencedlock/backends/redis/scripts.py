@@ -12,6 +12,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from fencedlock.core.checks import checked_name, encoded
+from fencedlock.core.pools import LONG_HOLD_SECONDS
 from fencedlock.runtime.lines import BATCH_TOKENS
 
 
@@ -118,6 +119,7 @@ class Scripts:
         period_us = math.ceil(token_memory_seconds / 7 * 1e6)  # see lua/keys.lua
         constants = {
             "batch": BATCH_TOKENS,
+            "long_hold_us": int(LONG_HOLD_SECONDS * 1e6),
             "period_us": period_us,
             "memory_ms": math.ceil(8 * period_us / 1000),
         }

@@ -203,13 +203,15 @@ local function leave_queue(owner, place)
   call('HDEL', waiters, owner, 'limit ' .. owner)
 end
 
--- Returns the number of permits of the holds that began before the waiter with this ticket arrived.
+-- Returns the number of permits of the holds that began before the waiter with this ticket arrived,
+-- or more than LONG_HOLD_SECONDS ago (see core/pools.py).
 local function used_before(ticket)
+  local before_us = math.max(ticket, now_us - @long_hold_us@)
   local fields, sum = call('HGETALL', lock), 0
   for at = 1, #fields, 2 do
     if string.sub(fields[at], 1, 5) == 'held ' then
       local token, _, permits = string.match(fields[at + 1], HOLD)
-      sum = sum + (token - ahead_us <= tonumber(ticket) and permits or 0)
+      sum = sum + (token - ahead_us <= before_us and permits or 0)
     end
   end
   return sum
