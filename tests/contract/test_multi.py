@@ -10,6 +10,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -145,38 +146,18 @@ def test_contenders_for_random_triples_never_wait_for_each_other(
 
 
 def test_ctrl_c_at_any_moment_leaves_none_held(locks: list[fencedlock.RLock]) -> None:
-    for after in range(0, 900, 45):
-        left = [after]
+    def visit() -> None:
+        with MultiLock(locks):
+            pass
 
-        def interrupt(frame: Any, _event: str, _argument: object, left: list[int] = left) -> Any:
-            if frame.f_globals.get("__name__", "").startswith("fencedlock."):
-                frame.f_trace_opcodes = False
-                left[0] -= 1
-                if left[0] == 0:
-                    raise KeyboardInterrupt
-            return interrupt
-
-        with pytest.raises((KeyboardInterrupt, _DoneError)):
-            trace(interrupt, MultiLock(locks))
+    visit()
+    for number in range(1, 400, 20):
+        interrupt = Interrupt(number, KeyboardInterrupt)
+        with suppress(KeyboardInterrupt):
+            interrupt.run(visit)
+            assert not interrupt.came, interrupt.where
         eventually(lambda: free(locks))
         assert not any(lock.owned() for lock in locks)
-
-
-class _DoneError(Exception):
-    pass
-
-
-def trace(tracer: Any, both: MultiLock) -> None:
-    import sys
-
-    before = sys.gettrace()
-    sys.settrace(tracer)
-    try:
-        with both:
-            pass
-    finally:
-        sys.settrace(before)
-    raise _DoneError
 
 
 def test_tasks_hold_several_locks_together(
