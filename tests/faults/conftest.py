@@ -29,6 +29,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             plant: str = "",
             *,
             model: bool = False,
+            pools: bool = False,
         ) -> Report:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flrun")))
             target = TARGETS[kind](folder)
@@ -41,7 +42,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             if not possible:
                 pytest.skip("; ".join(reason for reason in reasons.values() if reason))
             stores = prepared_stores(folder, database_server("postgresql").new_database())
-            run = Run(target, possible, seed, folder, stores, plant=plant)
+            run = Run(target, possible, seed, folder, stores, plant=plant, pools=pools)
             if model:
                 run.compare_with_model()
             return run.last(seconds)

@@ -1,6 +1,6 @@
 """What a contender does with a semaphore, a read-write lock and an election, in runs with --pools.
 
-``rules.pools`` judges its notes. A leaked permit lets a wait for all permits hang.
+``Contender.visit_pool`` takes and releases them, and ``rules.pools`` judges the notes.
 """
 
 from __future__ import annotations
@@ -15,51 +15,50 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import fencedlock
 import fencedlock.asyncio
 from fencedlock.core.claims import Hold
 from tests.faults.history import NOTE, Recorder
-from tests.faults.tasks import Task
+
+SEMAPHORE = "permits"
+RWLOCK = "rw"
+ELECTION = "leader"
+NAMES = (SEMAPHORE, RWLOCK, ELECTION)
 
 LIMITS = (3, 3, 3, 5)
 """The contenders disagree about the limit, as they do during a deploy."""
 
 
-def visit(
-    client: fencedlock.Client,
-    rng: random.Random,
-    timeout: float | None,
-    note: Callable[..., None],
-    think: Callable[[], None],
-    task: Task | None,
-) -> None:
-    """Hold something of a pool for a while, as this task or else as the calling thread."""
+class Choice(NamedTuple):
+    """What a contender is going to hold."""
 
-    def do(function: Callable[[], Any]) -> Any:
-        return function() if task is None else task.call(function)
+    handle: Any
+    limit: int
+    downgrading: Any
+    """The RWLock whose writer will become a reader, or None."""
 
-    package: Any = fencedlock if task is None else fencedlock.asyncio
+
+def choose(client: fencedlock.Client, rng: random.Random, *, for_task: bool) -> Choice:
+    """Return one of the things that a contender may hold."""
+    package: Any = fencedlock.asyncio if for_task else fencedlock
     limit = rng.choice(LIMITS)
-    semaphore = package.Semaphore("permits", limit, client=client)
-    rw = package.RWLock("rw", client=client)
-    term = package.Election("leader", client=client)._new_term()
-    part = rng.choice(
+    semaphore = package.Semaphore(SEMAPHORE, limit, client=client)
+    rw = package.RWLock(RWLOCK, client=client)
+    term = package.Election(ELECTION, client=client)._new_term()
+    handle = rng.choice(
         [*map(semaphore.permit, (1, 1, 1, 2, limit)), rw.read, rw.read, rw.write, term]
     )
-    with suppress(fencedlock.BackendError, fencedlock.LockLostError):
-        if not do(partial(part.acquire, timeout=-1 if timeout is None else timeout)):
-            return
-        record(do(part._owned), limit, note, think)
-        downgrades = part is rw.write and rng.random() < 0.5
-        try:
-            if downgrades:
-                do(rw.downgrade)
-                record(do(rw.read._owned), limit, note, think)
-        finally:
-            with suppress(fencedlock.NotOwnedError):  # a failed downgrade may have released it
-                do(part.release)
+    downgrades = handle is rw.write and rng.random() < 0.5
+    return Choice(handle, limit, rw if downgrades else None)
+
+
+def probe(client: fencedlock.Client, name: str) -> fencedlock.Lock | fencedlock.FairLock:
+    """Return a handle that can be acquired only if nobody holds anything of this name."""
+    if name == SEMAPHORE:
+        return client.Semaphore(name, max(LIMITS)).permit(max(LIMITS))
+    return client.RWLock(name).write if name == RWLOCK else client.FairLock(name)
 
 
 def record(hold: Hold, limit: int, note: Callable[..., None], think: Callable[[], None]) -> None:

@@ -36,6 +36,10 @@ REVIVING = ("step-server-clock", "fail-over", "kill-master", "freeze-master")
 """The names of faults after which a hold that was released may live again for its lease."""
 
 
+WAITS = ("acquire", "take")
+"""The operations that ask for a lock, and for something of a pool."""
+
+
 @dataclass(frozen=True)
 class Bounds:
     """The lengths of time that promises depend on, in seconds."""
@@ -456,7 +460,7 @@ def timeouts(history: History, bounds: Bounds) -> Found:
     """An acquire with a timeout returns in time, whatever happens."""
     for operation in history.operations:
         timeout = operation.given.get("timeout")
-        if operation.what != "acquire" or timeout is None:
+        if operation.what not in WAITS or timeout is None:
             continue
         returned = min(
             operation.returned, history.dead_at.get(process_of(operation.who), history.ended_at)
@@ -475,7 +479,7 @@ def stalls(history: History) -> Iterator[tuple[float, float, str]]:
     """
     changes: dict[str, list[tuple[float, int, int]]] = defaultdict(list)
     for operation in history.operations:
-        if operation.what == "acquire" and operation.given.get("timeout") != 0:
+        if operation.what in WAITS and operation.given.get("timeout") != 0:
             returned = min(
                 operation.returned, history.dead_at.get(process_of(operation.who), history.ended_at)
             )
@@ -487,6 +491,8 @@ def stalls(history: History) -> Iterator[tuple[float, float, str]]:
             until = max(until, history.dead_at.get(process_of(hold.who), until))
         if until > hold.granted:
             changes[hold.lock] += [(hold.granted, 0, 1), (until, 0, -1)]
+    for lock, begun, ended in _shares(history):
+        changes[lock] += [(begun, 0, 1), (ended, 0, -1)]
     for lock, deltas in changes.items():
         deltas.sort()
         waiting = holding = 0
@@ -498,6 +504,19 @@ def stalls(history: History) -> Iterator[tuple[float, float, str]]:
             elif since is not None:
                 yield since, at, lock
                 since = None
+
+
+def _shares(history: History) -> Iterator[tuple[str, float, float]]:
+    """Yield the name, the begin and the end of the work under each hold of a pool."""
+    working: dict[str, Event] = {}
+    for event in history.notes:
+        if event.what == "share":
+            working[event.who] = event
+        elif event.what == "share ends" and event.who in working:
+            yield event.lock, working.pop(event.who).at, event.at
+    for who, event in working.items():
+        died_at = history.dead_at.get(process_of(who), history.ended_at)
+        yield event.lock, event.at, max(event.at, died_at)
 
 
 def progress(history: History, bounds: Bounds) -> Found:

@@ -27,6 +27,8 @@ from tests.faults import hosts
 from tests.faults.history import NOTE, OK, History, Recorder, Violation, load
 from tests.faults.hosts import Host
 from tests.faults.nemeses import Nemesis
+from tests.faults.pools import NAMES as POOLS
+from tests.faults.pools import probe
 from tests.faults.registers import REGISTERS
 from tests.faults.replay import Replay
 from tests.faults.rules import overlaps, stalls, violations
@@ -187,7 +189,10 @@ class Run:
         self.folder = folder
         self.stores = stores
         self.plant = plant
-        self.threads, self.pools = threads, pools
+        self.threads = threads
+        self.pools = pools
+        self.names: tuple[str, ...] = POOLS if pools else LOCKS
+        """The names that the contenders use."""
         self.replay: Replay | None = None
         """Compares what the server does with the model, if there is one."""
         self.server_mutex = threading.Lock()
@@ -339,11 +344,12 @@ class Run:
                 self._recorder.write(slot.process, NOTE, "unexpected", text=wrong)
         healed_at = now_seconds()
         with self._connect() as client:
-            for name in LOCKS:
+            for name in self.names:
                 self._recover(client, name, healed_at)
 
     def _recover(self, client: fencedlock.Client, name: str, healed_at: float) -> None:
-        bounds, lock = self.target.bounds, client.FairLock(name)
+        bounds = self.target.bounds
+        lock = probe(client, name)
         if not lock.acquire(timeout=max(0.0, healed_at + bounds.settle_seconds - now_seconds())):
             self._recorder.write(
                 "run",

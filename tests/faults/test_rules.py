@@ -160,6 +160,14 @@ def tells_progress(story: Story) -> None:
     story.hold("a/0", 1, 20, 21, token=1)
 
 
+def tells_timeouts_of_a_pool(story: Story) -> None:
+    story.operation("a/0", "take", 1, 9, {"timeout": 0}, "fail")
+
+
+def tells_progress_of_a_pool(story: Story) -> None:
+    story.operation("a/0", "take", 1, 20, {"timeout": None})
+
+
 def tells_recovery(story: Story) -> None:
     story.tell(1, "run", NOTE, "unrecovered", text="left behind")
 

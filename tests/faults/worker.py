@@ -24,6 +24,7 @@ import traceback
 import types
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -409,16 +410,7 @@ class Contender:
         """Try to take a lock, live with it for a while, and give it back."""
         self.think(0.002)
         if self.worker.settings.pools:
-            timeout = self._limited(self.random.choice([None, 0, 0.02, 3 * self.lease_seconds]))
-            think = partial(self.think, self.random.choice([0.003] * 50 + [self.lease_seconds / 2]))
-            pools.visit(
-                self.worker.client,
-                self.random,
-                timeout,
-                partial(self.worker.recorder.write, self.who),
-                think,
-                self._task,
-            )
+            self.visit_pool()
             return
         lock = self.attached()
         if lock is None:
@@ -612,6 +604,51 @@ class Contender:
                 depth=hold.depth,
                 token=hold.token,
             )
+
+    # --- permits, readers, writers and terms
+
+    def visit_pool(self) -> None:
+        """Try to take something of a pool, keep it for a while, and give it back."""
+        for_task = self._task is not None
+        handle, limit, rw = pools.choose(self.worker.client, self.random, for_task=for_task)
+        if not self.take(handle):
+            return
+        note = partial(self.worker.recorder.write, self.who)
+        think = partial(self.think, self.random.choice([0.003] * 50 + [self.lease_seconds / 2]))
+        pools.record(self.call(handle._owned), limit, note, think)
+        if rw is not None:
+            with suppress(fencedlock.BackendError, fencedlock.LockLostError):
+                self.call(rw.downgrade)
+                pools.record(self.call(rw.read._owned), limit, note, think)
+            self.give_back(rw.read)
+        self.give_back(handle)
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        """Call a function in this contender's task, or in its thread if it has no task."""
+        return function() if self._task is None else self._task.call(function)
+
+    def take(self, handle: Any) -> bool:
+        """Acquire a handle of a pool, and write down how that went."""
+        timeout = self._limited(self.random.choice([None, 0, 0.02, 3 * self.lease_seconds]))
+        acquire = partial(handle.acquire, timeout=-1 if timeout is None else timeout)
+        self.write(INVOKE, "take", handle, timeout=timeout)
+        try:
+            granted: bool = self.interruptible(partial(self.call, acquire))
+        except (TimeLimit, TimeLimitError):
+            granted = handle.owned()  # the exception may have come just after the return
+        except fencedlock.BackendUnavailableError:
+            granted = False
+        except fencedlock.BackendError as error:
+            self.write(FAIL, "take", handle, refused=str(error))
+            return False
+        self.write(OK if granted else FAIL, "take", handle)
+        return granted
+
+    def give_back(self, handle: Any) -> None:
+        """Release a handle of a pool if it is held, again if an interrupt came too early."""
+        while self.call(handle.owned):
+            with suppress(fencedlock.LockLostError, TimeLimit, TimeLimitError):
+                self.interruptible(partial(self.call, handle.release))
 
     # --- holds that go from one contender to another one, of any process
 

@@ -23,7 +23,7 @@ from fencedlock.core.backend import BackendFactory
 from fencedlock.fencing import stale_token
 from fencedlock.runtime import lifecycle
 from fencedlock.runtime.reporting import Callbacks
-from tests.faults import plants, registers, worker
+from tests.faults import plants, pools, registers, worker
 from tests.faults.history import NOTE, Event, History, Violation
 from tests.faults.rules import overlaps, violations
 from tests.simulation import primitives
@@ -391,18 +391,19 @@ class Run:
                     thread.process.name, NOTE, "unexpected", text=f"{thread.name} hangs"
                 )
         probe = self._process("probe")
+        names = pools.NAMES if self.system.pools else LOCKS
         got: list[str] = []
 
         def take_all() -> None:
             client = self.connect(probe, Link(self.world))
-            for name in LOCKS:
-                lock = client.FairLock(name)
+            for name in names:
+                lock = pools.probe(client, name)
                 if lock.acquire(timeout=5 + self.lease_seconds):
                     got.append(name)
                     lock.release()
 
         self._run_until_ended([probe.start(take_all, "0")], 10 * self.lease_seconds + 10)
-        for name in LOCKS:
+        for name in names:
             if name not in got:
                 text = "a probe does not get the lock"
                 self._recorder.write("run", NOTE, "unrecovered", name, text=text)

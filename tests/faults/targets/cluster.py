@@ -27,7 +27,7 @@ def fail_over(run: Run, rng: random.Random) -> Deed:
     target = _target(run)
     with run.server_mutex:
         yield EVERYBODY
-        replica = target.replica_of(target.a_master(rng))
+        replica = target.replica_of(target.master_for(rng.choice(run.names)))
         with replica.node_client() as raw:
             raw.execute_command("CLUSTER", "FAILOVER")
         over_at = time.monotonic() + 6  # the replica tries for five seconds
@@ -38,7 +38,8 @@ def fail_over(run: Run, rng: random.Random) -> Deed:
 
 def move_slot(run: Run, rng: random.Random) -> Deed:
     """The slot of a lock moves to another master: first its keys, and the slot itself later."""
-    target, slot = _target(run), _slot_of_a_lock(rng)
+    target = _target(run)
+    slot = _slot_of(rng.choice(run.names))
     with run.server_mutex:
         yield EVERYBODY
         target.settle()
@@ -76,8 +77,8 @@ class ClusterTarget(ReplicatedTarget):
         for node in self.members:
             node.settings |= {"cluster-enabled": "yes", "cluster-node-timeout": "1000"}
 
-    def a_master(self, rng: random.Random) -> Node:
-        return self.master_of(_slot_of_a_lock(rng))
+    def master_for(self, name: str) -> Node:
+        return self.master_of(_slot_of(name))
 
     def masters(self) -> list[Node]:
         return [node for node in self.members if _role_of(node)[0] == b"master"]
@@ -124,8 +125,8 @@ class ClusterTarget(ReplicatedTarget):
         return self.members[0].leftovers(name) - {":withdrawn"}
 
 
-def _slot_of_a_lock(rng: random.Random) -> int:
-    return int(key_slot(f"fencedlock:{{{rng.choice(['fair', 'mixed'])}}}".encode()))
+def _slot_of(name: str) -> int:
+    return int(key_slot(f"fencedlock:{{{name}}}".encode()))
 
 
 def _role_of(node: Node) -> Any:

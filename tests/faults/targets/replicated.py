@@ -31,7 +31,7 @@ def kill_master(run: Run, rng: random.Random) -> Deed:
     """``SIGKILL`` of the master of a lock. It comes back as a replica."""
     target = _target(run)
     with run.server_mutex:
-        yield from down(target.a_master(rng))
+        yield from down(target.master_for(rng.choice(run.names)))
         target.settle()
 
 
@@ -39,7 +39,7 @@ def freeze_master(run: Run, rng: random.Random) -> Deed:
     """``SIGSTOP`` of the master of a lock, until after a replica has taken over."""
     target = _target(run)
     with run.server_mutex:
-        yield from frozen(target.a_master(rng))
+        yield from frozen(target.master_for(rng.choice(run.names)))
         target.settle()
 
 
@@ -61,8 +61,8 @@ class ReplicatedTarget(Target):
     )
 
     @abstractmethod
-    def a_master(self, rng: random.Random) -> Server:
-        """The master of one of the locks."""
+    def master_for(self, name: str, /) -> Server:
+        """Return the master that has the lock of this name."""
 
     def settle(self) -> None:
         """Wait until all is as it was before the last fault, if the next one needs that."""

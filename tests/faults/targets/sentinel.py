@@ -54,7 +54,7 @@ class SentinelTarget(ReplicatedTarget):
             )
         self.members = servers_in(folder, 3, Server)
 
-    def a_master(self, _rng: random.Random) -> Any:
+    def master_for(self, _name: str) -> Any:
         return self.service.master
 
     def followers(self) -> list[Server]:
