@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -12,9 +14,10 @@ from urllib.parse import quote
 import pytest
 
 from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.messages import after, locks_prefix, messages
+from fencedlock.backends.etcd.messages import after, locks_prefix, messages, put
 from fencedlock.backends.urls import Settings
 from fencedlock.core.backend import Waiter
+from fencedlock.errors import BackendError
 from tests.servers import (
     START_SECONDS,
     ServerProcess,
@@ -137,6 +140,23 @@ class EtcdServer(ServerProcess):
         is_done = done.returncode == 0 or was_repeated
         assert is_done, f"{arguments}: {done.stderr}"
         return done.stdout
+
+    def fill(self) -> None:
+        """Write until the server refuses for lack of space. Give it a small quota first."""
+        request = messages().TxnRequest(success=[put(b"filler", bytes(100_000))])
+        with closing(self.connections()) as connections:
+            with pytest.raises(BackendError, match="database space exceeded"):
+                while True:
+                    connections.call(calls.TXN, request, 60)
+
+    def make_room(self) -> None:
+        """Undo ``fill`` in the way that etcd's maintenance guide describes."""
+        revision = json.loads(self.ctl("del", "filler", "--write-out=json"))["header"]["revision"]
+        self.ctl("compact", "--physical", str(revision))
+        self.ctl("defrag")
+        # A request that was refused just before the defragmentation may raise the alarm again.
+        while self.ctl("alarm", "disarm"):
+            pass
 
     def leftovers(self, name: str) -> set[str]:
         """Return the kinds of keys that are left of a lock, without those that record its tokens
