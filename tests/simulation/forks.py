@@ -10,6 +10,7 @@ from fencedlock.backends.redis.lock import Floors
 from fencedlock.client import Client
 from fencedlock.core.backend import BackendFactory
 from fencedlock.core.claims import Hold
+from fencedlock.runtime.client_state import _take_variable
 from tests.simulation.nemeses import nothing
 
 
@@ -33,6 +34,8 @@ def client_of_child(parent: Client, make_backend: BackendFactory) -> tuple[Clien
     table.resources = weakref.WeakValueDictionary({each.name: each for each in resources})
     for resource in resources:
         resource.state = table
+        # Otherwise both copies would return one variable for reuse, and two locks would share it.
+        resource.entered = _take_variable()
         resource.holds = {owner: copy.copy(hold) for owner, hold in resource.holds.items()}
     table.heartbeat = _Heartbeat([hold for each in resources for hold in each.holds.values()])
     table.become_child()
