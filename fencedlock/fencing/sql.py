@@ -252,6 +252,11 @@ class SQLFence(ABC):
 
     def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
         """Take the steps of a check; raise ConfigurationError if no transaction is open then."""
+        yield from self.unreported_steps(driver, token, resource)
+        accepted(token)
+
+    def unreported_steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
+        """Do what :meth:`steps` does, without telling the hold that its work is protected."""
         if self.strict and (tables := (yield from self.early_read_steps())):
             raise ConfigurationError(
                 f"this transaction has used {tables} before the check, so what it has read may be "
@@ -263,7 +268,6 @@ class SQLFence(ABC):
             yield from self.probe_steps()
         elif not open_now:
             raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_words))
-        accepted(token)
 
     def refused(self, token: FencingToken, resource: str, stored: Any, lock_name: Any) -> Exception:
         """Return the error to raise when the resource's row did not take the token."""

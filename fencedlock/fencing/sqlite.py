@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from fencedlock.errors import ConfigurationError
 from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps, Style
-from fencedlock.fencing.sqlite_guard import TraceGuard
+from fencedlock.fencing.sqlite_guard import TraceGuard, is_open_to_threads
 from fencedlock.token import FencingToken
 
 MIN_VERSION = (3, 37)
@@ -59,7 +59,8 @@ class SQLiteFence(SQLFence):
     Python's SQLite is older.
 
     Some errors make SQLite roll back the whole transaction, including its check. Later writes then
-    raise ``sqlite3.OperationalError`` until you roll back or check again.
+    raise ``sqlite3.OperationalError`` until you roll back or check again. On a sqlite3 connection
+    with ``check_same_thread=False`` they pass, and the release of a lost lock raises LockLostError.
     """
 
     drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
@@ -93,18 +94,22 @@ class SQLiteFence(SQLFence):
 
     def _check(self, driver: Driver, token: FencingToken, resource: str) -> Any:
         connection = driver.connection
+        if not driver.is_async and is_open_to_threads(connection):
+            # Nothing notices a rollback of this check, so the release has to report a loss.
+            self.run(driver, self.unreported_steps(driver, token, resource))
+            return None
         steps = self.steps(driver, token, resource)
         if not driver.is_async:
-            TraceGuard.before_check(connection)
+            TraceGuard.before_check(connection, resource)
             self.run(driver, steps)
-            TraceGuard.after_check(connection, token)
+            TraceGuard.after_check(connection, token, resource)
             return None
 
         async def check() -> None:
             # aiosqlite has no public way to call a function in the thread of its connection.
-            await connection._execute(TraceGuard.before_check, connection._conn)
+            await connection._execute(TraceGuard.before_check, connection._conn, resource)
             await self.run_async(driver, steps)
-            await connection._execute(TraceGuard.after_check, connection._conn, token)
+            await connection._execute(TraceGuard.after_check, connection._conn, token, resource)
 
         # Python shows this name in its warning when the await was forgotten.
         check.__qualname__ = "SQLiteFence.check"

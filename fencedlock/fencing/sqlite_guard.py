@@ -11,6 +11,7 @@ import gc
 import re
 import sqlite3
 import threading
+import weakref
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from enum import Enum, auto
@@ -21,6 +22,7 @@ from fencedlock.errors import ConfigurationError
 from fencedlock.runtime.client_state import holds_named
 from fencedlock.runtime.nesting import enclosing_holds
 from fencedlock.runtime.reporting import logger
+from fencedlock.runtime.threads import START_SECONDS, Worker
 from fencedlock.token import FencingToken, split_slot
 
 _STATEMENT = re.compile(
@@ -94,9 +96,10 @@ class TraceGuard:
     The callback can't raise errors. It makes a write fail by making the connection read-only.
     """
 
-    def __init__(self, connection: sqlite3.Connection, token: FencingToken) -> None:
+    def __init__(self, connection: sqlite3.Connection, token: FencingToken, resource: str) -> None:
         self._connection = connection
         self._token = token
+        self._resource = split_slot(resource).name
         self._holds = [_hold_of(token)]
         self._state = _State.CHECKED
         self._last_kind: str | None = None
@@ -109,18 +112,31 @@ class TraceGuard:
         self._previous = _swap_trace_callback(connection, self._callback)
 
     @classmethod
-    def before_check(cls, connection: sqlite3.Connection) -> None:
-        """Let a check begin a new transaction, if the previous one was rolled back."""
+    def before_check(cls, connection: sqlite3.Connection, resource: str) -> None:
+        """Let a check begin a new transaction, if the previous one was rolled back.
+
+        Raises ConfigurationError for a check of another resource while the previous locks are still
+        held, because it would let the caller continue without the check that was rolled back.
+        """
         guard = cls._of(connection)
-        if guard and not (guard._state is _State.CHECKED and connection.in_transaction):
-            guard._end(begins_anew=True)
+        if guard is None or (guard._state is _State.CHECKED and connection.in_transaction):
+            return
+        is_held = any(hold and hold.state is not LeaseState.RELEASED for hold in guard._holds)
+        has_committed = guard._state is _State.CHECKED and guard._last_kind == "release"
+        if is_held and not has_committed and split_slot(resource).name != guard._resource:
+            guard._refuse()
+            token = guard._token
+            raise ConfigurationError(_undone(token), lock=token.lock, token=token)
+        guard._end(begins_anew=True)
 
     @classmethod
-    def after_check(cls, connection: sqlite3.Connection, token: FencingToken) -> None:
+    def after_check(
+        cls, connection: sqlite3.Connection, token: FencingToken, resource: str
+    ) -> None:
         """Guard the open transaction until it ends."""
         guard = cls._of(connection)
         if guard is None:
-            cls(connection, token)
+            cls(connection, token, resource)
         else:
             guard._holds.append(_hold_of(token))
 
@@ -175,7 +191,7 @@ class TraceGuard:
         # running, so the callback is taken away for them.
         self._connection.set_trace_callback(None)
         try:
-            if self._state is _State.UNDONE:
+            if self._state is not _State.REFUSING:
                 self._state = _State.REFUSING
                 self._connection.execute("PRAGMA query_only = ON")
                 logger.error("writes are refused: %s", _undone(self._token))
@@ -194,6 +210,45 @@ class TraceGuard:
         if begins_anew and self._has_begun and self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
         del self._connection  # so that it closes when the application drops it
+
+
+_open_to_threads: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
+"""What is known of each connection, by its statement cache: it has no weak references itself."""
+
+
+def is_open_to_threads(connection: sqlite3.Connection) -> bool:
+    """Return True if several threads may use the connection, so that it must get no TraceGuard.
+
+    SQLite calls a callback while it holds the connection's mutex, and the callback needs the GIL.
+    Another thread may hold the GIL while it waits for that mutex, which would freeze the process.
+    """
+    cache = next((each for each in gc.get_referents(connection) if _is_cache(each)), None)
+    if cache is None:
+        return _admits_another_thread(connection)
+    if cache not in _open_to_threads:
+        _open_to_threads[cache] = _admits_another_thread(connection)
+    return _open_to_threads[cache]
+
+
+def _is_cache(referent: object) -> bool:
+    return isinstance(getattr(referent, "__wrapped__", None), sqlite3.Connection)
+
+
+def _admits_another_thread(connection: sqlite3.Connection) -> bool:
+    """Use the connection in a new thread, because sqlite3 does not tell ``check_same_thread``."""
+    refused = threading.Event()
+
+    def try_it() -> None:
+        try:
+            sqlite3.Connection.cursor(connection).close()
+        except sqlite3.ProgrammingError:
+            refused.set()
+
+    with suppress(RuntimeError):  # no thread can be started
+        probe = Worker(try_it, "fencedlock-sqlite")
+        probe.start()
+        probe.ended.wait(START_SECONDS)
+    return not refused.is_set()
 
 
 def _hold_of(token: FencingToken) -> Hold | None:

@@ -12,6 +12,7 @@ import pytest
 
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
+from fencedlock.fencing import sqlite_guard
 from fencedlock.fencing.sqlite import SQLiteFence
 from tests.fencing.stores import STORES, Store
 
@@ -214,6 +215,59 @@ def test_the_transaction_can_be_run_again(
         FENCE.check(connection, OLD)
         connection.execute(WRITE)
     assert connect().execute("SELECT balance FROM accounts").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("other", [{"lock": "audit"}, {"resource": "audit"}], ids=str)
+def test_another_check_does_not_replace_one_that_was_rolled_back(
+    connect: Open, other: dict[str, str]
+) -> None:
+    connection = connect()
+    with fencedlock.connect("memory://") as client, client.RLock("undone twice") as token:
+        second = FencingToken(other.get("lock", token.lock), token.value)
+        check_and_undo(connection, token)
+        with pytest.raises(ConfigurationError, match="whole transaction again"):
+            FENCE.check(connection, second, other.get("resource"))
+        with pytest.raises(sqlite3.OperationalError, match="readonly"):
+            connection.execute(WRITE)
+        with connection:
+            FENCE.check(connection, token)
+            FENCE.check(connection, second, other.get("resource"))
+            connection.execute(WRITE)
+    assert connect().execute("SELECT balance FROM accounts").fetchall() == [(1,)]
+
+
+def test_a_connection_for_several_threads_runs_no_python_in_sqlite(connect: Open) -> None:
+    """A callback would wait for the GIL while another thread holds it and waits for SQLite."""
+    connection = connect(check_same_thread=False)
+    FENCE.check(connection, NEW)
+    calls = []
+    sys.setprofile(lambda frame, event, _: event == "call" and calls.append(frame.f_code.co_name))
+    try:
+        connection.execute(WRITE)
+    finally:
+        sys.setprofile(None)
+    assert calls == []
+    with pytest.raises(StaleTokenError):
+        FENCE.check(connection, OLD)
+
+
+def test_a_connection_is_tried_in_another_thread_only_once(
+    connect: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared, own = connect(check_same_thread=False), connect()
+    for _ in range(2):
+        assert sqlite_guard.is_open_to_threads(shared)
+        assert not sqlite_guard.is_open_to_threads(own)
+        monkeypatch.setattr(sqlite_guard, "_admits_another_thread", None)
+
+
+def test_a_connection_for_several_threads_leaves_the_loss_to_the_release(connect: Open) -> None:
+    connection = connect(check_same_thread=False)
+    with fencedlock.connect("memory://") as client, pytest.raises(fencedlock.LockLostError):
+        with client.RLock("shared") as token, connection:
+            check_and_undo(connection, token)
+            client.force_release("shared")
+            connection.execute(WRITE)
 
 
 def test_writes_pass_after_the_lock_was_released(connect: Open) -> None:
