@@ -19,6 +19,7 @@ from fencedlock.errors import (
     StaleTokenError,
 )
 from fencedlock.fencing import accepted, checked_resource, count_refusal
+from fencedlock.runtime.client_state import holds_named
 from fencedlock.runtime.nesting import enclosing_holds
 from fencedlock.token import FencingToken, split_slot
 
@@ -63,6 +64,10 @@ class EtcdFence:
 
     def compare(self, token: FencingToken) -> Any:
         """Return the compare for ``client.transaction(compare=[...])`` of the package etcd3.
+
+        Readers share their token, and the compare is about one of them: the caller if it reads, or
+        else one of this process if there is one. It fails once that reader has left, so get a new
+        compare for each transaction.
 
         Raises TypeError if ``token`` is not a FencingToken, and BackendError.
         """
@@ -156,9 +161,11 @@ class EtcdFence:
             for each in view.holders
             if each.token == token.value and slot in (each.slots or [None])
         ]
-        # Of the readers that share the token, only the caller's own is sure to stay.
+        # Of the readers that share the token, only the caller's own is sure to stay. A thread that
+        # works for a reader does not know which one that is, except that it is of this process.
         own = {hold.claim_id for hold in enclosing_holds(name)}
-        holders.sort(key=lambda each: each.owner in own)
+        here = {hold.claim_id for _, hold in holds_named(name)}
+        holders.sort(key=lambda each: (each.owner in own, each.owner in here))
         return view.key_of(holders[-1].grant if holders else 0)
 
 

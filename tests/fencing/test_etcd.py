@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -13,6 +14,7 @@ from fencedlock import FencingToken
 from fencedlock.backends.etcd import connections as calls
 from fencedlock.backends.etcd.messages import messages
 from fencedlock.fencing.etcd import EtcdFence
+from fencedlock.testing import hold_elsewhere
 from tests.backends.etcd.ready import ready_client
 from tests.conftest import Connect, NewContender
 from tests.etcd_proxy import EtcdProxy
@@ -214,3 +216,13 @@ def test_a_shared_token_is_accepted_until_its_last_reader_has_left(
     later.read.release()
     with pytest.raises(fencedlock.StaleTokenError):
         fence.transaction(token, put={name: ""})
+
+
+def test_a_thread_that_works_for_a_reader_does_not_depend_on_a_reader_elsewhere(
+    client: fencedlock.Client, name: str
+) -> None:
+    fence = EtcdFence(client)
+    with client.RWLock(name).read as token, ThreadPoolExecutor(1) as thread:
+        own = fence._holder_of(token)
+        with hold_elsewhere(client.RWLock(name).read):
+            assert thread.submit(fence._holder_of, token).result() == own
