@@ -28,6 +28,7 @@ from fencedlock.errors import (
     BackendUnavailableError,
     ConfigurationError,
     FencedLockError,
+    KindConflictError,
     LockLostError,
     NotOwnedError,
     StaleTokenError,
@@ -188,9 +189,7 @@ class Retries:
 
 def can_pass(error: FencedLockError) -> bool:
     """Return True if the error of a campaign is about the server, whose state may change."""
-    # A ConfigurationError names a lock if the server has that name in use as another kind.
-    is_conflict = isinstance(error, ConfigurationError) and error.lock is not None
-    return is_conflict or isinstance(error, BackendError)
+    return isinstance(error, BackendError | KindConflictError)
 
 
 class Run:

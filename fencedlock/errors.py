@@ -44,6 +44,10 @@ class ConfigurationError(FencedLockError, public_errors.ConfigurationError):
     """A setting is missing or wrong."""
 
 
+class KindConflictError(ConfigurationError):
+    """The name is in use as another kind: a lock, a semaphore or a read-write lock."""
+
+
 class BackendError(FencedLockError, public_errors.BackendError):
     """The server answered with an error."""
 

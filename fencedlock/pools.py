@@ -154,14 +154,14 @@ class Pool(Generic[_Handle]):
 
     _handle_class: type[_Handle]
 
-    def __init__(self, name: str, client: Client | None, options: LockOptions, **own: Any) -> None:
+    def __init__(self, name: str, client: Client | None, options: LockOptions) -> None:
         self._handle = self._handle_class(name, client=client, **options)
-        self._arguments = {**options, **own}
+        self._options = options
         self.name: str = self._handle.name
 
     def __reduce__(self) -> tuple[Any, ...]:
         make: Any = type(self)
-        return partial(make, client=self._handle._client, **self._arguments), (self.name,)
+        return partial(make, client=self._handle._client, **self._options), (self.name,)
 
     def __copy__(self) -> Self:
         return self
@@ -188,14 +188,15 @@ class SemaphoreBase(Pool[_Permit]):
         client: Client | None = None,
         **options: Unpack[LockOptions],
     ) -> None:
-        super().__init__(name, client, options, value=value)
+        super().__init__(name, client, options)
         self._limit = Limit(checked_count("value", value, 0, MAX_VALUE))
         self._one = Demand(1, self._limit)
         self._taken: list[tuple[Owner, _Permit]] = []
         """An entry for each permit that ``acquire`` has taken, with the caller."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (*super().__reduce__(), {"_is_unpickled": True})
+        make, arguments = super().__reduce__()
+        return partial(make, value=self._limit.value), arguments, {"_is_unpickled": True}
 
     def permit(self, n: int = 1, *, timeout: float | None = None) -> _Permit:
         """Return a context manager for ``n`` permits: ``with semaphore.permit() as permit:``.

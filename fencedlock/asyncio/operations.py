@@ -24,6 +24,7 @@ from fencedlock.core.waiting import (
 from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
+    KindConflictError,
     LockLostError,
     WouldDeadlockError,
 )
@@ -80,6 +81,7 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     previous = None
+    may_take_over = state.takes_over
     while True:
         session = session_of(state)
         claim = Claim(
@@ -142,6 +144,10 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
         except BaseException as error:
             leave(settings, claim)
             _give_up(session, claim)
+            if may_take_over and isinstance(error, KindConflictError):
+                may_take_over = False
+                await session.in_thread(claim.bound, take_over, state, claim.bound)
+                continue
             if statistics is not None:
                 statistics._failed(claim, error)
             raise

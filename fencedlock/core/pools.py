@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from fencedlock.core.backend import Holder, LockInfo, Waiter
-from fencedlock.errors import ConfigurationError
+from fencedlock.errors import KindConflictError
 
 READ = 0
 """The ``permits`` of a claim that shares the name with everybody but a writer."""
@@ -175,10 +175,10 @@ def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> 
     )
 
 
-def refusal(name: str, demand: Demand | None, kind: str) -> ConfigurationError:
+def refusal(name: str, demand: Demand | None, kind: str) -> KindConflictError:
     """Return the error for a claim on a name that is in use as another kind."""
     wanted = "lock" if demand is None else demand.kind
-    return ConfigurationError(
+    return KindConflictError(
         f"{name!r} is of the kind {kind} while its present holders and waiters use it: try again "
         f"when they have finished, or give this {wanted} another name",
         lock=name,

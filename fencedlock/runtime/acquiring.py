@@ -31,6 +31,7 @@ from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
     FencedLockError,
+    KindConflictError,
     NotOwnedError,
     WouldDeadlockError,
 )
@@ -114,6 +115,7 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     previous = None
+    may_take_over = state.takes_over
     if cancel is not None:
         cancel.raise_if_cancelled(settings.resource.name)
     while True:
@@ -167,6 +169,10 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
         except BaseException as error:
             leave(settings, claim)
             give_up(state, claim, reachable=not isinstance(error, BackendUnavailableError))
+            if may_take_over and isinstance(error, KindConflictError):
+                may_take_over = False
+                take_over(state, claim.bound)  # a deploy may have killed the other kind's holder
+                continue
             if statistics is not None:
                 statistics._failed(claim, error)
             raise

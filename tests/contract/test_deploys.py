@@ -123,6 +123,12 @@ def test_a_copy_cannot_release_for_the_original(client: Client, name: str) -> No
         assert copy.limit == 2
 
 
+def test_a_copy_has_the_limit_that_was_set_last(client: Client, name: str) -> None:
+    semaphore = client.Semaphore(name, 5)
+    semaphore.set_limit(2)
+    assert pickle.loads(pickle.dumps(semaphore)).limit == 2
+
+
 def test_kinds_conflict_only_while_the_name_is_in_use(actor: NewActor, name: str) -> None:
     old, new = actor(), actor()
     kinds = {"lock": "lock", "permit": "semaphore", "reader": "rwlock", "writer": "rwlock"}

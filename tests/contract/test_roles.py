@@ -133,6 +133,19 @@ def test_a_try_takes_over(role: str, backend: LockServer, actor: NewActor, name:
     assert successor.get(held, "abandoned") == (role != "reader")
 
 
+@pytest.mark.not_in_memory
+@pytest.mark.skipif(not takeover.identity(), reason="only Linux has a /proc")
+def test_another_kind_takes_over(
+    role: str, backend: LockServer, actor: NewActor, name: str
+) -> None:
+    other_kind = {"permit": "lock", "reader": "permit", "writer": "term", "term": "writer"}[role]
+    successor = actor()
+    with killed_afterwards(backend, role, name, ttl=600):
+        with pytest.raises(fencedlock.ConfigurationError, match="of the kind"):
+            successor.take(other_kind, name, 0)
+    assert successor.take(other_kind, name, 0) is not None
+
+
 @pytest.mark.slow
 @pytest.mark.not_in_memory
 def test_a_name_is_idle_after_a_dead_holder_s_lease_and_lock_delay(
