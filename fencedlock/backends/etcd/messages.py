@@ -333,9 +333,19 @@ OLDEST_FIRST: Final = {"sort_order": 1, "sort_target": 2}
 _FIELD: Final = re.compile(r"(\*?)(\w+):(\w+)(?:\((\w+)\))?=(\d+)")
 
 
+_made: list[SimpleNamespace] = []
+
+
 @functools.cache
 def messages() -> Any:
     """Return the classes of the messages, as attributes: ``messages().TxnRequest``."""
+    # Several threads may get here at first use. All need the same classes, because protobuf does
+    # not accept a message of another descriptor pool as a field.
+    _made.append(_make_classes())
+    return _made[0]
+
+
+def _make_classes() -> SimpleNamespace:
     from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
     pool = descriptor_pool.DescriptorPool()

@@ -18,6 +18,7 @@ from fencedlock.backends.etcd.messages import (
     holder_value,
     lock_keys,
     locks_prefix,
+    messages,
     name_of,
     read_holder,
 )
@@ -115,3 +116,7 @@ def test_urls(tmp_path: Path) -> None:
 def test_wrong_urls(url: str, words: str) -> None:
     with pytest.raises(ConfigurationError, match=words):
         settings_of(parsed(url))
+
+
+def test_threads_that_race_for_the_first_use_get_the_same_classes() -> None:
+    assert messages.__wrapped__() is messages.__wrapped__()
