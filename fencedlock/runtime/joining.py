@@ -6,13 +6,20 @@ frames of threads. It finds nothing if their private names change. Only stalled 
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from types import FrameType
+from typing import Any, NamedTuple, TypeVar
 
+from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.owners import Owner, TaskOwner, ThreadOwner, current_owner
+from fencedlock.runtime.process import in_child
+
+_T = TypeVar("_T")
 
 _JOINED_VARIABLE = {
     "Future.result": "self",
@@ -21,40 +28,142 @@ _JOINED_VARIABLE = {
     "wait": "fs",
     "as_completed": "fs",
     "BaseEventLoop.run_until_complete": "future",
+    "ApplyResult.wait": "self",
+    "IMapIterator.next": "self",
 }
 """The functions in which a thread waits for other work, and the variable that has this work."""
 
-_MODULES = ("threading", "concurrent.futures.", "asyncio.")
+_MODULES = ("threading", "concurrent.futures.", "asyncio.", "multiprocessing.pool")
+
+_BLOCKING_MODULES = ("threading", "selectors")
+"""The modules of the innermost frame of a thread that waits for other work.
+
+Other threads are not examined, because a thousand of them may be waiting for locks.
+"""
 
 
-class CallersWork:
-    """The calling thread or task, and the futures and tasks that wait for its result."""
+@dataclass(frozen=True)
+class _Thread:
+    """All that a thread does until it ends."""
+
+    ident: int | None
+
+
+@dataclass(frozen=True)
+class _PoolJob:
+    """A job of ``multiprocessing.pool.ThreadPool``, whose worker knows only its number."""
+
+    number: int
+
+
+class _Stack(NamedTuple):
+    """What the frames of one thread have told."""
+
+    work: list[object]
+    """What ends only after the thread has gone on: itself, and its job."""
+    joined: set[object]
+    """What the thread is waiting for."""
+
+
+def waiting_for_caller(owners: Collection[Owner]) -> set[Owner]:
+    """Return those of the threads and tasks that are known to wait for the caller's result."""
+    caller = current_owner()
+    others = [each for each in owners if each is not caller and each.alive()]
+    if not others:
+        return set()
+    own_ident = threading.get_ident()
+    idents = {each.ident for each in others if isinstance(each, ThreadOwner)}
+    stacks = _read_stacks({own_ident, *idents})
+    held_up: set[object] = set()
+    pending = [caller.task] if isinstance(caller, TaskOwner) else stacks.pop(own_ident).work
+    while pending:
+        _add_with_futures(pending, held_up)
+        waiting = [ident for ident, stack in stacks.items() if not held_up.isdisjoint(stack.joined)]
+        pending = [work for ident in waiting for work in stacks.pop(ident).work]
+    return {each for each in others if _work_of_owner(each) in held_up}
+
+
+def _work_of_owner(owner: Owner) -> object:
+    if isinstance(owner, TaskOwner):
+        return owner.task
+    return _Thread(owner.ident) if isinstance(owner, ThreadOwner) else owner
+
+
+def _add_with_futures(work: Iterable[object], held_up: set[object]) -> None:
+    """Add this work to the set, and all futures and tasks that wait for it."""
+    pending = list(work)
+    while pending:
+        each = pending.pop()
+        if each not in held_up:
+            held_up.add(each)
+            pending += _futures_behind(each)
+
+
+class _Collector:
+    """Pauses the garbage collector while the frames of other threads are read.
+
+    Python 3.11 may collect garbage in the middle of making an object for such a frame. A destructor
+    can then let that thread run, which freezes or crashes the interpreter (CPython issue 106883).
+    """
 
     def __init__(self) -> None:
-        caller = current_owner()
-        pending = [caller.task] if isinstance(caller, TaskOwner) else _work_of_this_thread()
-        self._found: dict[int, object] = {}
-        while pending:
-            work = pending.pop()
-            if id(work) not in self._found:
-                self._found[id(work)] = work
-                pending += _futures_behind(work)
+        self._mutex = make_mutex()
+        self._is_paused = False
 
-    def is_awaited_by(self, owner: Owner) -> bool:
-        """Return True if another thread or task is known to wait for this work."""
-        if owner is current_owner() or not owner.alive():
-            return False
-        if isinstance(owner, TaskOwner):
-            return id(owner.task) in self._found
-        joined = _joined_by(owner) if isinstance(owner, ThreadOwner) else ()
-        return any(id(work) in self._found for work in joined)
+    def without(self, read: Callable[[], _T]) -> _T:
+        """Call the function while no garbage is collected."""
+        with self._mutex:
+            if not gc.isenabled():
+                return read()
+            try:
+                self._is_paused = True
+                gc.disable()
+                return read()
+            finally:
+                self._resume()
+
+    def become_child(self) -> None:
+        """End the pause of a thread that the forked child does not have."""
+        self._mutex._at_fork_reinit()
+        self._resume()
+
+    def _resume(self) -> None:
+        if self._is_paused:
+            gc.enable()
+            self._is_paused = False
 
 
-def _work_of_this_thread() -> list[object]:
-    """Return the calling thread, and the future of the job that it runs for a thread pool."""
-    frames = _standard_frames(sys._getframe())
-    jobs = [each.f_locals["self"] for each in frames if each.f_code.co_qualname == "_WorkItem.run"]
-    return [threading.current_thread(), *[job.future for job in jobs]]
+_collector = _Collector()
+in_child("mutexes", _collector.become_child)
+
+
+def _read_stacks(idents: Collection[int]) -> dict[int, _Stack]:
+    """Return the stacks of these threads, and of all that may be waiting for other work."""
+
+    def read() -> dict[int, _Stack]:
+        # Without the GIL, reading the frames of another thread can crash the interpreter.
+        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+        frames = sys._current_frames() if has_gil else {}
+        frames[threading.get_ident()] = sys._getframe(1)
+        return {
+            ident: _Stack(list(_work_of_thread(ident, frame)), set(_joined_in(frame)))
+            for ident, frame in frames.items()
+            if ident in idents or frame.f_globals.get("__name__") in _BLOCKING_MODULES
+        }
+
+    return _collector.without(read)
+
+
+def _work_of_thread(ident: int, innermost: FrameType) -> Iterator[object]:
+    """Yield a thread, and the job that it runs for a thread pool."""
+    yield _Thread(ident)
+    for frame in _standard_frames(innermost):
+        function = frame.f_code.co_qualname
+        # Another thread may have finished its job by now, and dropped these variables.
+        if function == "_WorkItem.run" and (item := frame.f_locals.get("self")) is not None:
+            yield item.future
+        elif function == "worker" and (number := frame.f_locals.get("job")) is not None:
+            yield _PoolJob(number)
 
 
 def _futures_behind(work: object) -> Iterator[object]:
@@ -72,13 +181,19 @@ def _futures_behind(work: object) -> Iterator[object]:
         yield from (each for each in targets if hasattr(each, "add_done_callback"))
 
 
-def _joined_by(thread: ThreadOwner) -> Iterator[object]:
-    """Yield the futures and threads for which a thread is waiting."""
-    for frame in _standard_frames(sys._current_frames().get(thread.ident)):
+def _joined_in(innermost: FrameType) -> Iterator[object]:
+    """Yield the futures, jobs and threads for which the thread of this frame is waiting."""
+    for frame in _standard_frames(innermost):
         variable = _JOINED_VARIABLE.get(frame.f_code.co_qualname)
-        if variable is not None:
-            joined = frame.f_locals.get(variable)
-            yield from list(joined) if isinstance(joined, set) else [joined]
+        joined: Any = None if variable is None else frame.f_locals.get(variable)
+        if isinstance(joined, set):
+            yield from list(joined)
+        elif isinstance(joined, threading.Thread):
+            yield _Thread(joined.ident)
+        elif hasattr(joined, "add_done_callback"):
+            yield joined
+        elif hasattr(joined, "_job"):
+            yield _PoolJob(joined._job)
 
 
 def _standard_frames(frame: FrameType | None) -> Iterator[FrameType]:

@@ -15,8 +15,8 @@ from fencedlock.core.claims import Claim, Hold
 from fencedlock.core.pools import READ, Demand, is_deadlocked
 from fencedlock.core.waiting import Stalled
 from fencedlock.errors import ConfigurationError, WouldDeadlockError
-from fencedlock.runtime.client_state import Resource
-from fencedlock.runtime.joining import CallersWork
+from fencedlock.runtime.client_state import Resource, holds_named
+from fencedlock.runtime.joining import waiting_for_caller
 from fencedlock.runtime.owners import current_owner
 from fencedlock.runtime.takeover import ASK_SECONDS
 
@@ -104,10 +104,7 @@ def review(resource: Resource, claim: Claim, stall: Stalled) -> bool:
         _join_older_reader(resource, claim, stall.waiting_since)
     if not stall.is_endless:
         return False
-    sides = resource.state.resources_of(resource.name)
-    holds = [hold for side in sides for hold in list(side.holds.values()) if hold.wants_beats()]
-    work = CallersWork()
-    waiting = [hold for hold in holds if work.is_awaited_by(hold.acquirer or hold.owner)]
+    waiting = _holds_that_await_caller(resource.name)
     waiting += [hold for hold in enclosing_holds(resource.name) if hold.acquirer is current_owner()]
     parents = {hold.claim_id for hold in _in_the_way(waiting, demand)}
     if not parents.issubset(demand.parents):
@@ -117,16 +114,29 @@ def review(resource: Resource, claim: Claim, stall: Stalled) -> bool:
     return bool(parents or (demand.parents and is_overdue))
 
 
+def _holds_in_process(name: str) -> list[Hold]:
+    """Return the valid holds of this name, of all clients: a job may connect for itself."""
+    return [hold for _, hold in holds_named(name) if hold.wants_beats()]
+
+
+def _holds_that_await_caller(name: str) -> list[Hold]:
+    holds = _holds_in_process(name)
+    waiting = waiting_for_caller({hold.acquirer or hold.owner for hold in holds})
+    return [hold for hold in holds if (hold.acquirer or hold.owner) in waiting]
+
+
 def _join_older_reader(resource: Resource, claim: Claim, waiting_since: float) -> None:
-    """Let a stalled reader skip the queue if a reader of its client may be waiting for it.
+    """Let a stalled reader skip the queue if a reader of this process may be waiting for it.
 
     That may be any hold that is older than the wait, because letting a reader in does no harm.
     The delay doubles with each generation of sponsored readers, or long readers could starve
     a writer.
     """
     waited_seconds = now_seconds() - waiting_since
-    for hold in list(resource.holds.values()):
-        is_older = hold.permits == READ and hold.wants_beats() and hold.began_at <= waiting_since
+    holds = _holds_in_process(resource.name)
+    # A hold of another client may be on another server, so those of this client come first.
+    for hold in sorted(holds, key=lambda hold: hold.bound is not resource.bound):
+        is_older = hold.permits == READ and hold.began_at <= waiting_since
         if is_older and waited_seconds / claim.stall_seconds >= 2**hold.claim.generation:
             claim.sponsor_by(hold, has_stalled=True)
             _last_sponsor.set(weakref.ref(hold))

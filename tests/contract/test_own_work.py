@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from multiprocessing.pool import ThreadPool
 from typing import Any
 
 import pytest
@@ -162,6 +163,44 @@ def test_a_job_of_a_thread_pool_is_told(how: str, role: str, client: Client, nam
         elif how == "shutdown":
             pool.shutdown()
         assert isinstance(job.exception(60 if how == "result" else 0), WouldDeadlockError)
+
+
+@pytest.mark.usefixtures("stalls_soon")
+@pytest.mark.parametrize("how", ["map", "imap", "two executors", "executor and loop", "loop"])
+def test_a_job_further_down_is_told(
+    how: str, client: Client, name: str, threads: ThreadPoolExecutor
+) -> None:
+    @fencedlock.limited(name, 1, client=client)
+    def inner(_argument: object = None) -> None:
+        pass
+
+    @fencedlock.limited(name, 1, client=client)
+    async def inner_task() -> None:
+        pass
+
+    @fencedlock.limited(name, 1, client=client)
+    def outer() -> None:
+        if how == "two executors":
+            threads.submit(lambda: threads.submit(inner).result()).result()
+        elif how == "executor and loop":
+            threads.submit(asyncio.run, inner_task()).result()
+        elif how == "loop":
+            asyncio.run(asyncio.to_thread(inner))
+        else:
+            with ThreadPool(1) as pool:
+                list(getattr(pool, how)(inner, [None]))
+
+    assert isinstance(threads.submit(outer).exception(60), WouldDeadlockError)
+
+
+@pytest.mark.usefixtures("stalls_soon")
+def test_a_reader_s_job_with_a_client_of_its_own_passes_a_waiting_writer(
+    backend: LockServer, connect: Connect, client: Client, name: str, threads: ThreadPoolExecutor
+) -> None:
+    with client.RWLock(name).read as token:
+        writing = queue_writer(client, name, threads)
+        assert threads.submit(visit, connect(backend.url).RWLock(name).read).result(60) == token
+    assert writing.result(60) > token
 
 
 @pytest.mark.usefixtures("stalls_soon")
