@@ -153,6 +153,20 @@ class TermBase(SelfOwned):
         _, others = ExceptionGroup("", [error]).split(kinds)
         return others is None
 
+    def _was_refused(self, error: Exception) -> bool:
+        """Return True if an error, or each error of a group, says that this term's token is stale.
+
+        A store may learn of a successor before the leader learns of its loss.
+        """
+        hold = self._settings.latest
+        if hold is None:
+            return False
+
+        def is_refusal(each: Exception) -> bool:
+            return isinstance(each, StaleTokenError) and each.presented == hold.token
+
+        return ExceptionGroup("", [error]).split(is_refusal)[1] is None
+
     def _refuse_unless_plain(self, feature: str) -> NoReturn:
         raise ConfigurationError(f"only RLock, FairLock and Lock have {feature}")
 
@@ -168,22 +182,23 @@ def _held_terms_here() -> list[TermBase]:
 class Retries:
     """Logs the server errors of a loop that keeps trying, and chooses its pauses."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, report: Callable[[str], object] = logger.warning) -> None:
         self._name = name
+        self._report = report
         self.succeeded()
 
     def succeeded(self) -> None:
         """Forget the failures so far."""
         self._failures = 0
-        self._quiet: dict[type[FencedLockError], Deadline] = {}
+        self._quiet: dict[type[Exception], Deadline] = {}
 
-    def failed(self, error: FencedLockError) -> float:
+    def failed(self, error: Exception) -> float:
         """Record a failure, and return the seconds to pause before the next attempt."""
         self._failures += 1
         quiet = self._quiet.get(type(error))
         if quiet is None or not quiet.left():
             self._quiet[type(error)] = Deadline(LOG_EVERY_SECONDS)
-            logger.warning("a request for election %r failed; retrying: %s", self._name, error)
+            self._report(f"a request for election {self._name!r} failed; retrying: {error}")
         return pause_seconds(self._failures)
 
 
@@ -429,9 +444,9 @@ class Election(ElectionBase[Term]):
     ) -> _R | None:
         """Stay a candidate, and call a function in each term that this candidate wins.
 
-        Server errors are logged and retried for as long as they last. After a lost term, the
-        candidate campaigns again. The call ends when the function returns or raises for a reason
-        of its own, and on :meth:`resign`.
+        Server errors are logged and retried for as long as they last. After a lost term, or a
+        StaleTokenError for the term's token, the candidate campaigns again. The call ends when the
+        function returns or raises for a reason of its own, and on :meth:`resign`.
 
         Args:
             function: The work of the leader. It has to return when ``term.lost`` is set.
@@ -446,6 +461,7 @@ class Election(ElectionBase[Term]):
             ConfigurationError: The function is a coroutine function or a generator.
         """
         cancel = cancel or Cancellation()
+        refusals = Retries(self.name)
         with self._running() as run:
             try:
                 cancel._attach(run)
@@ -459,7 +475,9 @@ class Election(ElectionBase[Term]):
                         if not term._was_deposed():
                             return result
                     except Exception as error:
-                        if not term._explains(error):
+                        if term._was_refused(error):  # a store may refuse each term, too
+                            run.stopped.wait(refusals.failed(error))
+                        elif not term._explains(error):
                             raise
             finally:
                 cancel._detach(run)

@@ -112,9 +112,10 @@ class Election(ElectionBase[Term]):
     async def run(self, function: Callable[[Term], Awaitable[_R]]) -> _R | None:
         """Stay a candidate, and await a function in each term that this candidate wins.
 
-        Server errors are logged and retried for as long as they last. After a lost term, the
-        candidate campaigns again. The call ends when the function returns or raises for a reason
-        of its own, on :meth:`resign`, and when its task is cancelled.
+        Server errors are logged and retried for as long as they last. After a lost term, or a
+        StaleTokenError for the term's token, the candidate campaigns again. The call ends when the
+        function returns or raises for a reason of its own, on :meth:`resign`, and when its task is
+        cancelled.
 
         Args:
             function: The work of the leader. It is cancelled when ``term.lost`` is set.
@@ -126,6 +127,7 @@ class Election(ElectionBase[Term]):
             AcquireCancelledError: The client was closed.
             WouldDeadlockError: The caller already leads this election.
         """
+        refusals = Retries(self.name)
         with self._running() as run:
             while (term := await self._next_term_unless_stopped(run)) is not None:
                 try:
@@ -136,7 +138,9 @@ class Election(ElectionBase[Term]):
                     if not term._was_deposed():
                         return result
                 except Exception as error:
-                    if not term._explains(error):
+                    if term._was_refused(error):  # a store may refuse each term, too
+                        await asyncio.sleep(refusals.failed(error))
+                    elif not term._explains(error):
                         raise
         return None
 

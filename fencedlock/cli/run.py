@@ -17,7 +17,10 @@ import signal
 import socket
 import subprocess
 import sys
+import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +28,7 @@ from fencedlock.client import Client
 from fencedlock.clock import now_seconds
 from fencedlock.connecting import URL_VARIABLE, connect
 from fencedlock.core.checks import checked_keep
-from fencedlock.election import label_as_candidate
+from fencedlock.election import Retries, can_pass, label_as_candidate
 from fencedlock.errors import (
     AcquireTimeoutError,
     ConfigurationError,
@@ -105,8 +108,9 @@ def _lock(client: Client, name: str, options: argparse.Namespace) -> Any:
 def _hold(client: Client, options: argparse.Namespace, watchdog: socket.socket) -> int:
     above = os.environ.get("FENCEDLOCK_HELD", "").splitlines()
     held = [f"{client.realm} {name!r}" for name in options.names]
-    if set(held) & set(above) and options.permits is None:
-        raise ConfigurationError("a 'fencedlock run' around this one holds the lock: drop one")
+    if any(above.count(each) >= (options.permits or 1) for each in held):
+        what = "the lock" if options.permits is None else "all permits"
+        raise ConfigurationError(f"a 'fencedlock run' around this one holds {what}: drop one")
     locks, ttl = [_lock(client, name, options) for name in options.names], client._table.ttl
     if ttl < 10 * LOOK_SECONDS:
         raise ConfigurationError(
@@ -116,11 +120,11 @@ def _hold(client: Client, options: argparse.Namespace, watchdog: socket.socket) 
         locks[0]._refuse_unless_plain("--at-least")
         checked_keep(options.at_least, "--at-least")
     together = MultiLock(locks).within(options.timeout)
-    if not together.acquire(timeout=options.timeout):
-        raise together._not_in_time() if locks[1:] else locks[0]._not_in_time(options.timeout)
-    for lock in locks:
-        if lock.remaining() < 0.9 * ttl:  # the first lease of a waiter is short
-            lock.renew()
+    acquire = partial(_acquire, together, locks, options.timeout, ttl)
+    if options.candidate is not None and options.timeout == -1:
+        _stand_by(acquire, locks[0].name)
+    else:
+        acquire()
     assert client.recipe is not None
     environment = {
         URL_VARIABLE: client.recipe.url,
@@ -140,6 +144,32 @@ def _hold(client: Client, options: argparse.Namespace, watchdog: socket.socket) 
     for lock in locks:
         lock.release(keep=max(0.0, keep_until - now_seconds()))
     return status
+
+
+def _acquire(together: MultiLock, locks: list[Any], timeout: float, ttl: float) -> None:
+    """Acquire all locks, each with a full lease. Nothing is held after an error."""
+    if not together.acquire(timeout=timeout):
+        raise together._not_in_time() if locks[1:] else locks[0]._not_in_time(timeout)
+    try:
+        for lock in locks:
+            if lock.remaining() < 0.9 * ttl:  # the first lease of a waiter is short
+                lock.renew()
+    except FencedLockError:
+        with suppress(FencedLockError):
+            together.release()
+        raise
+
+
+def _stand_by(acquire: Callable[[], None], name: str) -> None:
+    """Campaign through all errors of the server, which would end all candidates at once."""
+    retries = Retries(name, lambda text: print(f"fencedlock: {text}", file=sys.stderr))
+    while True:
+        try:
+            return acquire()
+        except FencedLockError as error:
+            if not (can_pass(error) or isinstance(error, LockLostError)):
+                raise
+            time.sleep(retries.failed(error))
 
 
 def _attend(watchdog: socket.socket, locks: list[Any], news: dict[str, Any]) -> int | None:

@@ -83,6 +83,7 @@ def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
         ("x --permits 1 -- RUN x --permits 2 -- true", 0),
         ("x -- sh -c '(sleep 0.2; : >log) &' && test -e log", 0),
         ("x -- RUN x -- true", 125),
+        ("x --permits 1 -- RUN x --permits 1 -- true", 125),
         ("x -n --url redis://127.0.0.1:1 -- true", 125),
         ("x --read --at-least 1 -- true", 125),
         ("x y -- sh -c 'sleep 600 &'", 0),
@@ -92,6 +93,21 @@ def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
 def test_exit_statuses(words: str, status: int, shell: Shell, client: fencedlock.Client) -> None:
     assert shell(f"{RUN} {words.replace('RUN', RUN)}").wait() == status
     assert not list(client.locks())
+
+
+@pytest.mark.parametrize(
+    ("setting", "bad", "good"), [("maxmemory", "1", "0"), ("requirepass", "other", "")]
+)
+def test_a_candidate_stands_by_while_the_server_refuses(
+    setting: str, bad: str, good: str, shell: Shell, server: RedisServer
+) -> None:
+    with server.client() as admin:
+        admin.config_set(setting, bad)
+        run = shell(f"{RUN} x --candidate a -- echo leads 2>&1")
+        assert "retrying" in run.stdout.readline()
+        admin.config_set(setting, good)
+    assert run.stdout.read().splitlines()[-1] == "leads"
+    assert run.wait() == 0
 
 
 @pytest.mark.slow

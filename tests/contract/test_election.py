@@ -157,6 +157,25 @@ def test_a_term_lasts_until_its_function_ends_or_a_fence_refuses_it(
     assert election.leader() is None
 
 
+@pytest.mark.parametrize("in_group", [False, True])
+def test_a_leader_that_a_store_refuses_before_it_knows_of_a_loss_campaigns_again(
+    in_group: bool, client: Client, candidate: NewCandidate, caplog: pytest.LogCaptureFixture
+) -> None:
+    ours = candidate(client)
+    tokens = []
+
+    def lead(term: Any) -> None:
+        tokens.append(term.token)
+        # The second error is about the first term, and so it is the function's own.
+        error = fencedlock.StaleTokenError("refused", presented=int(tokens[0]), stored=None)
+        raise ExceptionGroup("of a TaskGroup", [error]) if in_group else error
+
+    with pytest.raises((fencedlock.StaleTokenError, ExceptionGroup)):
+        ours.call("run", lead)
+    assert len(tokens) == 2
+    assert "retrying" in caplog.text
+
+
 def test_a_task_s_run_outlasts_a_loss_in_a_group(client: Client, name: str) -> None:
     terms = []
 

@@ -240,13 +240,13 @@ def test_a_connection_for_several_threads_runs_no_python_in_sqlite(connect: Open
     """A callback would wait for the GIL while another thread holds it and waits for SQLite."""
     connection = connect(check_same_thread=False)
     FENCE.check(connection, NEW)
-    calls = []
-    sys.setprofile(lambda frame, event, _: event == "call" and calls.append(frame.f_code.co_name))
+    events: list[str] = []
+    sys.setprofile(lambda _frame, event, _argument: events.append(event))
     try:
         connection.execute(WRITE)
     finally:
         sys.setprofile(None)
-    assert calls == []
+    assert set(events) == {"c_call", "c_return"}
     with pytest.raises(StaleTokenError):
         FENCE.check(connection, OLD)
 
