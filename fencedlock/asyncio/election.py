@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Self, TypeVar
 
 from fencedlock.asyncio.locks import Lock, LostEvent
@@ -31,6 +31,7 @@ class Term(TermBase, Lock, Coroutine[Any, Any, "Term"]):
 
     _campaign: Callable[[Term], Awaitable[None]] | None = None
     """Wins this term. None once that has happened."""
+    _coroutine: Coroutine[Any, Any, Term] | None = None
 
     async def _acquire(self, timeout_seconds: float) -> bool:
         deadline = Deadline(timeout_seconds)
@@ -68,9 +69,11 @@ class Term(TermBase, Lock, Coroutine[Any, Any, "Term"]):
         return self._begin().__await__()
 
     # With these, asyncio.create_task() accepts a term as a coroutine.
-    @cached_property
-    def _steps(self) -> Coroutine[Any, Any, Self]:
-        return self._begin()
+    @property
+    def _steps(self) -> Coroutine[Any, Any, Term]:
+        if self._coroutine is None:
+            self._coroutine = self._begin()
+        return self._coroutine
 
     def send(self, value: Any) -> Any:
         return self._steps.send(value)

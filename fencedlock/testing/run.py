@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
-from functools import cached_property, partial
+from functools import cached_property, partial  # noqa: TID251 - only the main thread uses it
 from typing import Any, ClassVar, NamedTuple
 
 import pytest

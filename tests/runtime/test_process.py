@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.servers import RedisServer
+
 FORKED = """
 import gc, os, threading, weakref
 import fencedlock
@@ -50,3 +52,36 @@ except fencedlock.ConfigurationError:  # its traceback keeps the half-made clien
 def test_a_fork_does_not_meet_a_client_that_could_not_be_made() -> None:
     command = [sys.executable, "-c", REFUSED]
     assert subprocess.check_output(command, stderr=subprocess.STDOUT, timeout=60) == b"0"
+
+
+DURING_FIRST_USE = """
+import os, signal, sys, threading, fencedlock
+from fencedlock.backends.redis.scripts import PoolScripts
+
+semaphore = fencedlock.connect(sys.argv[1]).Semaphore(sys.argv[2], 2)
+make, is_making, parent = PoolScripts.__init__, threading.Event(), os.getpid()
+
+def make_slowly(*arguments):
+    if os.getpid() == parent:
+        is_making.set()
+        threading.Event().wait()
+    make(*arguments)
+
+PoolScripts.__init__ = make_slowly
+threading.Thread(target=semaphore.acquire, daemon=True).start()
+is_making.wait()
+if not os.fork():
+    signal.alarm(30)
+    with semaphore:
+        pass
+    os._exit(0)
+os._exit(os.wait()[1] != 0)
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork()")
+def test_a_fork_during_the_first_use_of_a_semaphore_does_not_hang_the_child(
+    server: RedisServer, name: str
+) -> None:
+    command = [sys.executable, "-c", DURING_FIRST_USE, server.url, name]
+    assert subprocess.run(command, timeout=90).returncode == 0

@@ -6,7 +6,7 @@ import hashlib
 import math
 import re
 from collections.abc import Mapping
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from importlib import resources
 from typing import Any, Final
 from urllib.parse import unquote
@@ -135,11 +135,14 @@ class Scripts:
         self.raise_floor: Script = Script("raise_floor", 1, constants, keys)
         self.list: Script = Script("list", 3, constants, keys=0)
         self._constants, self._keys = constants, keys
+        self._pool: PoolScripts | None = None
 
-    @cached_property
+    @property
     def pool(self) -> PoolScripts:
         """The scripts of pools, which most programs never need."""
-        return PoolScripts(self._constants, self._keys)
+        if self._pool is None:
+            self._pool = PoolScripts(self._constants, self._keys)
+        return self._pool
 
 
 class PoolScripts:
