@@ -56,8 +56,8 @@ class Recipe(NamedTuple):
     A pickled lock or client contains it, and with it the URL's password.
     """
 
-    make: Callable[[str, dict[str, Any], str], Client]
-    """The function that makes the client from the other fields."""
+    make: Callable[..., Client]
+    """The function that makes the client from the other fields, and from the name of a lock."""
     url: str
     settings: dict[str, Any]
     origin: str
@@ -68,6 +68,18 @@ class Recipe(NamedTuple):
 
     def __repr__(self) -> str:
         return f"Recipe({without_password(self.url)!r})"
+
+
+class _ClientForLock:
+    """Stands for the client in the pickle of a lock, and is unpickled as the client to use."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self._client = client
+        self._name = name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        make, arguments = self._client.__reduce__()
+        return make, (*arguments, self._name)
 
 
 class Client:
@@ -138,6 +150,10 @@ class Client:
                 "with a URL, or make the lock in the other process"
             )
         return self.recipe.make, (self.recipe.url, self.recipe.settings, self.recipe.origin)
+
+    def _pickled_for(self, name: str) -> object:
+        """Return what a lock of this name pickles in place of this client."""
+        return _ClientForLock(self, name)
 
     def __copy__(self) -> Self:
         return self

@@ -8,6 +8,7 @@ import signal
 import sys
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, TypedDict, Unpack
 
 from fencedlock.backends.targets import backend_factory
@@ -44,6 +45,8 @@ _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictiona
 
 A forked child also finds the clients that it has inherited.
 """
+_connected_here: weakref.WeakSet[Client] = weakref.WeakSet()
+"""Those of them that were not made by unpickling."""
 _unpickled: dict[str, Client] = {}
 """The clients that were made last for unpickled locks, by origin.
 
@@ -202,6 +205,8 @@ def _connect(
     if recipe is not None:
         with _mutex:
             _by_origin[recipe.origin] = client
+            if origin is None:
+                _connected_here.add(client)
     return client
 
 
@@ -209,10 +214,13 @@ def _is_memory(target: object) -> bool:
     return isinstance(target, str) and parsed(target).scheme == "memory"
 
 
-def connect_again(url: str, settings: dict[str, Any], origin: str) -> Client:
+def connect_again(
+    url: str, settings: dict[str, Any], origin: str, lock_name: str | None = None
+) -> Client:
     """Return the open client of this process that has this origin, or else make it.
 
-    Unpickled locks and clients call it.
+    Unpickled locks and clients call it. A lock from another process prefers a client that this
+    process has made for the same server, so that it re-enters this process's lock of its name.
     """
     with _mutex:
         client = _by_origin.get(origin)
@@ -226,7 +234,32 @@ def connect_again(url: str, settings: dict[str, Any], origin: str) -> Client:
             _unpickled[origin] = client
             while len(_unpickled) > MAX_UNPICKLED:
                 del _unpickled[next(iter(_unpickled))]
-        return client
+        if lock_name is None or client in _connected_here:
+            return client
+        return _own_client_like(client, lock_name)
+
+
+def _own_client_like(unpickled: Client, lock_name: str) -> Client:
+    """Return this process's own client for the locks of an unpickled one, or else that one."""
+    if os.environ.get(URL_VARIABLE):
+        with suppress(ConfigurationError):
+            default_client()  # the locks of this process would make it at their first use
+    own = [each for each in _connected_here if not each.closed and _are_alike(each, unpickled)]
+
+    def preference(client: Client) -> tuple[bool, bool]:
+        return bool(client._table.resources_of(lock_name)), client is _default
+
+    return max([*own, unpickled], key=preference)
+
+
+def _are_alike(one: Client, other: Client) -> bool:
+    """Return True if two clients have the same locks, and protect them in the same way."""
+    assert one.recipe is not None
+    assert other.recipe is not None
+    protections = ("token_memory", "min_replicas", "lock_delay", "quarantine")
+    return one.realm == other.realm and all(
+        one.recipe.settings[name] == other.recipe.settings[name] for name in protections
+    )
 
 
 def configure(

@@ -291,8 +291,11 @@ class Handle:
         )
 
     def __reduce__(self) -> tuple[Any, ...]:
-        settings = {"ttl": self._ttl, "max_hold": self._max_hold, **self._callbacks._asdict()}
-        return _make_handle, (type(self), self.name, self._client, settings)
+        # The lease is spelled out, because the lock may get a client with another default.
+        ttl = self._settings.lease_seconds
+        settings = {"ttl": ttl, "max_hold": self._max_hold, **self._callbacks._asdict()}
+        client = self._client._pickled_for(self.name)
+        return _make_handle, (type(self), self.name, client, settings)
 
     def __copy__(self) -> Self:
         return self  # all handles of a name and client are one lock anyway

@@ -161,7 +161,9 @@ class Pool(Generic[_Handle]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         make: Any = type(self)
-        return partial(make, client=self._handle._client, **self._options), (self.name,)
+        client = self._handle._client._pickled_for(self.name)
+        options = {**self._options, "ttl": self._handle._settings.lease_seconds}
+        return partial(make, client=client, **options), (self.name,)
 
     def __copy__(self) -> Self:
         return self

@@ -102,18 +102,18 @@ def test_a_copy_of_a_closed_client_s_lock_is_closed_too(server: RedisServer, nam
         copy.deepcopy(lock).acquire()
 
 
-def test_a_closed_client_is_not_found(server: RedisServer, connect: Connect, name: str) -> None:
+def test_a_closed_client_is_not_found(server: RedisServer, connect: Connect) -> None:
     first, second = connect(server.url), connect(server.url)
-    packed = pickle.dumps(second.RLock(name))
+    packed = pickle.dumps(second)
     second.close()
-    again = pickle.loads(packed)._client
+    again = pickle.loads(packed)
     assert again not in (first, second)
-    assert pickle.loads(packed)._client is again
+    assert pickle.loads(packed) is again
     assert pickle.loads(pickle.dumps(again)) is again, (
         "it has the origin of the one that was closed"
     )
     again.close()
-    assert pickle.loads(packed)._client is not again
+    assert pickle.loads(packed) is not again
 
 
 def test_a_forked_child_finds_what_it_inherited(
@@ -165,6 +165,47 @@ def test_another_process_has_a_client_for_each(
     assert done.returncode == 0, done.stderr
     returned = [pickle.loads(bytes.fromhex(text))._client for text in done.stdout.split()]
     assert returned == clients, "what comes home is of the client that it left"
+
+
+WORKER = """
+import os, pickle, sys, fencedlock
+how, url, name, packed = sys.argv[1:]
+client = None
+if how == "environment":
+    os.environ["FENCEDLOCK_URL"] = url
+elif how == "configure":
+    fencedlock.configure(url)
+else:
+    fencedlock.configure(url)
+    client = fencedlock.connect(url)
+own = fencedlock.RLock(name, client=client), fencedlock.RWLock(name + "/rw", client=client).write
+lock, rw = pickle.loads(bytes.fromhex(packed))
+for passed, mine in zip((lock, rw.write), own):
+    with passed as token, mine.within(0) as same:
+        assert token == same and 30 < passed.remaining() <= 600
+"""
+
+
+@pytest.mark.parametrize("how", ["environment", "configure", "connect"])
+def test_a_pickled_lock_reenters_the_lock_of_its_worker(
+    how: str, server: RedisServer, connect: Connect, name: str
+) -> None:
+    client = connect(f"{server.url}?ttl=600")
+    packed = pickle.dumps((client.RLock(name), client.RWLock(f"{name}/rw"))).hex()
+    command = [sys.executable, "-c", WORKER, how, server.url, name, packed]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("option", ["namespace=other", "lock_delay=1", "db=1"])
+def test_a_pickled_lock_does_not_use_a_client_that_differs(
+    option: str, server: RedisServer, connect: Connect, name: str
+) -> None:
+    url = f"redis://127.0.0.1:{server.port}"
+    own = connect(url)
+    assert pickle.loads(_packed_elsewhere(url, name))._client is own
+    with pickle.loads(_packed_elsewhere(f"{url}?{option}", name))._client as made:
+        assert made is not own
 
 
 def test_the_settings_travel(
