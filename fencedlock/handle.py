@@ -9,7 +9,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Self, cast
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, ParamSpec, Self, cast
 
 from fencedlock.clock import now_seconds
 from fencedlock.core.checks import (
@@ -296,6 +296,15 @@ class Handle:
         settings = {"ttl": ttl, "max_hold": self._max_hold, **self._callbacks._asdict()}
         client = self._client._pickled_for(self.name)
         return _make_handle, (type(self), self.name, client, settings)
+
+    if not TYPE_CHECKING:  # so that a type checker reports the mistake too
+
+        def __call__(self, *_args: object, **_kwargs: object) -> NoReturn:
+            """Tell the user of ``@lock``, which filelock has, what to write."""
+            raise TypeError(
+                f"a lock is no decorator: write @fencedlock.exclusive({self.name!r}), or use "
+                "'with lock:' in the function"
+            )
 
     def __copy__(self) -> Self:
         return self  # all handles of a name and client are one lock anyway

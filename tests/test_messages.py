@@ -8,6 +8,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from pathlib import PurePath
 from typing import Any
 
 import pytest
@@ -25,6 +26,14 @@ from tests.servers import LockServer
 def server(request: pytest.FixtureRequest, server: LockServer) -> LockServer:
     """A lock server of each family."""
     return server if request.param == "redis" else request.getfixturevalue("etcd_server")
+
+
+@pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
+def test_the_habits_of_filelock_are_told_what_to_write(package: Any) -> None:
+    with pytest.raises(fencedlock.ConfigurationError, match=r"pass os\.path\.realpath\(path\)"):
+        package.RLock(PurePath("data.lock"))
+    with pytest.raises(TypeError, match=r"write @fencedlock\.exclusive\('data'\)"):
+        package.RLock("data")(print)
 
 
 def test_a_release_by_another_thread_names_the_thread_that_holds(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future
@@ -50,6 +51,7 @@ from fencedlock.core.pools import (
 )
 from fencedlock.runtime.interrupts import make_mutex
 from fencedlock.runtime.process import in_child
+from fencedlock.runtime.reporting import logger
 
 LOOK_SECONDS = 0.05
 """The interval at which a waiter looks whether the holder's thread or its time has ended."""
@@ -163,6 +165,37 @@ in_child("mutexes", _mutex._at_fork_reinit)
 in_child("mutexes", _entries.clear)
 
 
+class _ChildWarning:
+    """Warns once in each child process, where the locks exclude neither parent nor siblings."""
+
+    def __init__(self) -> None:
+        self._is_forked = False
+        self._has_warned = False
+
+    def become_child(self) -> None:
+        self._is_forked = True
+        self._has_warned = False
+
+    def warn_if_due(self, name: str) -> None:
+        if not self._has_warned and (self._is_forked or _is_spawned()):
+            self._has_warned = True
+            logger.warning(
+                "lock %r is used in a child process, but memory:// excludes only the threads and "
+                "tasks of one process: use embedded:// to lock across the processes of a host",
+                name,
+            )
+
+
+def _is_spawned() -> bool:
+    """Return True in a process that multiprocessing has started, as joblib and Dask do."""
+    process = sys.modules.get("multiprocessing.process")
+    return getattr(process, "parent_process", lambda: None)() is not None
+
+
+_child_warning = _ChildWarning()
+in_child("clients", _child_warning.become_child)
+
+
 class _Ticket:
     unanswered = False
 
@@ -203,6 +236,7 @@ class MemoryLock:
             backend.beat_holds()
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+        _child_warning.warn_if_due(self.name)
         entry, demand = self._entry, claim.demand
         if entry.grants or entry.queue:
             self._serve()

@@ -17,9 +17,13 @@ _NEVER_IN_NAMESPACES = re.compile(r"[%{}\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 def checked_name(name: str) -> str:
     """Return the name if it can be the name of a lock. Raises ConfigurationError otherwise."""
     if not isinstance(name, str):
-        raise ConfigurationError(
-            f"a lock's name must be a str, not {type(name).__name__}: {name!r}"
-        )
+        words = f"a lock's name must be a str, not {type(name).__name__}: {name!r}"
+        if hasattr(name, "__fspath__"):
+            words += (
+                ". No file is locked, and two spellings of a path would be two locks: pass "
+                "os.path.realpath(path)"
+            )
+        raise ConfigurationError(words)
     if not name:
         raise ConfigurationError(
             "a lock's name must not be empty: name the thing that it protects, for example "
