@@ -141,13 +141,24 @@ class NamedLock(WithStatement, Handle):
         self._raise_if_not_attachable()
         attach(self._settings, self._attacher(), secret)
 
-    def attaching(self, secret: str) -> Attaching:
+    def attaching(self, secret: str, *, or_acquire_within: float | None = None) -> Attaching:
         """Return a context manager that takes over a detached hold, and releases it.
 
         ``with lock.attaching(secret) as token:`` raises what :meth:`attach` raises, and otherwise
         behaves like ``with lock as token:``.
+
+        Args:
+            secret: The result of :meth:`detach`.
+            or_acquire_within: If the secret was used before or its lease has ended, as when a queue
+                delivers a job again, wait up to this many seconds for the lock instead, as
+                :meth:`within` does. The token is a new one then, and others may have held the lock
+                meanwhile. By default, the statement raises NotOwnedError.
+
+        Raises:
+            ValueError: ``or_acquire_within`` is not a valid timeout.
         """
-        return Attaching(self, secret)
+        fallback = None if or_acquire_within is None else self.within(or_acquire_within)
+        return Attaching(self, secret, fallback)
 
     def _attacher(self) -> Owner:
         """Return the owner of a hold that is attached now."""
@@ -335,12 +346,18 @@ class Within(_Statement):
 class Attaching(_Statement):
     """A ``with`` statement that attaches a detached hold: see :meth:`NamedLock.attaching`."""
 
-    def __init__(self, lock: NamedLock, secret: str) -> None:
+    def __init__(self, lock: NamedLock, secret: str, fallback: Within | None) -> None:
         super().__init__(lock)
         self._secret = secret
+        self._fallback = fallback
 
     def _begin(self) -> None:
-        self._lock.attach(self._secret)
+        try:
+            self._lock.attach(self._secret)
+        except NotOwnedError:
+            if self._fallback is None:
+                raise
+            self._fallback._begin()
 
 
 def _leave_condition(frame: FrameType) -> None:

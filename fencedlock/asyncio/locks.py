@@ -17,7 +17,7 @@ from fencedlock.clock import now_seconds
 from fencedlock.core.backend import LockInfo
 from fencedlock.core.checks import checked_ttl
 from fencedlock.core.claims import Hold, LeaseState
-from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
+from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError, NotOwnedError
 from fencedlock.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
 from fencedlock.multi import _MultiLockBase, raise_first
 from fencedlock.runtime.holding import acquire_nested, lost_error, lost_event, renew, unless_checked
@@ -152,13 +152,15 @@ class TaskLock(Handle):
                 "belongs to its handle"
             )
 
-    def attaching(self, secret: str) -> Attaching:
+    def attaching(self, secret: str, *, or_acquire_within: float | None = None) -> Attaching:
         """Return an async context manager that takes over a detached hold.
 
         ``async with lock.attaching(secret) as token:`` raises what :meth:`attach` raises, and
-        otherwise behaves like ``async with lock as token:``.
+        otherwise behaves like ``async with lock as token:``. The arguments are those of
+        :meth:`fencedlock.RLock.attaching`.
         """
-        return Attaching(self, secret)
+        fallback = None if or_acquire_within is None else self.within(or_acquire_within)
+        return Attaching(self, secret, fallback)
 
     def _attacher(self) -> Owner | None:
         """Return the owner of a hold that is attached now. None if it is the task that awaits."""
@@ -477,12 +479,18 @@ class Within(_Statement):
 class Attaching(_Statement):
     """An ``async with`` that attaches a detached hold: see :meth:`TaskLock.attaching`."""
 
-    def __init__(self, lock: TaskLock, secret: str) -> None:
+    def __init__(self, lock: TaskLock, secret: str, fallback: Within | None) -> None:
         super().__init__(lock)
         self._secret = secret
+        self._fallback = fallback
 
     async def _begin(self) -> None:
-        await self._lock.attach(self._secret)
+        try:
+            await self._lock.attach(self._secret)
+        except NotOwnedError:
+            if self._fallback is None:
+                raise
+            await self._fallback._begin()
 
 
 class _Call:

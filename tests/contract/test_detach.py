@@ -76,6 +76,32 @@ def test_a_hold_that_another_has_detached_is_attached_here(
     eventually(lambda: backend.leftovers(name) == set())
 
 
+@pytest.mark.parametrize("worker", ["thread", "task"])
+def test_a_job_that_is_delivered_again_acquires_the_lock(
+    worker: str, client: fencedlock.Client, name: str
+) -> None:
+    async def in_task(seconds: float) -> fencedlock.FencingToken:
+        lock = fencedlock.asyncio.Lock(name, client=client)
+        async with lock.attaching(secret, or_acquire_within=seconds) as token:
+            return token
+
+    def deliver(timeout: float) -> fencedlock.FencingToken:
+        if worker == "task":
+            return asyncio.run(in_task(timeout))
+        with client.Lock(name).attaching(secret, or_acquire_within=timeout) as token:
+            return token
+
+    request = client.Lock(name)
+    with request as first:
+        secret = request.detach(ttl=600)
+    assert deliver(0) == first
+    with request.within(60) as between, pytest.raises(fencedlock.AcquireTimeoutError):
+        deliver(0)
+    assert deliver(60) > between
+    with pytest.raises(ValueError, match="non-negative"):
+        deliver(-2)
+
+
 @CLASSES
 def test_a_secret_serves_once_and_only_for_its_lock(
     cls: str, client: fencedlock.Client, other: Contender, name: str
