@@ -2,34 +2,185 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import atexit
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
 
-from prometheus_client import Metric, registry
+from prometheus_client import Metric, registry, values
 
 from fencedlock.client import Client
 from fencedlock.connecting import default_client
-from fencedlock.runtime.statistics import BOUNDS, METRICS
+from fencedlock.runtime import interrupts
+from fencedlock.runtime.process import become_own, in_child
+from fencedlock.runtime.reporting import logger
+from fencedlock.runtime.statistics import BOUNDS, METRICS, Event, Sample, Statistics
+from fencedlock.runtime.threads import Worker
+
+WRITE_SECONDS = 1.0
+"""The interval at which a process writes its counts in multiprocess mode."""
+
+_BUCKETS = (*map(str, BOUNDS), "+Inf")
+_SUFFIXES = {"histogram": "_sum", "counter": "_total", "gauge": ""}
+_OLDEST = "oldest_wait_seconds"
+"""The one metric whose value for several clients or processes is their maximum, not their sum."""
 
 
 class Collector(registry.Collector):
-    """Turns the statistics of a client on, and reads them at each scrape.
+    """Turns the statistics of a client on, and reports them to prometheus_client.
 
-    For ``groups``, see :meth:`fencedlock.Client.statistics`.
+    In prometheus_client's multiprocess mode, this collector reports nothing itself. The process
+    writes its counts to ``PROMETHEUS_MULTIPROC_DIR`` instead, once a second and after each loss,
+    and ``MultiProcessCollector`` adds up those of all processes.
+
+    Args:
+        client: The client whose locks are counted. By default, that of
+            :func:`fencedlock.configure`.
+        groups: Patterns of names, which become labels: see :meth:`fencedlock.Client.statistics`.
+
+    Raises:
+        ConfigurationError: The client already counts other groups.
     """
 
     def __init__(self, client: Client | None = None, *, groups: Iterable[str] = ()) -> None:
         self._statistics = (client or default_client()).statistics(groups)
+        self._is_multiprocess = values.ValueClass is not values.MutexValue
+        if self._is_multiprocess:
+            _files.add(self._statistics)
 
     def collect(self) -> Iterable[Metric]:
+        if self._is_multiprocess:
+            return []
         metrics = {
             name: Metric(f"fencedlock_{name}", text, kind) for name, (kind, text) in METRICS.items()
         }
         for name, labels, value, buckets in self._statistics.samples():
             metric = metrics[name]
-            for bound, count in zip((*BOUNDS, "+Inf"), buckets, strict=False):
-                metric.add_sample(f"{metric.name}_bucket", {**labels, "le": str(bound)}, count)
+            for bound, count in zip(_BUCKETS, buckets, strict=False):
+                metric.add_sample(f"{metric.name}_bucket", {**labels, "le": bound}, count)
             if buckets:
                 metric.add_sample(f"{metric.name}_count", labels, buckets[-1])
-            suffix = {"histogram": "_sum", "counter": "_total"}.get(metric.type, "")
-            metric.add_sample(metric.name + suffix, labels, value)
+            metric.add_sample(metric.name + _SUFFIXES[metric.type], labels, value)
         return metrics.values()
+
+
+class _Series(NamedTuple):
+    """One number in the files of the multiprocess mode."""
+
+    metric: str
+    suffix: str
+    labels: tuple[tuple[str, str], ...]
+
+    @property
+    def kind(self) -> str:
+        return METRICS[self.metric][0]
+
+    def open(self) -> Any:
+        """Return the object through which prometheus_client's own metrics write their values.
+
+        The public classes would not do, because a Histogram takes only single observations.
+        """
+        name = f"fencedlock_{self.metric}"
+        make: Any = values.ValueClass
+        return make(
+            self.kind,
+            name,
+            name + self.suffix,
+            [label for label, _ in self.labels],
+            [value for _, value in self.labels],
+            METRICS[self.metric][1],
+            multiprocess_mode="livemax" if self.metric == _OLDEST else "livesum",
+        )
+
+
+def _numbers_of(sample: Sample) -> Iterator[tuple[_Series, float]]:
+    """Yield the numbers of a sample. In the files, the buckets are not cumulative."""
+    labels = tuple(sample.labels.items())
+    yield _Series(sample.name, _SUFFIXES[METRICS[sample.name][0]], labels), sample.value
+    below = 0
+    for bound, count in zip(_BUCKETS, sample.buckets, strict=False):
+        yield _Series(sample.name, "_bucket", (*labels, ("le", bound))), count - below
+        below = count
+
+
+class _ProcessFiles:
+    """Writes the counts of all clients of this process to the files of the multiprocess mode."""
+
+    def __init__(self) -> None:
+        self._mutex = interrupts.make_mutex(released_in_waits=False)
+        self._statistics: list[Statistics] = []
+        self._values: dict[_Series, Any] = {}
+        self._written: dict[_Series, float] = {}
+        self._due = interrupts.Event()
+        self._writer = Worker(self._keep_writing, "fencedlock-prometheus")
+
+    def add(self, statistics: Statistics) -> None:
+        """Write these counts from now on, also in forked children."""
+        become_own()
+        with self._mutex:
+            if statistics in self._statistics:
+                return
+            if not self._statistics:
+                self._register_hooks()
+            self._statistics.append(statistics)
+        statistics.observe(self._write_soon_after_loss)
+        self._write()
+        self._writer.start()
+
+    def _register_hooks(self) -> None:
+        atexit.register(self._write_at_exit)
+        # A child would inherit the mutex of prometheus_client as taken if it was forked in a write.
+        os.register_at_fork(before=self._mutex.acquire, after_in_parent=self._mutex.release)
+        in_child("clients", self._become_child)
+
+    def _become_child(self) -> None:
+        self._mutex._at_fork_reinit()
+        self._written = dict.fromkeys(self._written, 0.0)  # the child counts from nothing
+        self._due = interrupts.Event()
+        self._writer = Worker(self._keep_writing, "fencedlock-prometheus")
+        with suppress(RuntimeError):  # no thread can be started
+            self._writer.start()
+
+    def _write_soon_after_loss(self, event: Event) -> None:
+        if event.outcome == "lost":
+            self._due.set()
+
+    def _keep_writing(self) -> None:
+        while True:
+            self._due.wait(WRITE_SECONDS)
+            self._due.clear()
+            try:
+                self._write()
+            except OSError as error:
+                logger.warning("the metrics could not be written; retrying: %s", error)
+
+    def _write_at_exit(self) -> None:
+        become_own()  # otherwise a copy that was forked in C would write its parent's counts
+        self._write()
+
+    def _write(self) -> None:
+        with self._mutex:
+            for series, total in self._totals().items():
+                if total == self._written.get(series):
+                    continue
+                if series not in self._values:
+                    self._values[series] = series.open()
+                if series.kind == "gauge":
+                    self._values[series].set(total)
+                else:  # the file may have the counts of an earlier process with the same id
+                    self._values[series].inc(total - self._written.get(series, 0.0))
+                self._written[series] = total
+
+    def _totals(self) -> dict[_Series, float]:
+        gauges = [series for series in self._written if series.kind == "gauge"]
+        totals = defaultdict(float, dict.fromkeys(gauges, 0.0))
+        for sample in [each for counts in self._statistics for each in counts.samples()]:
+            for series, number in _numbers_of(sample):
+                combine = max if series.metric == _OLDEST else sum
+                totals[series] = combine((totals[series], number))
+        return totals
+
+
+_files = _ProcessFiles()

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -194,3 +197,49 @@ def test_each_alert_fires_in_trouble_only_and_each_panel_has_data(
     )
     for panel in json.loads((FOLDER / "dashboard.json").read_text())["panels"]:
         assert query(panel["targets"][0]["expr"]), panel["title"]
+
+
+WORKERS = """
+import contextlib, os, sys, fencedlock
+from fencedlock.contrib.prometheus import Collector
+from fencedlock.testing import lose
+clients = [fencedlock.connect("memory://") for _ in range(2)]
+for client in clients * 2:
+    Collector(client)
+
+def work():
+    for client in clients:
+        with contextlib.suppress(fencedlock.LockLostError), client.Lock("a"):
+            lose("a")
+        with client.Lock("a"):
+            pass
+
+work()
+if not os.fork():  # a worker that exits
+    work()
+    sys.exit()
+os.wait()
+os.fork()  # and one that goes on beside its parent
+with clients[0].Lock("b"):
+    sys.stdin.read()
+"""
+
+
+def test_the_counts_of_several_workers_add_up(tmp_path: Path) -> None:
+    multiprocess = pytest.importorskip("prometheus_client.multiprocess")
+
+    def scraped() -> list[float]:
+        # prometheus_client can't read a file that is just being created.
+        files = [str(each) for each in tmp_path.iterdir() if each.stat().st_size]
+        metrics = multiprocess.MultiProcessCollector.merge(files)
+        samples = [each for metric in metrics for each in metric.samples]
+        names = ("lost_total", "acquire_duration_seconds_count", "held")
+        return [
+            sum(each.value for each in samples if each.name == f"fencedlock_{name}")
+            for name in names
+        ]
+
+    environment = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
+    with subprocess.Popen([sys.executable, "-c", WORKERS], env=environment, stdin=subprocess.PIPE):
+        eventually(lambda: scraped() == [4, 10, 2])
+    eventually(lambda: scraped() == [4, 10, 0])
