@@ -28,14 +28,14 @@ COMMANDS = {
         "run.run",
         "run a command while a lock is held",
         (
-            "The command never outlives the lock, and finds the token in FENCEDLOCK_TOKEN. Exit "
-            "status: the command's; 75 if the lock is busy; 74 if it was lost; 125 for other "
+            "The command is stopped if the lock is lost, and finds the token in FENCEDLOCK_TOKEN. "
+            "Exit status: the command's; 75 if the lock is busy; 74 if it was lost; 125 for other "
             "errors; 126 or 127 if the command can't be run."
         ),
     ),
     "ls": ("locks.ls", "list the locks that are held or waited for", ""),
     "show": ("locks.show", "tell who holds a lock, and who waits", "Exit status 1 if it is free."),
-    "top": ("locks.top", "watch the locks, the busiest first", ""),
+    "top": ("locks.top", "watch the locks, the busiest first", "Press q to quit."),
     "break": ("locks.break_", "take a lock from its holder", "Exit status 1 if nothing was done."),
     "wait": ("locks.wait", "wait until a lock is free", "Exit status 75 after the timeout."),
     "doctor": (
@@ -100,7 +100,19 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("run", "--at-least", "keep the lock closed for so long from the start", default=0, **time)
     add("run", "--ttl", "the length of the lease (default: 30)", **time)
-    add("run", "--grace", "from SIGTERM to SIGKILL (5; at most ttl/3)", default=5, **time)
+    add(
+        "run",
+        "--grace",
+        "the time from SIGTERM to SIGKILL when the lock is lost (default: 5, or a third of a "
+        "shorter lease); the lease lasts at least three times as long",
+        **time,
+    )
+    add(
+        "run",
+        "--kill-leftovers",
+        "end the processes that the command leaves running, before the lock is released",
+        action="store_true",
+    )
     kind = parsers["run"].add_mutually_exclusive_group().add_argument
     kind("--permits", type=int, metavar="N", help="hold one of N permits of a semaphore")
     for side in ("read", "write"):

@@ -6,10 +6,15 @@ import argparse
 import itertools
 import json
 import math
+import os
+import select
 import shutil
 import sys
+import termios
 import time
-from collections.abc import Sequence
+import tty
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from typing import Any
 
@@ -43,7 +48,7 @@ def show(options: argparse.Namespace) -> int:
 
 def top(options: argparse.Namespace) -> int:
     """Print the locks again and again, those with the most waiters first."""
-    with connect(options.url) as client:
+    with connect(options.url) as client, _keyboard() as keyboard:
         for turn in itertools.count(1):
             try:
                 found = sorted(
@@ -68,10 +73,40 @@ def top(options: argparse.Namespace) -> int:
             elif turn > 1:
                 print()
             print("\n".join(lines), flush=True)
-            if turn == options.count:
+            if turn == options.count or _quits_within(keyboard, options.interval):
                 break
-            time.sleep(options.interval)
     return 0
+
+
+@contextmanager
+def _keyboard() -> Iterator[int | None]:
+    """Yield the terminal's file descriptor, from which single keys can be read. None without it."""
+    is_interactive = False
+    with suppress(OSError):  # a background job would be suspended if it changed the terminal
+        is_interactive = os.isatty(1) and os.tcgetpgrp(0) == os.getpgrp()
+    if not is_interactive:
+        yield None
+        return
+    settings = termios.tcgetattr(0)
+    try:
+        tty.setcbreak(0, termios.TCSANOW)
+        yield 0
+    finally:
+        with suppress(termios.error):  # the terminal has hung up
+            termios.tcsetattr(0, termios.TCSANOW, settings)
+
+
+def _quits_within(keyboard: int | None, seconds: float) -> bool:
+    """Wait for so many seconds. Return True as soon as the user has pressed q."""
+    if keyboard is None:
+        time.sleep(seconds)
+        return False
+    deadline = Deadline(seconds)
+    while select.select([keyboard], [], [], deadline.left())[0]:
+        keys = os.read(keyboard, 100)
+        if not keys or b"q" in keys.lower():
+            return True
+    return False
 
 
 def break_(options: argparse.Namespace) -> int:

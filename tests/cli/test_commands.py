@@ -8,8 +8,9 @@ import shlex
 import signal
 import subprocess
 import sys
+import termios
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -86,7 +87,7 @@ def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
         ("x --permits 1 -- RUN x --permits 1 -- true", 125),
         ("x -n --url redis://127.0.0.1:1 -- true", 125),
         ("x --read --at-least 1 -- true", 125),
-        ("x y -- sh -c 'sleep 600 &'", 0),
+        ("x y --grace 0.1 -- sh -c 'sleep 600 &'", 0),
         ("x --permits 2 -- RUN x --permits 2 -- sh -c 'exit $FENCEDLOCK_SLOT'", 1),
     ],
 )
@@ -158,6 +159,135 @@ def test_a_signal_is_for_the_command_and_not_for_its_workers(shell: Shell) -> No
     run.stdout.readline()
     run.terminate()
     assert run.wait() == 128 + signal.SIGUSR2
+
+
+COUNTER = """
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+if sys.argv[1:]:
+    os.setpgrp()
+print(flush=True)
+while True:
+    number = signal.sigwait([signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
+    print(number, flush=True)
+    if number == signal.SIGUSR1:
+        break
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("to", ["group", "holder", "holder and watchdog", "group without command"])
+def test_a_signal_arrives_once(to: str, number: int, server: RedisServer) -> None:
+    program = [sys.executable, "-c", COUNTER, *["own group"] * (to == "group without command")]
+    with subprocess.Popen(
+        [*shlex.split(RUN), "x", "--url", server.url, "--", *program],
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509
+    ) as run:
+        assert run.stdout is not None
+        run.stdout.readline()
+        if to.startswith("group"):
+            os.killpg(run.pid, number)
+        else:
+            run.send_signal(number)
+        if to == "holder and watchdog":  # as pkill -f does
+            children = psutil.Process(run.pid).children()
+            next(each for each in children if each.children()).send_signal(number)
+        assert int(run.stdout.readline()) == number
+        run.send_signal(signal.SIGUSR1)  # signals are passed on in their order
+        assert int(run.stdout.read()) == signal.SIGUSR1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a command has started")
+@pytest.mark.parametrize(
+    ("start", "options", "lives"),
+    [
+        ("setsid", "--grace 600", True),
+        ("nohup", "--grace 0.1", True),
+        ("setsid", "--grace 0.1 --kill-leftovers", False),
+    ],
+)
+def test_a_script_may_leave_a_daemon(
+    start: str, options: str, lives: bool, shell: Shell, client: fencedlock.Client
+) -> None:
+    run = shell(f"{RUN} x {options} -- sh -c '{start} sleep 600 >/dev/null 2>&1 & echo $!'")
+    daemon = int(run.stdout.readline())
+    assert run.wait() == 0
+    assert not client.inspect("x").locked
+    assert psutil.pid_exists(daemon) == lives
+    if lives:
+        os.kill(daemon, signal.SIGKILL)
+
+
+def test_a_daemon_is_not_inside_the_run_that_has_started_it(shell: Shell) -> None:
+    held = f"FENCEDLOCK_HELD=$({RUN} x -- sh -c 'echo \"$FENCEDLOCK_HELD\"')"
+    assert shell(f"{held} {RUN} x -- true").wait() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ("break", "no longer lists this process"),
+        ("empty restart", "no longer lists this process"),
+        ("server away", "not renewed in time"),
+        ("holder killed", ""),
+    ],
+)
+def test_the_command_has_its_grace_period_however_the_lock_is_lost(
+    fault: str, cause: str, shell: Shell, own_server: NewRedis, connect: Connect
+) -> None:
+    server = own_server()
+    script = 'trap "sleep 0.5; echo clean; exit" TERM; echo; sleep 600 & wait'
+    run = shell(f"exec {RUN} x --url {server.url} --ttl 1 --grace 3 -- sh -c '{script}' 2>&1")
+    run.stdout.readline()
+    if fault == "break":
+        connect(server.url).force_release("x")
+    elif fault == "holder killed":
+        run.kill()
+    else:
+        server.kill()
+        if fault == "empty restart":
+            server.start()
+    said = run.stdout.read()
+    assert said.startswith("clean\n")
+    assert cause in said
+
+
+@contextmanager
+def on_a_terminal(*words: str) -> Iterator[tuple[subprocess.Popen[bytes], Any]]:
+    """Start a command whose controlling terminal is a new one. Yield it and that terminal."""
+    ours, theirs = os.openpty()
+    program = "import os, sys, fencedlock.cli; os.login_tty(0); sys.exit(fencedlock.cli.main())"
+    with (
+        os.fdopen(ours, "r+b", buffering=0) as terminal,
+        os.fdopen(theirs, "r+b", buffering=0) as device,
+        subprocess.Popen([sys.executable, "-c", program, *words], stdin=device) as command,
+    ):
+        try:
+            yield command, terminal
+        finally:
+            command.kill()
+
+
+def test_a_user_at_a_terminal_is_told_of_a_wait(
+    server: RedisServer, client: fencedlock.Client
+) -> None:
+    lock = client.Lock("x")
+    lock.acquire()
+    with on_a_terminal("run", "x", "--url", server.url, "--", "true") as (run, terminal):
+        assert f"waiting for 'x', which {lock.info().holder!r}" in terminal.readline().decode()
+        lock.release()
+        assert run.wait() == 0
+
+
+def test_q_quits_top(server: RedisServer) -> None:
+    with on_a_terminal("top", "--interval", "600", "--url", server.url) as (top, terminal):
+        terminal.readline()
+        terminal.write(b"q")
+        assert top.wait() == 0
+        assert termios.tcgetattr(terminal)[3] & termios.ECHO
 
 
 @pytest.mark.slow
