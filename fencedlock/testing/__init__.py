@@ -146,7 +146,8 @@ def one_of(name: str, choices: Sequence[Any], *, timeout: float | None = None) -
     """
     import pytest
 
-    from fencedlock.testing.run import Need, Run
+    from fencedlock.testing.needs import Need
+    from fencedlock.testing.run import Run
 
     if isinstance(choices, str) or not isinstance(choices, Sequence) or not choices:
         raise ConfigurationError(f"one_of needs a list of choices, not {choices!r:.80}")

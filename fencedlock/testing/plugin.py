@@ -1,15 +1,17 @@
 """The hooks and fixtures for pytest. ``run.py`` does the work.
 
 This file is installed as the module ``pytest_fencedlock``, because pytest loads it in every project
-of the environment. An import of fencedlock at that time would precede gevent's patches.
+of the environment. An import of fencedlock at that time would precede gevent's patches. For the
+same reason this file has to load under any version of pytest, and do nothing until it is used.
 """
 
 from __future__ import annotations
 
+import inspect
 import sys
 import uuid
-from collections.abc import Generator, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Generator, Iterator
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import pytest
@@ -18,7 +20,19 @@ if TYPE_CHECKING:
     from fencedlock.client import Client
     from fencedlock.testing.run import Run
 
-_CLIENT: pytest.StashKey[Client] = pytest.StashKey()
+_IS_SUPPORTED = hasattr(pytest, "StashKey") and (
+    "wrapper" in inspect.signature(pytest.hookimpl.__call__).parameters
+)
+
+_clients: dict[pytest.Config, Client] = {}
+"""The value of ``fencedlock_client`` while it is set up."""
+
+
+def _wrapper(*, tryfirst: bool = False) -> Callable[[Callable[..., object]], Any]:
+    """Declare a hook wrapper. Under a pluggy that has none, the hook is left out."""
+    if not _IS_SUPPORTED:
+        return lambda _function: None
+    return pytest.hookimpl(wrapper=True, tryfirst=tryfirst)
 
 
 def _run(config: pytest.Config) -> Run:
@@ -28,7 +42,7 @@ def _run(config: pytest.Config) -> Run:
 
 
 def _is_used() -> bool:
-    return "fencedlock.testing.run" in sys.modules
+    return _IS_SUPPORTED and "fencedlock.testing.run" in sys.modules
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -62,8 +76,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         _run(session.config).join()
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+@_wrapper(tryfirst=True)
+def pytest_runtest_protocol(
+    item: pytest.Item, nextitem: pytest.Item | None
+) -> Generator[None, object, object]:
     """Hold the resources of a test. Time limits and durations begin after the wait."""
     if not (_is_used() or item.get_closest_marker("fencedlock")):
         return (yield)
@@ -72,20 +88,31 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         run.before(item)
         return (yield)
     finally:
-        run.release()
+        run.after(nextitem)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a test that did not get its resources."""
-    if _CLIENT in item.config.stash and "fencedlock_client" in getattr(item, "fixturenames", ()):
+    if not _IS_SUPPORTED and _needs_hooks(item):
+        pytest.fail(
+            f"fencedlock can't let tests take turns under pytest {pytest.__version__} and its "
+            "pluggy: upgrade to pytest 8 or newer",
+            pytrace=False,
+        )
+    if item.config in _clients and "fencedlock_client" in getattr(item, "fixturenames", ()):
         from fencedlock.connecting import _become_default
 
-        _become_default(item.config.stash[_CLIENT])  # another test may have configured its own
+        _become_default(_clients[item.config])  # another test may have configured its own
     if _is_used():
         _run(item.config).set_up(item)
 
 
-@pytest.hookimpl(wrapper=True)
+def _needs_hooks(item: pytest.Item) -> bool:
+    """Return True if the test has the mark, or its suite has a shared fixture or a ``one_of``."""
+    return bool(item.get_closest_marker("fencedlock")) or "fencedlock.testing.run" in sys.modules
+
+
+@_wrapper()
 def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
     """Fail a test that has lost a resource."""
     result = yield
@@ -134,5 +161,5 @@ def fencedlock_client(
         options = [each for each in query.split("&") if each and not each.startswith("namespace=")]
         options.append(f"namespace={quote(fencedlock_namespace)}")
         patch.setenv("FENCEDLOCK_URL", f"{server}?{'&'.join(options)}")
-        pytestconfig.stash[_CLIENT] = client
+        patch.setitem(_clients, pytestconfig, client)
         yield client

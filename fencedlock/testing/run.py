@@ -14,22 +14,33 @@ import os
 import pickle
 import time
 import traceback
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
-from functools import cached_property, partial  # noqa: TID251 - only the main thread uses it
-from typing import Any, ClassVar, NamedTuple
+from functools import cache, cached_property, partial  # noqa: TID251 - for the main thread only
+from typing import Any, ClassVar
 
 import pytest
 
 from fencedlock.client import Client
+from fencedlock.clock import Deadline
 from fencedlock.connecting import connect
 from fencedlock.core.backend import LockInfo
-from fencedlock.core.pools import Demand, Limit
+from fencedlock.core.pools import Demand
 from fencedlock.election import Leader
 from fencedlock.errors import ConfigurationError, FencedLockError
-from fencedlock.pools import MAX_VALUE, Permit, Reader, Writer, checked_count
+from fencedlock.pools import Permit
 from fencedlock.runtime.takeover import take_over
+from fencedlock.testing.needs import (
+    ALONE,
+    MARK_ERRORS,
+    SHARED,
+    Need,
+    Scopes,
+    in_order,
+    is_skipped,
+    needs_of,
+)
 
 LOOK_SECONDS = 0.05
 """The interval at which the maker of a fixture looks whether the others are done."""
@@ -37,56 +48,26 @@ LOOK_SECONDS = 0.05
 OUTAGE_SECONDS = 10.0
 MAX_VALUE_CHARACTERS = 100_000
 
-_SHARED, _ALONE = Reader._demand, Writer._demand
-
-
-class Need(NamedTuple):
-    """What a test has to hold. All tests take their needs in the order of the names."""
-
-    name: str
-    demand: Demand
-    timeout: float | None
-
-    @classmethod
-    def permit(cls, name: str, count: int, timeout: float | None) -> Need:
-        """Return the need for one of so many. The plain name is that of a read-write lock."""
-        demand = Demand(1, Limit(checked_count("permits", count, 1, MAX_VALUE)))
-        return cls(f"{name} (1 of {count})", demand, timeout)
-
-
-def fencedlock(
-    *names: str, shared: Any = (), permits: Any = None, timeout: Any = None
-) -> list[Need]:
-    """Return the needs of the mark with these arguments."""
-    readers = [shared] if isinstance(shared, str) else names if shared is True else shared or ()
-    counts = permits if isinstance(permits, Mapping) else dict.fromkeys(names, permits)
-    counts = {} if permits is None else counts
-    every = [*names, *readers, *counts]
-    if not every or not all(isinstance(name, str) for name in every):
-        raise ConfigurationError("name the resources: @pytest.mark.fencedlock('db', 'gpu')")
-    return [
-        *(
-            Need(name, _SHARED if name in (*readers, *counts) else _ALONE, timeout)
-            for name in every
-        ),
-        *(Need.permit(name, count, timeout) for name, count in counts.items()),
-    ]
-
 
 class _Hold(Permit):
     _part = "pytest"  # so that lose() and assert_held() of the tests do not see it
+
+
+@cache
+def _stash_key() -> pytest.StashKey[Run]:
+    return pytest.StashKey()  # not at the import, which has to work under pytest 6
 
 
 class Run:
     """One worker's part of a run."""
 
     has_shared_fixtures: ClassVar[bool] = False
-    _key: ClassVar[pytest.StashKey[Run]] = pytest.StashKey()
 
     @classmethod
     def of(cls, config: pytest.Config) -> Run:
         """Return the run with this configuration."""
-        return config.stash.get(cls._key, None) or config.stash.setdefault(cls._key, cls(config))
+        key = _stash_key()
+        return config.stash.get(key, None) or config.stash.setdefault(key, cls(config))
 
     def __init__(self, config: pytest.Config) -> None:
         if not hasattr(config.option, "fencedlock_url"):
@@ -101,6 +82,12 @@ class Run:
         self._presence: Permit | None = None
         self._borrowed: dict[str, tuple[int, Any]] = {}
         """The shared fixtures of other workers, with the maker's token and our request."""
+        self._scopes: Scopes | None = None
+        xdist_run = getattr(config, "workerinput", {}).get("testrunuid")
+        self._stop_name = xdist_run and f"runs/{xdist_run} (stop)"
+        """The name that a worker holds when it ends early. None without xdist."""
+        self._stop: Permit | None = None
+        self._next_look = Deadline(0)
 
     @cached_property
     def _client(self) -> Client:
@@ -132,7 +119,7 @@ class Run:
         """Keep all shared fixtures of the run alive, until this worker has had its last test."""
         if self.has_shared_fixtures:
             with suppress(FencedLockError):  # the tests that need the server tell what is wrong
-                self._presence = self._hold(self._prefix, _SHARED, OUTAGE_SECONDS)
+                self._presence = self._hold(self._prefix, SHARED, OUTAGE_SECONDS)
 
     def close(self) -> None:
         """Release everything."""
@@ -144,22 +131,13 @@ class Run:
     def before(self, item: pytest.Item) -> None:
         """Wait for what the test needs. An error is kept for :meth:`set_up`."""
         self._item, self._failure = item, ""
-        conditions = [each for mark in item.iter_markers("skipif") for each in mark.args]
-        if item.get_closest_marker("skip") or any(each is True for each in conditions):
+        if is_skipped(item):
             return
-        fixtures = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {})
-        needs = [
-            getattr(each.func, "fencedlock_need", None) for of in fixtures.values() for each in of
-        ]
+        self._scopes = self._scopes or Scopes(item.session.items)
         try:
-            for mark in item.iter_markers("fencedlock"):
-                needs += fencedlock(*mark.args, **mark.kwargs)
-            # Of two needs for one name, the exclusive one comes first, and counts.
-            for need in sorted(
-                filter(None, needs), key=lambda need: (need.name, need.demand.permits)
-            ):
+            for need in in_order([*self._scopes.needs_around(item), *needs_of(item)]):
                 self.take(need, item.nodeid)
-        except (FencedLockError, TypeError, ValueError) as error:
+        except MARK_ERRORS as error:
             self._failure = f"this test did not get its resources: {error}"
 
     def take(self, need: Need, test: str) -> Permit:
@@ -194,11 +172,43 @@ class Run:
         for held in self.held.values() if os.getpid() == self._pid else ():
             held.ensure_held()
 
-    def release(self) -> None:
-        """Release the resources of the test."""
-        self._item, self._choosers = None, {}
-        while self.held:
-            _release(self.held.popitem()[1])
+    def after(self, next_item: pytest.Item | None) -> None:
+        """Release what the next test does not inherit, and stop if another worker has stopped."""
+        item = self._item
+        if item is None or next_item is None:
+            self._release_all_but(set())
+            return
+        self._release_all_but(self._scopes.kept_between(item, next_item) if self._scopes else set())
+        if self._has_other_worker_stopped():
+            item.session.shouldstop = item.session.shouldstop or "another worker has stopped"
+
+    def _release_all_but(self, kept: set[str]) -> None:
+        self._item = None
+        self._choosers = {}
+        for name in reversed([*self.held]):
+            if name not in kept:
+                _release(self.held.pop(name))
+
+    # --- a run that ends early
+    #
+    # xdist learns that a worker has stopped only after that worker's teardown. The teardown of a
+    # shared fixture waits for the other workers, so they have to be told through the lock server.
+
+    def _stop_other_workers(self) -> None:
+        """Have the other workers of this run of xdist end after their present tests."""
+        if self._stop_name is not None:
+            with suppress(FencedLockError):
+                self._stop = self._hold(self._stop_name, SHARED, OUTAGE_SECONDS)
+
+    def _has_other_worker_stopped(self) -> bool:
+        if self._stop_name is None or self._presence is None or self._next_look.left():
+            return False
+        try:
+            self._next_look = Deadline(LOOK_SECONDS)
+            return self._client.inspect(self._stop_name).locked
+        except FencedLockError:
+            self._next_look = Deadline(6 * OUTAGE_SECONDS)  # so that tests seldom wait for it
+            return False
 
     # --- shared fixtures
 
@@ -211,12 +221,12 @@ class Run:
         file = os.path.relpath(inspect.getfile(function), self._config.rootpath)
         name = f"{self._prefix}/{file}::{request.fixturename}"
         with ExitStack() as turn:
-            turn.callback(_release, self._hold(f"{name} (turn)", _ALONE))
+            turn.callback(_release, self._hold(f"{name} (turn)", ALONE))
             maker = Leader.of(self._living(name))
             if maker is None:
                 note = self._make(name, request, function, pickles)
             else:
-                note, use = maker.candidate, self._hold(f"{name} {int(maker.token)}", _SHARED)
+                note, use = maker.candidate, self._hold(f"{name} {int(maker.token)}", SHARED)
                 self._borrowed[name] = int(maker.token), request
                 request.addfinalizer(partial(self._borrowed.pop, name, None))
                 request.addfinalizer(partial(_release, use))
@@ -249,26 +259,30 @@ class Run:
         except (Exception, pytest.fail.Exception):
             note = f"failed {traceback.format_exc()[-MAX_VALUE_CHARACTERS:]}"
         request.addfinalizer(teardown.close)
-        made = self._hold(name, _ALONE, note=note.encode(errors="backslashreplace").decode())
-        request.addfinalizer(partial(self._take_down, made, teardown))
+        made = self._hold(name, ALONE, note=note.encode(errors="backslashreplace").decode())
+        request.addfinalizer(partial(self._take_down, request.session, made, teardown))
         request.addfinalizer(self.ensure_held)
         return note
 
-    def _take_down(self, made: Permit, teardown: ExitStack) -> None:
+    def _take_down(self, session: pytest.Session, made: Permit, teardown: ExitStack) -> None:
         """Wait until all workers are done, without keeping any of them from that."""
         # This runs in the teardown of the last test, whose time limits are not meant for it.
         cancel_timer = getattr(self._config.hook, "pytest_timeout_cancel_timer", None)
         if cancel_timer is not None and self._item is not None:
             cancel_timer(item=self._item)
         faulthandler.cancel_dump_traceback_later()
-        self.release()
-        if self._presence is not None:
+        # After pytest.exit(), the teardown is not part of any test.
+        ends_early = session.shouldstop or self._item is None
+        self._release_all_but(set())
+        if self._presence is not None and self._presence.owned():
+            if ends_early:
+                self._stop_other_workers()
             _release(self._presence)
         users = f"{made.name} {int(made.token)}"
         with ExitStack() as turn:
             while True:
                 if not self._living(self._prefix).locked:
-                    turn.callback(_release, self._hold(f"{made.name} (turn)", _ALONE))
+                    turn.callback(_release, self._hold(f"{made.name} (turn)", ALONE))
                     if not self._living(users).locked:
                         break
                     turn.close()

@@ -262,6 +262,103 @@ def test_a_run_that_ends_early_takes_its_fixtures_down(options: str, suite: Suit
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("end", "options"),
+    [
+        ("pytest.exit('the service is down')", ""),
+        ("pytest.exit('the service is down')", "--dist=worksteal"),
+        ("pytest.exit('the service is down', returncode=1)", ""),
+        ("assert False", "--stepwise"),
+    ],
+)
+def test_a_maker_that_stops_early_stops_the_other_workers(
+    end: str, options: str, suite: Suite
+) -> None:
+    """The whole suite would take longer than this test may."""
+    suite.run(
+        f"-n2 {options}",
+        f"""
+        made_here = []
+
+        @shared_fixture
+        def server():
+            made_here.append(True)
+            yield
+            note("down")
+
+        @pytest.mark.parametrize("n", range(2000))
+        def test_it(server, n):
+            meet("workers", 2)
+            if made_here:
+                {end}
+            time.sleep(0.2)
+        """,
+    )
+    assert suite.notes() == ["down"]
+
+
+@pytest.mark.parametrize("options", ["-n2 --dist=loadscope", *slow("-n2", "-n3 --dist=each")])
+def test_a_mark_covers_the_set_up_and_teardown_of_its_class(options: str, suite: Suite) -> None:
+    said = suite.run(
+        options,
+        """
+        def test_begin():
+            pass
+
+        @pytest.mark.fencedlock("db")
+        class Base:
+            @classmethod
+            def setup_class(cls):
+                os.mkdir("db")
+
+            @classmethod
+            def teardown_class(cls):
+                os.rmdir("db")
+
+            @many
+            def test_rows(self, n):
+                time.sleep(0.05)
+
+            @pytest.mark.fencedlock("a cache", "z")  # before and after "db"
+            def test_more(self):
+                with alone("a cache"), alone("z"): pass
+
+        class TestOrders(Base): ...
+        class TestUsers(Base): ...
+
+        @many
+        @pytest.mark.fencedlock("a cache", "db")
+        def test_both(n):
+            with alone("a cache"), alone("db"): pass
+        """,
+    )
+    assert f" {27 * (3 if 'each' in options else 1)} passed in" in said
+
+
+@pytest.mark.parametrize(("fixture", "holds"), [("database", 1), ("tmp_path", 8)])
+def test_a_module_keeps_its_resource_only_for_a_set_up_of_its_own(
+    fixture: str, holds: int, suite: Suite
+) -> None:
+    said = suite.run(
+        "",
+        f"""
+        import fencedlock
+        pytestmark = pytest.mark.fencedlock("db")
+
+        @pytest.fixture(scope="module")
+        def database(): pass
+
+        @many
+        def test_it({fixture}, fencedlock_url, n):
+            with fencedlock.connect(fencedlock_url, namespace="fencedlock-pytest") as client:
+                note(client.inspect("db").token)
+        """,
+    )
+    assert " 8 passed in" in said
+    assert len(set(suite.notes())) == holds
+
+
+@pytest.mark.slow
 def test_with_other_plugins(suite: Suite) -> None:
     said = suite.run(
         "-n2 --dist=each -ptimeout -pasyncio -prerunfailures",
