@@ -81,10 +81,7 @@ def top(options: argparse.Namespace) -> int:
 @contextmanager
 def _keyboard() -> Iterator[int | None]:
     """Yield the terminal's file descriptor, from which single keys can be read. None without it."""
-    is_interactive = False
-    with suppress(OSError):  # a background job would be suspended if it changed the terminal
-        is_interactive = os.isatty(1) and os.tcgetpgrp(0) == os.getpgrp()
-    if not is_interactive:
+    if not (os.isatty(1) and _is_in_foreground(0)):
         yield None
         return
     settings = termios.tcgetattr(0)
@@ -92,15 +89,23 @@ def _keyboard() -> Iterator[int | None]:
         tty.setcbreak(0, termios.TCSANOW)
         yield 0
     finally:
-        with suppress(termios.error):  # the terminal has hung up
+        if _is_in_foreground(0):
             termios.tcsetattr(0, termios.TCSANOW, settings)
+
+
+def _is_in_foreground(terminal: int) -> bool:
+    """Return False for a background job, which is suspended if it reads or changes the terminal."""
+    with suppress(OSError):  # it is no terminal, or has hung up
+        return os.tcgetpgrp(terminal) == os.getpgrp()
+    return False
 
 
 def _quits_within(keyboard: int | None, seconds: float) -> bool:
     """Wait for so many seconds. Return True as soon as the user has pressed q."""
-    if keyboard is None:
+    if keyboard is None or not _is_in_foreground(keyboard):
         time.sleep(seconds)
         return False
+    tty.setcbreak(keyboard, termios.TCSANOW)  # a shell undoes that while this job is suspended
     deadline = Deadline(seconds)
     while select.select([keyboard], [], [], deadline.left())[0]:
         keys = os.read(keyboard, 100)

@@ -11,13 +11,12 @@ import os
 import select
 import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from fencedlock.cli import watchdog
 from fencedlock.cli.signals import Signals
@@ -51,6 +50,30 @@ HELD_VARIABLE = "FENCEDLOCK_HELD"
 
 def run(options: argparse.Namespace) -> int:
     """Run the command under the locks, and return the exit status."""
+    try:
+        status = _run_with_watchdog(options)
+    except _Signalled as signalled:
+        status = -signalled.number
+    if status == -signal.SIGINT:
+        # After Ctrl-C, a shell ends its script only if its child has died of the signal.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+    return status if status >= 0 else 128 - status
+
+
+class _Signalled(BaseException):
+    """A signal has arrived before the command was started."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
+def _give_up(number: int) -> NoReturn:
+    raise _Signalled(number)
+
+
+def _run_with_watchdog(options: argparse.Namespace) -> int:
+    """Return the exit status, or the negative number of the signal that has ended the command."""
     ours, theirs = socket.socketpair()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     watchdog_pid = os.fork()  # before there is a thread, or a connection
@@ -62,7 +85,7 @@ def run(options: argparse.Namespace) -> int:
             os._exit(0)
     theirs.close()
     takeover.deputy_pid = watchdog_pid  # the lock is free when that has ended, and not before
-    watchdog.handle(PASSED_SIGNALS, lambda number: sys.exit(128 + number))
+    watchdog.handle(PASSED_SIGNALS, _give_up)
     try:
         with connect(options.url, ttl=options.ttl) as client:
             return _hold(client, options, ours)
@@ -132,8 +155,7 @@ def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socke
 
 def _held_with_ours(client: Client, options: argparse.Namespace) -> list[str]:
     """Return the lines of ``HELD_VARIABLE``. Raises ConfigurationError for a wait without end."""
-    # A daemon keeps the environment of a run that has ended.
-    lines = [line for line in os.environ.get(HELD_VARIABLE, "").splitlines() if _is_running(line)]
+    lines = [line for line in os.environ.get(HELD_VARIABLE, "").splitlines() if _is_around(line)]
     above = [line.partition(" ")[2] for line in lines]
     ours = [f"{client.realm} {name!r}" for name in options.names]
     if any(above.count(each) >= (options.permits or 1) for each in ours):
@@ -142,13 +164,12 @@ def _held_with_ours(client: Client, options: argparse.Namespace) -> list[str]:
     return lines + [f"{os.getpid()} {each}" for each in ours]
 
 
-def _is_running(line: str) -> bool:
+def _is_around(line: str) -> bool:
+    """Return False if that run has ended, or if this is a daemon, for which it does not wait."""
     try:
-        with suppress(PermissionError):
-            os.kill(int(line.partition(" ")[0]), 0)
-    except (ProcessLookupError, ValueError):
+        return os.getsid(int(line.partition(" ")[0])) == os.getsid(0)
+    except (OSError, ValueError):
         return False
-    return True
 
 
 @contextmanager
@@ -224,4 +245,4 @@ def _attend(to_watchdog: socket.socket, locks: list[Any], order: Order) -> int |
         return Result(*watchdog.receive(to_watchdog)).status
     while watchdog.reap({}):  # the watchdog was killed, so its processes are ours now
         watchdog.signal_all(signal.SIGKILL)
-    return 128 + signal.SIGKILL
+    return -signal.SIGKILL

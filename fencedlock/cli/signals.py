@@ -21,12 +21,6 @@ from fencedlock.clock import now_seconds
 SPREAD_SECONDS = 0.1
 """The time that a sender has to reach the other processes. systemd begins with the first one."""
 
-ECHO_SECONDS = 1.0
-"""For this long after a signal to the group, the same signal counts as a part of it.
-
-timeout(1) signals both its child and the group.
-"""
-
 
 class Received(NamedTuple):
     """A signal that this process has received."""
@@ -37,7 +31,7 @@ class Received(NamedTuple):
 
 class _Pending(NamedTuple):
     number: int
-    due_at: float
+    received_at: float
 
 
 class Signals:
@@ -51,17 +45,17 @@ class Signals:
 
     def add(self, number: int) -> None:
         """Record a signal. This is the signal handler."""
-        self._pending.append(_Pending(number, now_seconds() + SPREAD_SECONDS))
+        self._pending.append(_Pending(number, now_seconds()))
 
     def take(self) -> Received | None:
         """Return the oldest signal whose sender has had its time, if there is one."""
-        if not self._pending or now_seconds() < self._pending[0].due_at:
+        if not self._pending or now_seconds() < self._pending[0].received_at + SPREAD_SECONDS:
             return None
-        number = self._pending.popleft().number
+        number, received_at = self._pending.popleft()
         self.close()
         self._start_witness()
-        witnessed_at = self._witnessed_at.get(number, -math.inf)
-        return Received(number, now_seconds() < witnessed_at + ECHO_SECONDS)
+        # One death explains all earlier signals of its number: timeout(1) sends two at once.
+        return Received(number, received_at <= self._witnessed_at.get(number, -math.inf))
 
     def close(self) -> None:
         """End the witness by the end of its input, and record the signal that came before that."""

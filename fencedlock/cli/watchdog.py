@@ -70,7 +70,7 @@ class Result(NamedTuple):
     """How the command has ended."""
 
     status: int | None
-    """None if it was stopped, or never started, because the lease was ending."""
+    """Negative for a signal. None if it was stopped, or never started, for lack of a lease."""
 
 
 def send(other: socket.socket, message: Order | News | Result) -> None:
@@ -116,8 +116,9 @@ def watch(holder: socket.socket, program: list[str]) -> None:
 
 
 def say(text: str) -> None:
-    """Print a message for the user of the command."""
-    print(f"fencedlock: {text}", file=sys.stderr, flush=True)
+    """Print a message for the user of the command, if anybody still reads the standard error."""
+    with suppress(OSError):
+        os.write(2, f"fencedlock: {text}\n".encode(errors="backslashreplace"))
 
 
 def _start(
@@ -163,7 +164,7 @@ class _Supervision:
         self._was_stopped = False
 
     def wait(self) -> int | None:
-        """Return the command's exit status, or None if it had to be stopped."""
+        """Return the ``status`` of the :class:`Result`."""
         woken, waker = socket.socketpair()
         waker.setblocking(False)
         signal.set_wakeup_fd(waker.fileno())
@@ -176,10 +177,7 @@ class _Supervision:
             while self._has_holder and select.select([self._holder], [], [], 0)[0]:
                 self._read_news()
         signal.set_wakeup_fd(-1)
-        if self._was_stopped:
-            return None
-        status = self._statuses[self._pid]
-        return status if status >= 0 else 128 - status
+        return None if self._was_stopped else self._statuses[self._pid]
 
     def _read_news(self) -> None:
         try:
@@ -188,8 +186,8 @@ class _Supervision:
             self._has_holder = False
             return
         self._deadline = news.deadline
+        self._was_asked_to_stop |= news.signal in _STOP_SIGNALS
         if news.signal and self._pid not in self._statuses:
-            self._was_asked_to_stop |= news.signal in _STOP_SIGNALS
             with suppress(OSError):  # it may be another user's now
                 self._pass_on(news)
 

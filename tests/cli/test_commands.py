@@ -84,6 +84,7 @@ def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
         ("x --permits 1 -- RUN x --permits 2 -- true", 0),
         ("x -- sh -c '(sleep 0.2; : >log) &' && test -e log", 0),
         ("x -- RUN x -- true", 125),
+        ("x --grace 0.1 -- sh -c 'sleep 600 &' 2</dev/null", 0),  # the message can't be written
         ("x --permits 1 -- RUN x --permits 1 -- true", 125),
         ("x -n --url redis://127.0.0.1:1 -- true", 125),
         ("x --read --at-least 1 -- true", 125),
@@ -220,6 +221,39 @@ def test_a_script_may_leave_a_daemon(
         os.kill(daemon, signal.SIGKILL)
 
 
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_ctrl_c_is_what_ends_it(
+    is_waiting: bool, server: RedisServer, client: fencedlock.Client
+) -> None:
+    """A shell goes on with its script if its child exits with status 130 instead."""
+    with (
+        client.Lock("x" if is_waiting else "y"),
+        on_a_terminal("run", "x", "--url", server.url, "--", "sh", "-c", "echo; exec cat") as pair,
+    ):
+        run, terminal = pair
+        terminal.readline()
+        terminal.write(b"\x03")
+        assert run.wait() == -signal.SIGINT
+    assert not list(client.locks())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a command has started")
+def test_a_signal_ends_the_wait_for_background_jobs(shell: Shell) -> None:
+    run = shell(f"exec {RUN} x --grace 600 -- sh -c 'sleep 600 & echo $$ $!'")
+    command, job = map(int, run.stdout.readline().split())
+    eventually(lambda: not psutil.pid_exists(command))
+    run.terminate()
+    assert (run.wait(), psutil.pid_exists(job)) == (0, False)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs setsid(1)")
+def test_a_daemon_waits_for_the_lock_of_its_script(shell: Shell, client: fencedlock.Client) -> None:
+    run = shell(f"exec {RUN} x -- sh -c 'setsid {RUN} x -- echo daemon & exec sleep 600'")
+    eventually(lambda: client.inspect("x").waiters)
+    run.terminate()
+    assert run.wait() == 128 + signal.SIGTERM
+
+
 def test_a_daemon_is_not_inside_the_run_that_has_started_it(shell: Shell) -> None:
     held = f"FENCEDLOCK_HELD=$({RUN} x -- sh -c 'echo \"$FENCEDLOCK_HELD\"')"
     assert shell(f"{held} {RUN} x -- true").wait() == 0
@@ -259,7 +293,12 @@ def test_the_command_has_its_grace_period_however_the_lock_is_lost(
 def on_a_terminal(*words: str) -> Iterator[tuple[subprocess.Popen[bytes], Any]]:
     """Start a command whose controlling terminal is a new one. Yield it and that terminal."""
     ours, theirs = os.openpty()
-    program = "import os, sys, fencedlock.cli; os.login_tty(0); sys.exit(fencedlock.cli.main())"
+    program = """if True:
+        import os, signal, sys, fencedlock.cli
+        os.login_tty(0)
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # the tests may ignore it
+        sys.exit(fencedlock.cli.main())
+    """
     with (
         os.fdopen(ours, "r+b", buffering=0) as terminal,
         os.fdopen(theirs, "r+b", buffering=0) as device,
