@@ -244,7 +244,7 @@ def _own_client_like(unpickled: Client, lock_name: str) -> Client:
     if os.environ.get(URL_VARIABLE):
         with suppress(ConfigurationError):
             default_client()  # the locks of this process would make it at their first use
-    own = [each for each in _connected_here if not each.closed and _are_alike(each, unpickled)]
+    own = [each for each in _connected_here if not each.closed and _can_replace(each, unpickled)]
 
     def preference(client: Client) -> tuple[bool, bool]:
         return bool(client._table.resources_of(lock_name)), client is _default
@@ -252,13 +252,17 @@ def _own_client_like(unpickled: Client, lock_name: str) -> Client:
     return max([*own, unpickled], key=preference)
 
 
-def _are_alike(one: Client, other: Client) -> bool:
-    """Return True if two clients have the same locks, and protect them in the same way."""
-    assert one.recipe is not None
-    assert other.recipe is not None
+def _can_replace(own: Client, unpickled: Client) -> bool:
+    """Return True if a client has the same locks as another one, and protects them as well."""
+    assert own.recipe is not None
+    assert unpickled.recipe is not None
+    ours = own.recipe.settings
+    theirs = unpickled.recipe.settings
     protections = ("token_memory", "min_replicas", "lock_delay", "quarantine")
-    return one.realm == other.realm and all(
-        one.recipe.settings[name] == other.recipe.settings[name] for name in protections
+    return (
+        own.realm == unpickled.realm
+        and all(ours[name] == theirs[name] for name in protections)
+        and all(ours[name] is not None or theirs[name] is None for name in Callbacks._fields)
     )
 
 

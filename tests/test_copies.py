@@ -208,6 +208,16 @@ def test_a_pickled_lock_does_not_use_a_client_that_differs(
         assert made is not own
 
 
+def test_a_pickled_lock_does_not_lose_the_callback_of_its_client(
+    server: RedisServer, connect: Connect, name: str
+) -> None:
+    connect(server.url)
+    with fencedlock.connect(server.url, on_lost=print) as client:
+        packed = pickle.dumps(client.RLock(name))
+    with pickle.loads(packed)._client as made:
+        assert made.recipe.settings["on_lost"] is print
+
+
 def test_the_settings_travel(
     server: RedisServer, connect: Connect, contender: NewContender, name: str
 ) -> None:
