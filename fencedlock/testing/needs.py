@@ -105,14 +105,16 @@ class Scopes:
         lifetimes = {"class", "module"} if isinstance(scope, pytest.Module) else {"class"}
         if not any(each.scope in lifetimes for item in items for each in _fixtures_of(item)):
             return []  # nothing is set up for several tests, so others may run between them
-        last = max(need.name for need in _needs_of_marks(_own_marks(scope)))
+        last = in_order(_needs_of_marks(_own_marks(scope)))[-1]
         # Names are taken in their order, which rules out deadlocks between workers. So whatever
         # any of the tests needs before the scope's own names has to be taken at the beginning.
         needs = []
         for item in items:
             with suppress(*MARK_ERRORS):  # it fails its own test
-                needs += [need for need in needs_of(item) if need.name <= last]
-        return list({need.name: need for need in reversed(in_order(needs))}.values())
+                needs += [need for need in needs_of(item) if need.name <= last.name]
+        strongest = {need.name: need for need in reversed(in_order(needs))}
+        # The timeout of a single test must not fail the others.
+        return [need._replace(timeout=last.timeout) for need in strongest.values()]
 
 
 def _own_marks(scope: pytest.Collector) -> list[pytest.Mark]:

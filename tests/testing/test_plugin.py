@@ -319,7 +319,8 @@ def test_a_mark_covers_the_set_up_and_teardown_of_its_class(options: str, suite:
             def test_rows(self, n):
                 time.sleep(0.05)
 
-            @pytest.mark.fencedlock("a cache", "z")  # before and after "db"
+            @pytest.mark.fencedlock("a cache", timeout=0)  # it is taken with "db"
+            @pytest.mark.fencedlock("z")
             def test_more(self):
                 with alone("a cache"), alone("z"): pass
 
