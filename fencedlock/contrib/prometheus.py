@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import multiprocessing.util
 import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -49,6 +50,13 @@ class Collector(registry.Collector):
         self._is_multiprocess = values.ValueClass is not values.MutexValue
         if self._is_multiprocess:
             _files.add(self._statistics)
+
+    def flush(self) -> None:
+        """Write the counts now, if prometheus_client is in multiprocess mode.
+
+        Call this at the end of a job whose process ends by ``os._exit``, as the jobs of RQ do.
+        """
+        _files.flush()
 
     def collect(self) -> Iterable[Metric]:
         if self._is_multiprocess:
@@ -130,10 +138,16 @@ class _ProcessFiles:
         self._writer.start()
 
     def _register_hooks(self) -> None:
-        atexit.register(self._write_at_exit)
+        atexit.register(self.flush)
+        self._flush_when_child_ends()
+        multiprocessing.util.register_after_fork(self, _ProcessFiles._flush_when_child_ends)
         # A child would inherit the mutex of prometheus_client as taken if it was forked in a write.
         os.register_at_fork(before=self._mutex.acquire, after_in_parent=self._mutex.release)
         in_child("clients", self._become_child)
+
+    def _flush_when_child_ends(self) -> None:
+        """Flush in a forked child of multiprocessing, which runs no exit handlers."""
+        multiprocessing.util.Finalize(None, self.flush, exitpriority=0)
 
     def _become_child(self) -> None:
         self._mutex._at_fork_reinit()
@@ -156,7 +170,8 @@ class _ProcessFiles:
             except OSError as error:
                 logger.warning("the metrics could not be written; retrying: %s", error)
 
-    def _write_at_exit(self) -> None:
+    def flush(self) -> None:
+        """Write the counts now."""
         become_own()  # otherwise a copy that was forked in C would write its parent's counts
         self._write()
 

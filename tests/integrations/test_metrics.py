@@ -200,12 +200,12 @@ def test_each_alert_fires_in_trouble_only_and_each_panel_has_data(
 
 
 WORKERS = """
-import contextlib, os, sys, fencedlock
+import contextlib, multiprocessing, os, sys, fencedlock
 from fencedlock.contrib.prometheus import Collector
 from fencedlock.testing import lose
 clients = [fencedlock.connect("memory://") for _ in range(2)]
 for client in clients * 2:
-    Collector(client)
+    collector = Collector(client)
 
 def work():
     for client in clients:
@@ -219,6 +219,14 @@ if not os.fork():  # a worker that exits
     work()
     sys.exit()
 os.wait()
+if not os.fork():  # a job of RQ
+    work()
+    collector.flush()
+    os._exit(0)
+os.wait()
+child = multiprocessing.get_context("fork").Process(target=work)
+child.start()
+child.join()
 os.fork()  # and one that goes on beside its parent
 with clients[0].Lock("b"):
     sys.stdin.read()
@@ -241,5 +249,5 @@ def test_the_counts_of_several_workers_add_up(tmp_path: Path) -> None:
 
     environment = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
     with subprocess.Popen([sys.executable, "-c", WORKERS], env=environment, stdin=subprocess.PIPE):
-        eventually(lambda: scraped() == [4, 10, 2])
-    eventually(lambda: scraped() == [4, 10, 0])
+        eventually(lambda: scraped() == [8, 18, 2])
+    eventually(lambda: scraped() == [8, 18, 0])
