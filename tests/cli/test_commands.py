@@ -170,9 +170,10 @@ if sys.argv[1:]:
 print(flush=True)
 while True:
     number = signal.sigwait([signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
-    print(number, flush=True)
     if number == signal.SIGUSR1:
         break
+    print(number, flush=True)
+print(*map(int, signal.sigpending()))
 """
 
 
@@ -197,7 +198,7 @@ def test_a_signal_arrives_once(to: str, number: int, server: RedisServer) -> Non
             next(each for each in children if each.children()).send_signal(number)
         assert int(run.stdout.readline()) == number
         run.send_signal(signal.SIGUSR1)  # signals are passed on in their order
-        assert int(run.stdout.read()) == signal.SIGUSR1
+        assert run.stdout.read() == b"\n"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a command has started")
