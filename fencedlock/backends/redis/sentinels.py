@@ -90,8 +90,14 @@ class Sentinels:
         return self._forced_host or host, port
 
     def close(self) -> None:
-        """Listen no more."""
+        """Listen no more, and close the connections. Those in use are closed after that use."""
         self._closed = True
+        for client in self._clients:
+            self._disconnect_if_closed(client)
+
+    def _disconnect_if_closed(self, client: Any) -> None:
+        if self._closed:
+            client.connection_pool.disconnect(inuse_connections=False)
 
     def _ask_all(self, timeout_seconds: float = ASK_SECONDS) -> _Master:
         answers: SimpleQueue[_Master | Exception] = SimpleQueue()
@@ -125,6 +131,8 @@ class Sentinels:
             answers.put(_Master(epoch, (_text(host), int(port))))
         except Exception as error:
             answers.put(error)
+        finally:
+            self._disconnect_if_closed(client)
 
     def _newest(self, said: _Master, *, agreed: bool) -> _Master:
         """Return the master of the highest epoch so far, and tell of a switch.

@@ -64,6 +64,7 @@ def test_locks_work_through_it(kind: str, server: RedisServer, connect: Connect,
     assert [info.name for info in client.locks(name)] == []
     assert ready.ping()  # the user's client still works
     ready.close()
+    ready.connection_pool.disconnect()  # close() leaves a pool alone that was passed in
 
 
 def test_an_asyncio_client_is_refused() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -161,6 +162,26 @@ def test_a_service_that_the_sentinels_do_not_know(
     url = service.url.replace(f"/{service.name}/", "/others/")
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="no master called 'others'"):
         connect(url).RLock("x").acquire()
+
+
+def test_closing_leaves_no_connection_to_a_sentinel(
+    service: SentinelService, connect: Connect, name: str
+) -> None:
+    """The garbage collector would close them too, but sometimes with a ResourceWarning."""
+    label = f"closing{os.getpid()}"
+
+    def connections() -> int:
+        found = 0
+        for sentinel in service.sentinels:
+            with redis.Redis(port=sentinel.port) as raw:
+                found += sum(each["name"] == label for each in raw.client_list())
+        return found
+
+    client = connect(f"{service.url}?sentinel_client_name={label}")
+    with client.RLock(name):
+        assert connections()
+    client.close()
+    eventually(lambda: not connections(), 20)
 
 
 def test_no_sentinel_answers(connect: Connect) -> None:
