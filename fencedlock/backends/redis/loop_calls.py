@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor
+from concurrent.futures import Executor, Future
 from contextvars import Context
 from functools import partial
 from typing import Any, Protocol, TypeAlias
@@ -363,7 +363,8 @@ class Pipe:
         self._sock: Any = None
         self._descriptor = -1
         self._pending: Callable[[], int] | None = None
-        self._opening = False
+        self._opening: Future[Wire] | None = None
+        """The connection that a thread is opening, until the loop has taken it."""
         self._asked: deque[Question] = deque()
         """The questions that were sent on the present connection, and not answered yet."""
         self._backlog: deque[Question] = deque()
@@ -407,6 +408,8 @@ class Pipe:
         if in_loop and self._timer is not None:
             self._timer.cancel()
         self._leave(in_loop=in_loop)
+        if self._opening is not None:  # the loop may end before it hears of that connection
+            self._opening.add_done_callback(self._drop_unused)
         self._fail(self._asked, _closed_error())
         self._fail(self._backlog, _closed_error())
 
@@ -507,29 +510,29 @@ class Pipe:
     # --- the connection
 
     def _open(self) -> None:
-        if self._opening or self._closed:
+        if self._opening is not None or self._closed:
             return
-        self._opening = True
         seconds = max(question.give_up_at for question in self._backlog) - now_seconds()
         try:
-            opened = self._threads.submit(self._connections.take_new, seconds)
+            self._opening = self._threads.submit(self._connections.take_new, seconds)
         except RuntimeError as error:  # the interpreter ends
-            self._opening = False
             self._fail(self._backlog, BackendUnavailableError(f"no thread can be started: {error}"))
             return
         # The connection must not keep the context variables of the task that needs it first.
-        asyncio.wrap_future(opened, loop=self._loop).add_done_callback(
+        asyncio.wrap_future(self._opening, loop=self._loop).add_done_callback(
             self._opened, context=Context()
         )
 
+    def _drop_unused(self, opened: Future[Wire]) -> None:
+        if not opened.cancelled() and opened.exception() is None:
+            self._connections.drop(opened.result())
+
     def _opened(self, opened: asyncio.Future[Wire]) -> None:
-        self._opening = False
+        self._opening = None
         if opened.cancelled():
             return
         error = opened.exception()
         if self._closed:
-            if error is None:
-                self._connections.drop(opened.result())
             return
         if error is not None:
             self._fail(self._backlog, error)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import queue
+import threading
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -18,6 +20,7 @@ from fencedlock.backends.redis.loop_calls import Pipe
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import Claim
 from fencedlock.runtime.owners import current_owner
+from tests import conftest
 from tests.asyncio.conftest import eventually, waiting
 from tests.conftest import Connect
 from tests.interrupts import Interrupt, TimeLimit, TimeLimitError
@@ -239,6 +242,34 @@ def test_the_end_of_a_loop_waits_for_the_answer_to_a_release(
     run(main)
     assert not client.inspect(name).locked
     assert "had no answer" not in caplog.text
+
+
+def test_a_connection_that_opens_after_the_end_of_its_loop_is_closed(
+    client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The garbage collector would close it too, but sometimes with a ResourceWarning."""
+    backend: Any = client._table.backend
+    take_new = backend.connections.take_new
+    opened = queue.Queue[Any]()
+    has_ended = threading.Event()
+
+    def take_late(timeout_seconds: float) -> Any:
+        connection = take_new(timeout_seconds)
+        opened.put(connection)
+        has_ended.wait(60)
+        return connection
+
+    async def main() -> Any:
+        trying = asyncio.create_task(RLock(name, client=client).acquire(blocking=False))
+        connection = await asyncio.to_thread(opened.get, timeout=60)
+        session_of(client._table).close()
+        await asyncio.gather(trying, return_exceptions=True)
+        return connection
+
+    monkeypatch.setattr(backend.connections, "take_new", take_late)
+    connection = asyncio.run(main())
+    has_ended.set()
+    conftest.eventually(lambda: connection.sock.fileno() == -1, 10)
 
 
 async def _visit(lock: Any) -> None:
