@@ -35,8 +35,11 @@ from fencedlock.errors import (
 from fencedlock.multi import MultiLock
 from fencedlock.runtime import takeover
 
-LOST, BUSY, FAILED = 74, 75, 125
-"""The first two are from sysexits.h, and the last one from env(1)."""
+LOST = 74
+"""The exit status after a loss of the lock, from sysexits.h."""
+
+FAILED = 125
+"""The exit status after any other error, as for env(1)."""
 
 GRACE_SECONDS = 5.0
 """The default of ``--grace``, unless a third of the lease is less."""

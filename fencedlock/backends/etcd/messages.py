@@ -334,6 +334,7 @@ _FIELD: Final = re.compile(r"(\*?)(\w+):(\w+)(?:\((\w+)\))?=(\d+)")
 
 
 _made: list[SimpleNamespace] = []
+"""The classes that threads have made at first use. Only the first entry is used."""
 
 
 @functools.cache
