@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
+    DETACHED,
     RELEASED,
     Backend,
     BackendSettings,
@@ -287,6 +288,8 @@ class MemoryLock:
                 grant = entry.grants.pop(hold.claim_id)
                 entry.grants[hold.claim_id if hold.claim.demand else hold.successor] = grant
                 grant.until, grant.depth = hold.closed_until, 1
+                grant.token = hold.token
+                entry.issued = max(entry.issued, hold.token)
         if entry.queue:
             self._serve()
         return RELEASED
@@ -322,6 +325,20 @@ class MemoryLock:
         for _, grant in found:
             _backend_of(grant.claim).beat_holds()
         return bool(found)
+
+    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
+        self._serve()
+        with _mutex:
+            grants = self._entry.grants
+            owner = next((each for each in grants if each.startswith(DETACHED)), None)
+            if owner is None or grants[owner].token != token:
+                return False
+            if seconds:
+                grants[owner].until = now_seconds() + seconds
+            else:
+                self._entry.end(owner, abandoned=False)
+        self._serve()
+        return True
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         with _mutex:

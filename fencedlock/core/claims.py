@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from enum import IntEnum, auto
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast, runtime_checkable
 
 from fencedlock.core.backend import (
     ClaimAnswer,
@@ -171,6 +171,17 @@ class BoundLock(Protocol):
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         """Make every later token of the lock greater than this one."""
+
+
+@runtime_checkable
+class ExpiringLock(BoundLock, Protocol):
+    """A lock whose detached hold can be changed in place. etcd and a quorum have no such locks."""
+
+    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
+        """Let the detached hold with this token end after so many seconds. 0 releases it.
+
+        Return False if that hold had already ended.
+        """
 
 
 class Claim:
@@ -602,6 +613,11 @@ class Hold:
     def is_told(self) -> bool:
         """True if a request has had the present depth and the present length of the lease."""
         return self.operation == (self.told[0] if self.told else 0)
+
+    def raise_token(self, token: int) -> None:
+        """Have the successor get this token, which must not be less than the hold's own."""
+        assert token >= self.token
+        self.token = token
 
     def leave_to(self, successor: str, seconds: float, now: float) -> None:
         """Have the release keep the lock closed for this successor, for so long from now on."""

@@ -6,7 +6,7 @@
 -- KEYS: see keys.lua
 -- ARGV: 1 claim, 2 token, 3 tombstone_until_us (0: no packet of this claim is unanswered),
 --       4 channels (see hand_off.lua); and with a successor, for which 3 is not 0:
---       5 successor, 6 lease_ms, 7 the token that it gets, which is one of the batch
+--       5 successor, 6 lease_ms, 7 the token that it gets: one of the batch, or a bridge's
 -- Answers: released | lost ended
 -- Both claim and token must match. HDEL or ZPOPMIN comes first, so that the script also works at
 -- maxmemory.
