@@ -443,8 +443,6 @@ class SelfOwned(Handle):
         hold = settings.resource.holds.get(owner.id)
         if hold is not None and hold.wants_beats():
             settings.state.heartbeat.collect([hold])
-            if hold.successor:
-                return  # it was meant to outlast its handle
             warnings.warn(
                 f"the handle of held lock {self.name!r} was collected; it is released",
                 ResourceWarning,

@@ -1,109 +1,101 @@
-"""redis-py's lock: ``r.lock("x", timeout=10, lock_class=Lock)``, or ``AsyncLock`` for asyncio."""
+"""redis-py's lock with a fencing token: ``r.lock("x", timeout=10, lock_class=Lock)``."""
 
 from __future__ import annotations
 
-import asyncio
-import uuid
-import weakref
-from contextlib import suppress
-from typing import Any, ClassVar, cast
+import math
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, ClassVar, Literal
 
-import redis.asyncio.lock
-import redis.lock
+from redis.asyncio.lock import Lock as OriginalAsyncLock
 from redis.exceptions import LockNotOwnedError
+from redis.lock import Lock as OriginalLock
 
-from fencedlock import locks
-from fencedlock.asyncio import Lock as TaskLock
 from fencedlock.client import Client
 from fencedlock.clock import Deadline
-from fencedlock.compat import client_of, handle, holder_of, outlast, release_for, translated
-from fencedlock.core.checks import MIN_TTL_SECONDS
+from fencedlock.compat.additions import Additions
+from fencedlock.compat.bridge import AsyncBridge, Bridge, Standing
+from fencedlock.compat.clients import client_of_bridge, refuse_client
+from fencedlock.compat.keys import TOKEN_KEY, Key
+from fencedlock.compat.steps import finish, result_of
 from fencedlock.token import FencingToken
 
+_deadline: ContextVar[Deadline | None] = ContextVar("fencedlock.deadline", default=None)
+"""The end of the present ``acquire`` of a bridge. redis-py does not pass it to ``do_acquire``."""
 
-class _Base:
-    client: ClassVar[Client | None] = None
-    """The client to use, if not one for the server that ``lock()`` was called on."""
-    renews: ClassVar[bool] = True
-    """If false, a hold ends after its ``timeout``, as in redis-py."""
-    bridges: ClassVar[bool] = False
-    """If true, redis-py's key is taken too, so that programs with its own lock are excluded."""
+
+class _DropIn:
+    """What the locks for threads and for tasks have in common."""
+
+    renews: bool = False
+    """If true, a lock with a ``timeout`` is renewed in the background until it is released."""
+    token_key: str = TOKEN_KEY
+    """The key that remembers the last token. Change it if an ACL limits the client to a prefix."""
+
+    # redis-py sets these.
+    redis: Any
+    name: Any
+    timeout: Any
+    blocking: bool
+    blocking_timeout: Any
+    thread_local: bool
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        old: Any = self
-        self._client = self.client or client_of(old.redis)
-        self._name = self._encoded(old.name).decode(errors="backslashreplace")
-        self._held: weakref.WeakValueDictionary[bytes, Any] = weakref.WeakValueDictionary()
+        local = threading.local() if self.thread_local else SimpleNamespace()
+        self._fencedlock = Additions(self.name, local, LockNotOwnedError, _bridge_for(self))
 
     @property
     def fencing_token(self) -> FencingToken:
-        """The token of the hold. Raises LockNotOwnedError if there is none."""
-        with translated(self._not_owned):
-            token: FencingToken = self._ours().token
-        return token
+        """The token of this acquisition, which is greater than those of all earlier holders.
 
-    def _ours(self: Any) -> Any:
-        if self.local.token not in self._held:
-            raise self._not_owned(f"lock {self._name!r} was not acquired through this object")
-        return self._held[self.local.token]
-
-    def _plan(
-        self: Any, cls: type, blocking: bool | None, seconds: float | None, token: Any
-    ) -> tuple[Any, bytes, Deadline, float]:
-        """Return a handle, the holder's text, and when and after how long to give up."""
-        token = self._encoded(uuid.uuid4().hex if token is None else token)
-        seconds = self.blocking_timeout if seconds is None else seconds
-        if not (self.blocking if blocking is None else blocking):
-            seconds = 0
-        deadline = Deadline(float("inf") if seconds is None else seconds)
-        lock = handle(cls, self._client, self._name, token, self.timeout, self.renews)
-        return lock, token, deadline, -1 if deadline.at == float("inf") else deadline.left()
-
-    def _encoded(self: Any, token: Any) -> bytes:
-        return bytes(self.redis.get_encoder().encode(token))
-
-    def _note(self: Any, lock: Any, token: bytes) -> bool:
-        outlast(lock, self.timeout)
-        self._held[token], self.local.token = lock, token
-        # With a timeout, the hold is renewed only until the thread that has the token ends.
-        (self.local if self.timeout else self).fencedlock = lock
-        return True
-
-    def _has(self, token: bytes) -> bool:
-        """Return False unless this process has acquired with this token."""
-        lock = self._held.get(token)
-        return lock is not None and (lock.owned() or self._client.closed)
-
-    def _not_owned(self: Any, words: str) -> Exception:
-        error: Any = LockNotOwnedError(words)  # type: ignore[no-untyped-call,unused-ignore]
-        error.lock_name = self.name
-        return cast("Exception", error)
-
-    def _renew(self, seconds: float, replaces: bool) -> Any:
-        lock = self._ours()
-        seconds += 0 if replaces else lock.remaining()
-        if seconds > 0:
-            outlast(lock, seconds)
-        return lock.renew(max(seconds, MIN_TTL_SECONDS) if seconds > 0 else None)
-
-    def _release(self, token: bytes) -> Any:
-        lock = self._held.pop(token)
-        outlast(lock, None)
-        return lock.release()
-
-    def _release_for(self, token: bytes) -> None:
-        """Release for another process. Beside a bridge, that may have had only the old key."""
-        with suppress(*[LockNotOwnedError] * self.bridges), translated(self._not_owned):
-            release_for(self._client, self._name, token)
+        Reading it sends no request. Raises ``LockNotOwnedError`` if the lock is not acquired
+        through this object, and the error of redis-py if the request for the token had failed.
+        """
+        return self._fencedlock.token()
 
 
-class Lock(_Base, redis.lock.Lock):
-    """Has the methods and errors of redis-py's lock, and a ``fencing_token``.
+class Lock(_DropIn, OriginalLock):
+    """``redis.lock.Lock`` with a :attr:`fencing_token`.
 
-    ``timeout`` is the length of a lease, which is renewed while the holder lives. Waiters are
-    served in order, without polling. The attributes are for subclasses.
+    The arguments, the methods, the errors and the key are those of redis-py, so this lock and
+    redis-py's own lock exclude each other. It does not exclude ``fencedlock.Lock``: see
+    :class:`BridgeLock`. Set :attr:`renews` and :attr:`token_key` in a subclass or on an instance.
     """
+
+    def do_acquire(self, token: Any) -> bool:
+        return finish(_acquire(self, token, partial(super().do_acquire, token)))
+
+    def do_release(self, expected_token: Any) -> None:
+        release_key = partial(super().do_release, expected_token)
+        finish(self._fencedlock.release(_key_of(self, expected_token), release_key))
+
+
+class AsyncLock(_DropIn, OriginalAsyncLock):
+    """``redis.asyncio.lock.Lock`` with a :attr:`fencing_token`. See :class:`Lock`."""
+
+    async def do_acquire(self, token: Any) -> bool:
+        return await _acquire(self, token, partial(super().do_acquire, token))
+
+    async def do_release(self, expected_token: Any) -> None:
+        release_key = partial(super().do_release, expected_token)
+        await self._fencedlock.release(_key_of(self, expected_token), release_key)
+
+
+class BridgeLock(Lock):
+    """A :class:`Lock` that also excludes the native locks of its name, such as ``fencedlock.Lock``.
+
+    Deploy it before you change to native locks. Set :attr:`client` in a subclass if those have a
+    namespace or other settings. Raises ConfigurationError if that is a client of etcd or of a
+    quorum, or if the name is not valid for a native lock.
+    """
+
+    client: ClassVar[Client | None] = None
+    """The client of the native locks. By default it is ``client_of`` the lock's redis-py client."""
 
     def acquire(
         self,
@@ -112,117 +104,101 @@ class Lock(_Base, redis.lock.Lock):
         blocking_timeout: float | None = None,
         token: Any = None,
     ) -> bool:
-        lock, token, deadline, seconds = self._plan(locks.Lock, blocking, blocking_timeout, token)
-        with translated(self._not_owned):
-            if not lock.acquire(timeout=seconds):
-                return False
-            try:
-                has_old = not self.bridges or super().acquire(sleep, True, deadline.left(), token)
-                return has_old and self._note(lock, token)
-            finally:
-                if self._held.get(token) is not lock:
-                    lock.release()
+        with _waiting(self, blocking, blocking_timeout):
+            return bool(super().acquire(sleep, blocking, blocking_timeout, token))
 
     def locked(self) -> bool:
-        with translated(self._not_owned):
-            return self._client.inspect(self._name).locked or (self.bridges and super().locked())
+        return super().locked() or finish(self._fencedlock.bridge.is_held_natively())
 
     def owned(self) -> bool:
-        with translated(self._not_owned):
-            token = self.local.token
-            is_ours = token is not None and holder_of(
-                self._client.inspect(self._name)
-            ) == self._encoded(token)
-        return is_ours and (not self.bridges or super().owned())
+        if self.local.token is None:
+            return super().owned()
+        return finish(self._fencedlock.follow(_key_of(self, self.local.token))) is Standing.HELD
 
-    def do_release(self, expected_token: Any) -> None:
-        token = self._encoded(expected_token)
-        try:
-            if self.bridges:
-                super().do_release(expected_token)
-        finally:
-            if self._has(token):
-                with translated(self._not_owned):
-                    self._release(token)
-            else:
-                self._release_for(token)
+    def do_extend(self, *args: Any, **kwargs: Any) -> Literal[True]:
+        return finish(_extend(self, partial(super().do_extend, *args, **kwargs)))
 
-    def do_extend(self, additional_time: float, replace_ttl: bool) -> Any:
-        with translated(self._not_owned):
-            self._renew(additional_time, replace_ttl)
-        return not self.bridges or super().do_extend(additional_time, replace_ttl)
-
-    def do_reacquire(self) -> Any:
-        with translated(self._not_owned):
-            self._renew(self.timeout or 0, True)
-        return not self.bridges or super().do_reacquire()
+    def do_reacquire(self) -> Literal[True]:
+        return finish(_extend(self, super().do_reacquire))
 
 
-class AsyncLock(_Base, redis.asyncio.lock.Lock):
-    """The same for ``redis.asyncio``."""
+class AsyncBridgeLock(AsyncLock):
+    """An :class:`AsyncLock` that also excludes native locks. See :class:`BridgeLock`."""
+
+    client: ClassVar[Client | None] = None
+    """The client of the native locks. By default it is ``client_of`` the lock's redis-py client."""
 
     async def acquire(
         self,
         blocking: bool | None = None,
         blocking_timeout: float | None = None,
         token: Any = None,
-        **more: Any,
+        **options: Any,
     ) -> bool:
-        lock, token, deadline, seconds = self._plan(TaskLock, blocking, blocking_timeout, token)
-        with translated(self._not_owned):
-            if not await lock.acquire(timeout=seconds):
-                return False
-            try:
-                has_old = not self.bridges or await super().acquire(
-                    True, deadline.left(), token, **more
-                )
-                return has_old and self._note(lock, token)
-            finally:
-                if self._held.get(token) is not lock:
-                    await lock.release()
-
-    async def _holder(self) -> bytes | None:
-        with translated(self._not_owned):
-            return holder_of(await TaskLock(self._name, client=self._client).info())
+        with _waiting(self, blocking, blocking_timeout):
+            return bool(await super().acquire(blocking, blocking_timeout, token, **options))
 
     async def locked(self) -> bool:
-        return await self._holder() is not None or (self.bridges and await super().locked())
+        return await super().locked() or await self._fencedlock.bridge.is_held_natively()
 
     async def owned(self) -> bool:
-        token = self.local.token
-        is_ours = token is not None and await self._holder() == self._encoded(token)
-        return is_ours and (not self.bridges or await super().owned())
+        if self.local.token is None:
+            return await super().owned()
+        return await self._fencedlock.follow(_key_of(self, self.local.token)) is Standing.HELD
 
-    async def do_release(self, expected_token: Any) -> None:
-        token = self._encoded(expected_token)
-        try:
-            if self.bridges:
-                await super().do_release(token)
-        finally:
-            if self._has(token):
-                with translated(self._not_owned):
-                    await self._release(token)
-            else:
-                await asyncio.to_thread(self._release_for, token)
+    async def do_extend(self, *args: Any, **kwargs: Any) -> Literal[True]:
+        return await _extend(self, partial(super().do_extend, *args, **kwargs))
 
-    async def do_extend(self, additional_time: float, replace_ttl: bool) -> Any:
-        with translated(self._not_owned):
-            await self._renew(additional_time, replace_ttl)
-        return not self.bridges or await super().do_extend(additional_time, replace_ttl)
-
-    async def do_reacquire(self) -> Any:
-        with translated(self._not_owned):
-            await self._renew(self.timeout or 0, True)
-        return not self.bridges or await super().do_reacquire()
+    async def do_reacquire(self) -> Literal[True]:
+        return await _extend(self, super().do_reacquire)
 
 
-class BridgeLock(Lock):
-    """A :class:`Lock` for a rolling deploy: it excludes both that and redis-py's own lock."""
+def _bridge_for(lock: _DropIn) -> Bridge | None:
+    if isinstance(lock, BridgeLock):
+        return Bridge(client_of_bridge(lock, lock.redis), lock.name)
+    if isinstance(lock, AsyncBridgeLock):
+        return AsyncBridge(client_of_bridge(lock, lock.redis), lock.name)
+    refuse_client(lock)
+    return None
 
-    bridges = True
+
+def _key_of(lock: _DropIn, holder: Any) -> Key:
+    is_async = isinstance(lock, OriginalAsyncLock)
+    original = OriginalAsyncLock if is_async else OriginalLock
+    release = partial(_release_key, original, lock.redis, lock.name, holder)
+    return Key(lock.redis, lock.name, holder, lock.token_key, release, is_async)
 
 
-class AsyncBridgeLock(AsyncLock):
-    """The same for ``redis.asyncio``."""
+async def _release_key(original: Any, server: Any, name: Any, holder: Any) -> None:
+    with suppress(LockNotOwnedError):
+        await result_of(original(server, name).do_release(holder))
 
-    bridges = True
+
+async def _acquire(lock: _DropIn, holder: Any, try_key: Callable[[], Any]) -> bool:
+    """Make one attempt with the original's ``do_acquire``, and complete it."""
+    if not await result_of(try_key()):
+        return False
+    key = _key_of(lock, holder)
+    if not await lock._fencedlock.complete(key, _deadline.get() or Deadline(0), try_key):
+        return False
+    if lock.renews and lock.timeout:
+        lock._fencedlock.start_renewal(key, lock.timeout)
+    return True
+
+
+async def _extend(lock: Lock | AsyncLock, extend_key: Callable[[], Any]) -> Literal[True]:
+    await lock._fencedlock.extend(_key_of(lock, lock.local.token), extend_key)
+    return True
+
+
+@contextmanager
+def _waiting(lock: _DropIn, blocking: bool | None, seconds: float | None) -> Iterator[None]:
+    """Tell ``do_acquire`` how long it may wait for a native lock."""
+    if seconds is None:
+        seconds = math.inf if lock.blocking_timeout is None else lock.blocking_timeout
+    may_wait = lock.blocking if blocking is None else blocking
+    before = _deadline.set(Deadline(seconds if may_wait else 0))
+    try:
+        yield
+    finally:
+        _deadline.reset(before)

@@ -1,4 +1,4 @@
-"""``cache.lock()`` for Django's caches, as django-redis has it."""
+"""``cache.lock()`` with a fencing token, for the Redis caches of Django and of django-redis."""
 
 from __future__ import annotations
 
@@ -7,23 +7,46 @@ from typing import Any
 from django.core.cache.backends import redis
 
 from fencedlock.compat import redis_py
+from fencedlock.errors import ConfigurationError
+
+_OPTIONS = ("timeout", "sleep", "blocking", "blocking_timeout", "thread_local")
 
 
 class LockMixin:
-    """Gives ``lock()`` to the Redis cache of Django or of django-redis. Name it first as a base."""
+    """Makes ``lock()`` of a Redis cache return a drop-in lock. List it as the first base class."""
 
     lock_class: type[redis_py.Lock] = redis_py.Lock
+    """The class of the locks, for example ``BridgeLock`` or a subclass that sets ``renews``."""
 
-    def lock(
-        self, key: str, version: int | None = None, timeout: float | None = None, **options: Any
-    ) -> redis_py.Lock:
-        """Return a :class:`fencedlock.compat.redis_py.Lock` on the server of the cache."""
+    def lock(self, *args: Any, **kwargs: Any) -> redis_py.Lock:
+        """Return a lock with the key and the server that django-redis would use.
+
+        The arguments are those of django-redis: ``key``, ``version``, and then those of redis-py's
+        lock, such as ``timeout`` and ``blocking_timeout`` in seconds.
+        """
         cache: Any = self
-        servers = getattr(cache, "client", None) or cache._cache
-        server = options.pop("client", None) or servers.get_client(write=True)
-        return self.lock_class(
-            server, str(cache.make_key(key, version=version)), timeout, **options
-        )
+        make_original = getattr(super(), "lock", None) or self._make_original
+        original = make_original(*args, **kwargs)
+        if not hasattr(original, "thread_local"):
+            raise ConfigurationError(
+                "LockMixin is for caches whose lock() returns redis-py's lock. For that of "
+                "python-redis-lock, override lock() to return a fencedlock.compat.redis_lock.Lock"
+            )
+        options = {name: getattr(original, name) for name in _OPTIONS}
+        lock = self.lock_class(original.redis, original.name, **options)
+        lock.raise_on_release_error = getattr(original, "raise_on_release_error", True)
+        if cache.key_prefix and lock.token_key == redis_py.Lock.token_key:
+            lock.token_key = f"{cache.key_prefix}:{lock.token_key}"  # an ACL may allow no other
+        return lock
+
+    def _make_original(
+        self, key: str, version: int | None = None, *args: Any, client: Any = None, **options: Any
+    ) -> Any:
+        """Return redis-py's lock for Django's own cache, which has no ``lock()``."""
+        cache: Any = self
+        name = cache.make_key(key, version=version)
+        server = client or cache._cache.get_client(name, write=True)
+        return server.lock(name, *args, **options)
 
 
 class RedisCache(LockMixin, redis.RedisCache):

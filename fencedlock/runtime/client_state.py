@@ -368,8 +368,6 @@ class Resource:
         ]
         if held and own[0]:
             self.state.heartbeat.collect(held)
-            if held[0].successor:
-                return  # it was meant to outlast its handle
             warnings.warn(
                 f"the last handle of held lock {self.name!r} was collected; it is released",
                 ResourceWarning,

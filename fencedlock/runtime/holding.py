@@ -282,8 +282,7 @@ def release_collected(state: ClientState, hold: Hold) -> None:
     """Release a hold whose last handle was collected. The heartbeat calls this."""
     if hold.wants_beats():
         text = "the last handle of held lock %r was collected; it is released"
-        if not hold.successor:
-            logger.warning(text, hold.bound.name)
+        logger.warning(text, hold.bound.name)
         forget(state, hold)
         release_later(state, hold)
 

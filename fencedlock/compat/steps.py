@@ -1,0 +1,47 @@
+"""Lets one coroutine function serve the blocking locks and those for asyncio.
+
+It passes the result of each call to a client through :func:`result_of`. With a blocking client,
+nothing is ever awaited, so :func:`finish` can run the coroutine without an event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Coroutine
+from inspect import isawaitable
+from typing import Any, TypeVar, cast
+
+_T = TypeVar("_T")
+
+_tasks: set[asyncio.Task[Any]] = set()
+"""An event loop has only weak references to its tasks."""
+
+
+async def result_of(call: Awaitable[_T] | _T) -> _T:
+    """Return the result of a call that was made to a blocking or an asynchronous object."""
+    return cast("_T", await call) if isawaitable(call) else call
+
+
+def finish(steps: Coroutine[Any, Any, _T]) -> _T:
+    """Run a coroutine that makes only blocking calls, and return its result."""
+    try:
+        steps.send(None)
+    except StopIteration as end:
+        return cast("_T", end.value)
+    steps.close()
+    raise TypeError("this lock needs a blocking Redis client: with redis.asyncio, use AsyncLock")
+
+
+def start_task(steps: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    """Return a task that runs even if nobody keeps it."""
+    task = asyncio.create_task(steps)
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    return task
+
+
+async def shielded(steps: Coroutine[Any, Any, _T]) -> _T:
+    """Run a coroutine to its end, even if the caller is cancelled meanwhile."""
+    task = start_task(steps)
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody may await it
+    return await asyncio.shield(task)

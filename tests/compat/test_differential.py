@@ -1,0 +1,66 @@
+"""Our locks give the results of the originals. ``FENCEDLOCK_EXAMPLES=10000`` tries more."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import pytest
+
+from fencedlock.compat import redis_lock, redis_py
+from tests.compat.conftest import label
+from tests.compat.differential import LIBRARIES, Bench
+from tests.conftest import Connect, NewRedis
+from tests.everyday import examples
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("cls", LIBRARIES, ids=label)
+def test_results_and_errors_agree(cls: type, own_server: NewRedis, connect: Connect) -> None:
+    server = own_server()
+    count = int(os.environ.get("FENCEDLOCK_EXAMPLES", examples(300)))
+    totals = Bench(cls, server, connect(server.url)).compare(range(count))
+    print(label(cls), totals)
+    assert totals.acquisitions > count / 2
+    assert totals.errors > count
+    assert totals.cut_short < count / 10
+
+
+class RestartsItsTimeout(redis_py.Lock):
+    def do_extend(self, additional_time: Any, replace_ttl: bool) -> Any:
+        is_empty = replace_ttl and not additional_time
+        return self.do_reacquire() if is_empty else super().do_extend(additional_time, replace_ttl)
+
+
+class ForgetsItsTokenFirst(redis_py.AsyncLock):
+    async def do_release(self, expected_token: Any) -> None:
+        self.local.token = None
+        await super().do_release(expected_token)
+
+
+class ExtendsOnlyTheKey(redis_py.BridgeLock):
+    do_extend = redis_py.Lock.do_extend
+
+
+class ReleasesOnlyTheKey(redis_lock.BridgeLock):
+    release = redis_lock.OriginalLock.release  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize(
+    ("cls", "words"),
+    [
+        (RestartsItsTimeout, "but the original"),
+        (ForgetsItsTokenFirst, "but the original"),
+        (ExtendsOnlyTheKey, "the native half has"),
+        (ReleasesOnlyTheKey, "the native half is left"),
+    ],
+)
+@pytest.mark.slow
+def test_a_planted_difference_is_found(
+    cls: type, words: str, own_server: NewRedis, connect: Connect
+) -> None:
+    server = own_server()
+    bench = Bench(cls, server, connect(server.url))
+    with pytest.raises(AssertionError, match=words):
+        bench.compare(range(1000))
+    print(cls.__name__, "was caught after", bench.totals.sequences, "sequences")

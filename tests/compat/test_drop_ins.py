@@ -1,0 +1,447 @@
+"""What programs do with the original locks besides calling their methods, and the tokens."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import signal
+import subprocess
+import sys
+import threading
+import time
+from typing import Any
+from unittest import mock
+
+import anyio
+import fakeredis
+import pytest
+import redis
+import valkey
+
+import fencedlock
+from fencedlock.compat import client_of, redis_lock, redis_py, steps
+from fencedlock.compat.keys import _ISSUE_TOKEN, TOKEN_KEY
+from tests.compat.conftest import BRIDGES, DROP_INS, NOT_OWNED, Locks, each_of, original_of
+from tests.conftest import NewProxy, NewRedis, eventually
+from tests.proxy import HOLD, HOLD_AND_CUT
+from tests.servers import RedisServer
+
+ALL = (*DROP_INS, *BRIDGES)
+ISSUE_TOKEN = redis.Redis().register_script(_ISSUE_TOKEN).sha.encode()
+
+
+@each_of(*ALL)
+def test_old_and_new_workers_exclude_each_other(cls: type, locks: Locks) -> None:
+    old, new = locks(original_of(cls)), locks(cls)
+    for holder, rival in ((old, new), (new, old)):
+        assert holder.acquire()
+        assert rival.locked()
+        assert not rival.acquire()
+        locks(type(rival.lock)).adopt(holder).release()
+        assert not holder.owned()
+
+
+@each_of(*ALL)
+def test_a_hold_ends_at_its_timeout_while_the_holder_lives(cls: type, locks: Locks) -> None:
+    first, second = locks(cls, 1), locks(cls, 600)
+    assert first.acquire()
+    stale = first.token
+    eventually(second.acquire)
+    assert first.token == stale < second.token
+    assert not first.owned()
+    with pytest.raises(NOT_OWNED):
+        first.release()
+    assert second.owned()
+    second.release()
+    for lock in (first, second):
+        with pytest.raises(NOT_OWNED, match="no fencing token"):
+            _ = lock.token
+
+
+@pytest.mark.parametrize("end", ["os._exit(0)", "os.kill(os.getpid(), 9)", "sys.exit()"])
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "redis_py.Lock(r, 'lock:' + name, 600)",
+        "redis_py.BridgeLock(r, 'lock:' + name, None)",
+        "redis_lock.Lock(r, name)",
+        "redis_lock.BridgeLock(r, name, 600)",
+    ],
+)
+def test_a_hold_outlasts_its_process(
+    lock: str, end: str, server: RedisServer, client: fencedlock.Client, name: str
+) -> None:
+    program = f"""if True:
+        import os, sys, redis
+        from fencedlock.compat import redis_lock, redis_py
+        r, name = redis.Redis.from_url({server.url!r}), {name!r}
+        for _ in range(3):
+            if not os.fork():
+                print({lock}.acquire(blocking=False), flush=True)
+                {end}
+            os.wait()
+    """
+    said = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert said.split() == ["True", "False", "False"]
+    if "Bridge" in lock:
+        assert not client.Lock(f"lock:{name}").acquire(timeout=0.3)
+
+
+@each_of(*ALL)
+def test_another_object_extends_and_releases(cls: type, locks: Locks, raw: Any) -> None:
+    holder = locks(cls)
+    assert holder.acquire()
+    worker = locks(cls).adopt(holder)
+    worker.set_expiry(6000)
+    assert raw.ttl(locks.key) > 5000
+    worker.release()
+    assert not holder.locked()
+
+
+@each_of(*ALL)
+def test_deleting_the_key_clears_a_stale_lock(cls: type, locks: Locks, raw: Any) -> None:
+    stale, following = locks(cls, None), locks(cls)
+    assert stale.acquire()
+    raw.delete(locks.key)
+    assert following.acquire()
+    with pytest.raises(NOT_OWNED):
+        stale.release()
+    assert following.owned()
+
+
+@each_of(*ALL)
+def test_unit_tests_on_fakeredis(cls: type, locks: Locks) -> None:
+    pytest.importorskip("lupa")
+    fake: Any = fakeredis.FakeAsyncRedis if "Async" in cls.__name__ else fakeredis.FakeRedis
+    shared = fakeredis.FakeServer()
+    first, second = (locks(cls, server=fake(server=shared)) for _ in range(2))
+    elsewhere = locks(cls, server=fake())
+    assert first.acquire()
+    assert elsewhere.acquire()
+    assert not second.acquire()
+    first.set_expiry(60)
+    token = first.token
+    if cls in BRIDGES:
+        native = client_of(fake(server=shared))
+        assert native.source.startswith("memory://")
+        assert 0 < native.inspect(locks.key).remaining < 61
+    first.release()
+    assert second.acquire()
+    assert second.token > token
+    elsewhere.release()
+
+
+@each_of(*DROP_INS)
+@pytest.mark.parametrize("token_key", [TOKEN_KEY, "lock:last-token"])
+def test_an_acl_with_a_prefix(
+    cls: type, token_key: str, locks: Locks, own_server: NewRedis
+) -> None:
+    server = own_server()
+    with server.client() as admin:
+        admin.execute_command("ACL SETUSER shop on >secret ~lock* +@all")
+        lock = locks(cls, server=server.url.replace("//", "//shop:secret@"))
+        lock.lock.token_key = token_key
+        tokens = []
+        for _ in range(3):
+            assert lock.acquire()
+            tokens.append(lock.token)
+            lock.release()
+        assert tokens == sorted(set(tokens))
+        refusals = sum(entry["count"] for entry in admin.acl_log())
+        assert (refusals, admin.exists(token_key)) == ((1, 0) if token_key == TOKEN_KEY else (0, 1))
+
+
+@each_of(*DROP_INS)
+def test_a_server_that_refuses_the_token_still_grants_the_lock(
+    cls: type, locks: Locks, own_server: NewRedis
+) -> None:
+    server = own_server()
+    with server.client() as admin:
+        admin.execute_command("ACL SETUSER default -time")
+    lock = locks(cls, server=server.url)
+    assert lock.acquire()
+    with pytest.raises(redis.ResponseError, match="request for its fencing token failed"):
+        _ = lock.token
+    lock.release()
+
+
+@each_of(*DROP_INS)
+def test_a_lost_request_for_the_token_fails_only_the_token(
+    cls: type, locks: Locks, server: RedisServer, proxy: NewProxy
+) -> None:
+    link = proxy(server)
+    link.rule = lambda request: HOLD_AND_CUT if ISSUE_TOKEN in request else None
+    lock = locks(cls, server=link.url)
+    assert lock.acquire()
+    with pytest.raises(redis.ConnectionError):
+        _ = lock.token
+    lock.release()
+
+
+@each_of(*ALL)
+def test_an_interrupted_acquisition_leaves_no_key(
+    cls: type, locks: Locks, server: RedisServer, proxy: NewProxy
+) -> None:
+    link = proxy(server)
+    link.rule = lambda request: HOLD if ISSUE_TOKEN in request else None
+    lock = locks(cls, server=link.url).lock
+
+    class TimeLimitError(Exception):
+        pass
+
+    def interrupt(*_: object) -> None:
+        raise TimeLimitError
+
+    async def cancel() -> None:
+        task = asyncio.create_task(lock.acquire())
+        await asyncio.to_thread(link.wait_for, lambda: bool(link.held))
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled()
+
+    def signal_when_held() -> None:
+        link.wait_for(lambda: bool(link.held))
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+    if "Async" in cls.__name__:
+        asyncio.run_coroutine_threadsafe(cancel(), locks.loop).result()
+    else:
+        before = signal.signal(signal.SIGUSR1, interrupt)
+        try:
+            with pytest.raises(TimeLimitError):
+                threading.Thread(target=signal_when_held).start()
+                lock.acquire()
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+    assert not locks(cls).locked()
+
+
+@each_of(*ALL)
+def test_tokens_rise_after_a_clock_step_and_an_empty_restart(
+    cls: type, locks: Locks, own_server: NewRedis
+) -> None:
+    server = own_server()
+
+    def token() -> int:
+        lock = locks(cls, server=server.url)
+        assert lock.acquire(60)
+        return int(lock.token)
+
+    before = token()
+    server.kill()
+    server.start()
+    with server.client() as admin:
+        admin.flushall()
+        assert token() > before
+        admin.delete(locks.key)
+        an_hour_ahead = before + 3600 * 10**6
+        admin.set(TOKEN_KEY, an_hour_ahead)
+        assert token() > an_hour_ahead
+
+
+@each_of(*DROP_INS)
+def test_released_names_leave_one_key(cls: type, locks: Locks, own_server: NewRedis) -> None:
+    server = own_server()
+    for number in range(5):
+        locks.key = f"lock:{number}"
+        lock = locks(cls, server=server.url)
+        assert lock.acquire()
+        lock.release()
+    with server.client(decode_responses=True) as admin:
+        eventually(lambda: admin.keys() == [TOKEN_KEY])  # python-redis-lock's signals expire
+        assert admin.ttl(TOKEN_KEY) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("topology", ["cluster", "sentinel"])
+def test_clusters_and_sentinel(topology: str, locks: Locks, own_server: Any, connect: Any) -> None:
+    server = own_server(topology)
+    native = connect(server.url)
+    sentinel = None
+    if topology == "sentinel":
+        hosts = server.url.split("/")[2].split(",")
+        sentinel = redis.Sentinel([(each.split(":")[0], int(each.split(":")[1])) for each in hosts])
+    raw = sentinel.master_for(server.url.split("/")[3]) if sentinel else server.client()
+    for locks.key in ("plain", "{user}:tagged", "odd}brace", "empty{}tag"):
+        tokens = []
+        for cls in (redis_py.Lock, redis_py.BridgeLock, redis_py.Lock):
+            lock = locks(cls, server=raw)
+            assert lock.acquire()
+            lock.set_expiry(6000)
+            assert (native.inspect(locks.key).remaining > 5000) == (cls in BRIDGES)
+            tokens.append(lock.token)
+            lock.release()
+            assert not native.inspect(locks.key).locked
+        assert tokens == sorted(set(tokens))
+    assert len(list(raw.scan_iter(f"{TOKEN_KEY}*"))) == (1 if sentinel else 4)
+    for each in sentinel.sentinels if sentinel else ():
+        each.close()
+
+
+@pytest.mark.parametrize("key", [3312345, b"\xff", "", "x#slot1"])
+def test_a_name_is_whatever_redis_py_takes(raw: Any, key: object) -> None:
+    lock = redis_py.Lock(raw, key)
+    with lock:
+        assert lock.fencing_token
+        assert not redis_py.Lock(raw, key).acquire(blocking=False)
+
+
+def test_a_client_of_valkey_py(server: RedisServer, name: str) -> None:
+    raw = valkey.Valkey(port=server.port)
+    lock = redis_py.Lock(raw, name)
+    with raw, lock:
+        assert lock.fencing_token.lock == name
+
+
+@each_of(redis_py.Lock, redis_lock.Lock)
+def test_unit_tests_with_a_mock_for_redis(cls: type, locks: Locks) -> None:
+    locks(cls)  # the originals keep the scripts of their first client for ever
+    assert locks(cls, server=mock.MagicMock()).acquire()
+
+
+@each_of(*ALL)
+def test_a_subclass_may_use_any_private_name(cls: type, locks: Locks) -> None:
+    lock, original = locks(cls).lock, locks(original_of(cls)).lock
+    added = {name for name in set(dir(lock)) - set(dir(original)) if not name.startswith("__")}
+    assert added <= {"_fencedlock", "client", "fencing_token", "renews", "token_key"}
+
+
+def test_a_task_whose_lock_has_expired_keeps_its_stale_token(
+    server: RedisServer, name: str
+) -> None:
+    async def main() -> None:
+        async with redis.asyncio.Redis(port=server.port) as raw:
+            shared = redis_py.AsyncLock(raw, name)
+
+            async def acquire() -> fencedlock.FencingToken:
+                assert await shared.acquire()
+                return shared.fencing_token
+
+            stale = await acquire()
+            await raw.delete(name)
+            assert await asyncio.create_task(acquire()) > shared.fencing_token == stale
+
+    asyncio.run(main())
+
+
+def test_a_forked_child_releases(server: RedisServer, name: str) -> None:
+    program = f"""if True:
+        import os, redis, fencedlock.compat.redis_py as ours
+        from fencedlock.compat import client_of
+        lock = ours.BridgeLock(redis.Redis.from_url({server.url!r}), {name!r}, 60)
+        lock.renews = True
+        lock.acquire()
+        os.wait() if os.fork() else lock.release()
+        os._exit(lock.locked() or client_of(lock.redis).inspect({name!r}).locked)
+    """
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_the_original_works_after_our_class_was_used_first(server: RedisServer, name: str) -> None:
+    program = f"""if True:
+        import redis, redis_lock, fencedlock.compat.redis_lock as ours
+        for cls in (ours.Lock, redis_lock.Lock):
+            with cls(redis.Redis.from_url({server.url!r}), {name!r}):
+                pass
+    """
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@each_of(*DROP_INS)
+def test_only_a_bridge_takes_a_native_client(
+    cls: type, locks: Locks, client: fencedlock.Client
+) -> None:
+    with pytest.raises(fencedlock.ConfigurationError, match="subclass of BridgeLock"):
+        locks(type("Mine", (cls,), {"client": client}))
+
+
+# --- renewal
+
+
+def renewed(cls: type) -> type:
+    return type("Renewed", (cls,), {"renews": True})
+
+
+RENEWABLE = each_of(*[cls for cls in ALL if not issubclass(cls, redis_lock.Lock)])
+
+
+def wait_for_renewal(raw: Any, key: str) -> None:
+    """Wait until the key expires later than it does now."""
+
+    def expires_at() -> float:
+        (seconds, micros), left_ms = raw.pipeline().time().pttl(key).execute()
+        assert left_ms > 0
+        return float(seconds + micros / 1e6 + left_ms / 1000)
+
+    before = expires_at()
+    eventually(lambda: expires_at() > before + 0.1)
+
+
+@RENEWABLE
+def test_renewal_on_request(
+    cls: type,
+    locks: Locks,
+    raw: Any,
+    client: fencedlock.Client,
+    server: RedisServer,
+    proxy: NewProxy,
+) -> None:
+    link = proxy(server)
+    lock = locks(renewed(cls), 6, link.url)
+    assert lock.acquire()
+    acquired_at = time.monotonic()
+    link.cut()
+    wait_for_renewal(raw, locks.key)
+    if cls in BRIDGES:
+        eventually(
+            lambda: time.monotonic() + client.inspect(locks.key).remaining > acquired_at + 6.5
+        )
+    lock.set_expiry(600)
+    sent = len(link.requests)
+    eventually(lambda: len(link.requests) > sent + 1)
+    assert raw.ttl(locks.key) > 500  # a renewal shortens nothing
+    lock.release()
+    assert "fencedlock-renewal" not in [thread.name for thread in threading.enumerate()]
+
+
+@RENEWABLE
+def test_renewal_ends_with_the_lock_object(cls: type, locks: Locks, raw: Any) -> None:
+    assert locks(renewed(cls), 1).acquire()
+    gc.collect()
+    eventually(lambda: not raw.exists(locks.key))
+
+
+def test_renewal_ends_with_the_acquiring_thread(raw: Any, name: str) -> None:
+    lock = renewed(redis_py.Lock)(raw, name, 1)
+    thread = threading.Thread(target=lock.acquire)
+    thread.start()
+    thread.join()
+    eventually(lambda: not lock.locked())
+
+
+@RENEWABLE
+def test_renewal_reports_a_loss(
+    cls: type, locks: Locks, raw: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    lock = locks(renewed(cls), 2)
+    assert lock.acquire()
+    raw.set(locks.key, "somebody else")
+    eventually(lambda: f"lock {locks.key!r} was lost" in caplog.text)
+    assert raw.ttl(locks.key) == -1
+
+
+@each_of(redis_py.AsyncLock, redis_py.AsyncBridgeLock)
+def test_a_cancelled_scope_releases(cls: type, server: RedisServer, name: str) -> None:
+    """anyio, and so FastAPI, cancels every await in a cancelled scope."""
+
+    async def main() -> None:
+        async with redis.asyncio.Redis(port=server.port) as raw:
+            lock = renewed(cls)(raw, name, 600)
+            with anyio.CancelScope() as scope:
+                async with lock:
+                    scope.cancel()
+            async with asyncio.timeout(60):
+                await asyncio.gather(*steps._tasks, return_exceptions=True)
+            assert not await lock.locked()
+
+    asyncio.run(main())
