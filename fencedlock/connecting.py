@@ -114,7 +114,8 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
       lock after its last use; 7 days by default, at least 60, and not less than ``ttl``. When a
       name is forgotten, its tokens still rise, because they follow the server's clock, but its
       floor from ``raise_floor`` is forgotten too. All clients of a lock should have the same
-      setting. etcd does not need it, and with etcd it raises ConfigurationError.
+      setting. Outside a cluster, a name with fewer than 100 holds is forgotten an hour after a
+      plain release, and its tokens still rise. With etcd the setting raises ConfigurationError.
     - ``min_replicas``: a grant or a renewal counts only when so many replicas of the Redis server
       have confirmed it, so that a failover to one of them forgets no lock. Otherwise the call
       raises BackendUnavailableError. 0 by default. All clients of a lock should have the same

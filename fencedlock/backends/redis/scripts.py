@@ -107,6 +107,9 @@ TOKEN_MEMORY_SECONDS: Final = 7 * 86400.0
 client has another setting.
 """
 
+IDLE_SECONDS: Final = 3600.0
+"""The same for a name that was used only a few times, and was released: see lua/forgetting.lua."""
+
 
 class Scripts:
     """The scripts of clients with the same ``token_memory_seconds``.
@@ -120,6 +123,7 @@ class Scripts:
         constants = {
             "batch": BATCH_TOKENS,
             "long_hold_us": int(LONG_HOLD_SECONDS * 1e6),
+            "idle_ms": whole_ms(IDLE_SECONDS),
             "period_us": period_us,
             "memory_ms": math.ceil(8 * period_us / 1000),
         }
@@ -133,6 +137,7 @@ class Scripts:
         self.force_release: Script = Script("force_release", 2, constants, keys)
         self.expire: Script = Script("expire", 3, constants, keys)
         self.inspect: Script = Script("inspect", 0, constants, keys)
+        self.inspect_holder: Script = Script("inspect", 1, constants, keys)
         self.raise_floor: Script = Script("raise_floor", 1, constants, keys)
         self.list: Script = Script("list", 3, constants, keys=0)
         self._constants, self._keys = constants, keys

@@ -582,11 +582,12 @@ def check_pool(raw: Any, name: str, kind: str, old: str = "", new: str = "") -> 
     def call(script: Any, *arguments: object) -> Any:
         clock = "{ table.remove(ARGV, 1), table.remove(ARGV, 1) }"
         text, outcomes = script.text.replace("call('TIME')", clock), []
+        text = without(text, ("YOUNG_USES = 100", "YOUNG_USES = 3"))
         given = [*divmod(now_us, 10**6), *arguments]
-        general = text.replace("if writer == '' and at_us", "if false and at_us")
+        general = text.replace("if writer == '' and #slots", "if false and #slots")
         assert general != text
         for side, each in enumerate((text.replace(old, new, 1), general)):
-            keys = keys_of(lock_key("fencedlock", f"{name}/{side}"))
+            keys = keys_of(lock_key(f"{side}{name}", "x"))  # the high-water mark follows our clock
             outcomes.append((raw.eval(each, 4, *keys, *given), raw.hgetall(keys[0])))
             if step % 20 == 0:
                 raw.delete(*keys[1:])  # as their time to live would

@@ -85,6 +85,9 @@ if mode == 'b' and not ticket then
 end
 
 local fair, channels = string.sub(options, 2, 2) == '1', string.sub(options, 4)
+if was.issued == 0 then
+  was.high_water = read_high_water(channels)
+end
 local is_held = was.left_ms > 0
 if (ticket or mode == 'q' or mode == 'a') and (is_held or fair and others) then
   if mode == 'a' and not ticket then

@@ -5,6 +5,8 @@
 -- Except for inspect.lua and list.lua, every script answers with one line, of words or of a number,
 -- because a client parses a single line fastest.
 
+--@include forgetting
+
 local function answer(...)
   return { ok = table.concat({ ... }, ' ') }
 end
@@ -28,10 +30,12 @@ end
 -- hold_abandoned  '1' if the hold before the present one ended without a release, else '0'
 -- abandoned       the same for the next hold
 -- more            see keys.lua
+-- uses            the number of grants of a young name (see forgetting.lua), else nil
 -- kind            nil, unless the name is that of a pool (see pool.lua)
 local function read_lock()
-  local owner, token, holder, beat, abandoned, ahead, more, kind =
-    unpack(call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'abandoned', 'ahead', 'more', 'kind'))
+  local owner, token, holder, beat, abandoned, ahead, more, kind, uses, last =
+    unpack(call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'abandoned', 'ahead', 'more', 'kind', 'uses', 'last'))
+  token = last_token(token, last)
   local left_ms, whole_ms = 0, 0
   if owner then
     left_ms, whole_ms = left_of_lease(token, holder, beat)
@@ -57,6 +61,7 @@ local function read_lock()
     abandoned = owner and (owner == 'kept' and '0' or '1') or abandoned,
     more = more or nil,
     kind = kind or nil,
+    uses = tonumber(uses),
   }
 end
 
@@ -85,9 +90,10 @@ end
 -- Tokens follow the server's clock, so that they rise even if the lock's hash was lost. The floor is
 -- the highest token that the claiming client has seen, in case the clock was set back. The tokens
 -- of a lock whose floor was raised follow the clock, too, but are ahead of it by a constant.
+-- was.high_water is set for a name that the server does not know, which it may have forgotten.
 -- The owner is written first. So if memory or a permission is missing, nothing has changed.
 local function grant(was, claim, holder, since_us, span_ms, floor)
-  local above = math.max(was.issued + BATCH - 1, floor + BATCH - 1, now_us + was.ahead_us - 1)
+  local above = math.max(math.max(was.issued, floor, was.high_water or 0) + BATCH - 1, now_us + was.ahead_us - 1)
   -- The number is formatted, because Lua would print one of this size as 1.79e+15.
   local token = above < now_us and now or string.format('%.0f', above + 1)
   call('HSET', lock, 'owner', claim, 'token', token, 'holder', holder)
@@ -95,9 +101,10 @@ local function grant(was, claim, holder, since_us, span_ms, floor)
     set_lease(token, since_us, span_ms)
   end
   forget_hold(was)
-  -- The hash is new, or this is the first grant of a period.
-  if was.issued == 0 or math.floor(was.issued / PERIOD_US) ~= math.floor(now_us / PERIOD_US) then
-    call('PEXPIRE', lock, MEMORY_MS)
+  if was.uses or was.high_water then
+    was.uses = count_use(was.uses or 0)
+  elseif was.issued == 0 or math.floor(was.issued / PERIOD_US) ~= math.floor(now_us / PERIOD_US) then
+    call('PEXPIRE', lock, MEMORY_MS) -- the hash is new, or this is the first grant of a period
   end
   return token
 end
@@ -106,7 +113,7 @@ end
 -- the queue, or that has used grant or free, calls this at its end.
 local function settle(was)
   local more
-  if not queue or not was.changed and was.more == 'a' or call('EXISTS', waiters, withdrawn) > 0
+  if not queue or was.uses or not was.changed and was.more == 'a' or call('EXISTS', waiters, withdrawn) > 0
     or was.changed and (was.abandoned == '1' or was.ahead_us > 0) then
     more = 'a'
   elseif call('EXISTS', queue) == 1 then

@@ -14,51 +14,57 @@
 -- first: the result of ZPOPMIN, if the script has called it already.
 -- caller, caller_lease_ms: the claim that asks for the lock by this script, and its lease, or nil.
 local function hand_off(was, channels, first, caller, caller_lease_ms)
-  local winner, winner_span_ms, token, silent, passed_over
+  local winner, winner_span_ms, token
+  local passed_over, next_place = 0, queue_reader()
   for _ = 1, MAX_PLACES do
-    local place, ticket = unpack(first or call('ZPOPMIN', queue))
-    first = nil
+    -- Usually the first waiter wins, so entries are popped until one has to stay.
+    local is_popped = passed_over == 0
+    local place, ticket, beat
+    if is_popped then
+      place, ticket = unpack(first or call('ZPOPMIN', queue))
+      first = nil
+    else
+      place, ticket, beat = next_place(passed_over)
+    end
     if not place then
       break
     end
-    local claim, left_us, since_us, span_ms, floor, holder = waiter(place, ticket)
-    local client = claim and string.match(claim, '^[^/]*')
-    if claim and claim == caller then
+    local claim, left_us, since_us, span_ms, floor, holder, missed_us = waiter(place, ticket, beat)
+    local is_alive = claim and left_us > 0
+    local is_winner = claim and claim == caller or is_alive and listens(channels, claim)
+    if is_alive and not is_winner then
+      if is_popped then
+        call('ZADD', queue, ticket, place)
+        call('PEXPIRE', queue, QUEUE_TTL_MS)
+      end
+      passed_over = passed_over + 1
+      if awaits(channels, place, ticket, left_us, missed_us, caller) then
+        break
+      end
+    elseif not is_popped then
+      call('ZREM', queue, place)
+    end
+    if is_winner and claim == caller then
       winner, winner_span_ms = claim, span_ms
       token = grant(was, claim, holder, now, caller_lease_ms, floor)
       break
-    elseif claim and left_us > 0 and not (silent and silent[client]) then
-      if listens(channels, claim) then
-        -- The grant comes before the message, because a notification must never tell of a grant that a
-        -- missing permission prevented.
-        winner, winner_span_ms = claim, span_ms
-        token = grant(was, claim, holder, since_us, span_ms, floor)
-        publish(channels, client, claim .. ' ' .. token .. ' ' .. was.abandoned)
-        break
-      end
-      silent = silent or {}
-      silent[client] = true
-    end
-    if claim and left_us > 0 then
-      passed_over = passed_over or {}
-      passed_over[#passed_over + 1] = ticket
-      passed_over[#passed_over + 1] = place
-      if awaits(channels, place, ticket, caller) then
-        break
-      end
-    elseif claim then
+    elseif is_winner then
+      -- The grant comes before the message, because a notification must never tell of a grant that a
+      -- missing permission prevented.
+      winner, winner_span_ms = claim, span_ms
+      token = grant(was, claim, holder, since_us, span_ms, floor)
+      publish(channels, string.match(claim, '^[^/]*'), claim .. ' ' .. token .. ' ' .. was.abandoned)
+      break
+    elseif claim and not is_alive then
       call('HDEL', waiters, claim)
     end
-  end
-  if passed_over then -- these waiters go back with their tickets
-    for at = 1, #passed_over, 1000 do
-      call('ZADD', queue, unpack(passed_over, at, math.min(at + 999, #passed_over)))
-    end
-    call('PEXPIRE', queue, QUEUE_TTL_MS)
   end
   if not winner then
     call('HDEL', lock, 'owner')
     forget_hold(was)
+    if was.uses and was.abandoned == '0' and was.ahead_us == 0 then
+      forget_soon(was.token, channels)
+    end
     return nil
   end
   call('HDEL', waiters, winner)
@@ -66,9 +72,9 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
     -- The next waiter only knows when the lease of the holder before would have ended. If the new
     -- holder's lease is shorter than that waiter's time between beats, the waiter must look again.
     -- Otherwise it would learn too late that the new holder has died.
-    local next_place = call('ZRANGE', queue, '0', '0', 'WITHSCORES')
-    if next_place[1] then
-      local claim, _, _, span_ms = waiter(next_place[1], next_place[2])
+    local following = call('ZRANGE', queue, '0', '0', 'WITHSCORES')
+    if following[1] then
+      local claim, _, _, span_ms = waiter(following[1], following[2])
       if claim and span_ms > winner_span_ms then
         ask_to_look(channels, claim)
       end

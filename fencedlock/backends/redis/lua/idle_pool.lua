@@ -12,12 +12,14 @@ local function forget_idle_pool()
         return false
       end
       expired[#expired + 1] = { field = fields[at], is_writer = permits == '-1' }
+    elseif string.sub(fields[at], 1, 6) == 'slots ' then
+      expired[#expired + 1] = { field = fields[at] }
     end
   end
   if living_waiters()[1] then
     return false
   end
-  call('HDEL', lock, 'kind', 'pool', 'readers', 'lost')
+  call('HDEL', lock, 'kind', 'pool', 'readers', 'lost', 'full')
   for _, hold in ipairs(expired) do
     call('HDEL', lock, hold.field)
     if hold.is_writer then

@@ -14,7 +14,7 @@
 --                        waiters, none of which has sent a beat. 'a': anything of what follows.
 --              and if they matter: count (if not 1) and operation; abandoned (1: the hold before
 --              ended without a release); ahead (how many µs tokens are ahead of the clock, see
---              raise_floor.lua)
+--              raise_floor.lua); uses and last (of a young name, see forgetting.lua)
 -- 2 queue      sorted set: 'claim span_ms floor holder' of waiting claims by ticket, which is the
 --              time of their arrival, and rises in any case
 -- 3 waiters    hash: claim -> 'since_us floor' of its last beat. Before the first beat, a waiter

@@ -9,7 +9,7 @@
 -- - the count of renew is the number of permits that the hold keeps;
 -- - 'refused kind' answers a claim on a name that is in use as another kind.
 --
--- Fields of the lock's hash besides token, ahead and abandoned (which is about the last writer):
+-- Fields of the lock's hash besides token, ahead, uses, last and abandoned (which is about the last writer):
 --   kind            of the latest claims. It counts only while somebody holds or waits.
 --   'held <claim>'  'grant share permits until_us operation host/pid/thread'
 --   readers         the token that the present readers share
@@ -21,9 +21,11 @@
 --     last_limit    the limit of the latest grant
 --     widest        a limit that no waiter's exceeds
 --     writer        the writer's claim, or ''
---     slots         a character for each slot: 0 is free and 1 is held. If the previous holder of
+--     slots         a character for each of the first PAGE slots: 0 is free and 1 is held. If the previous holder of
 --                   the slot did not release it, a is free and A is held.
---     clients       the clients that have had a grant since all holds were last read, with commas
+--     clients       the last clients that have had a grant since all holds were read, with commas
+--   'slots <n>'     the same as slots for each further page, so that a call rewrites only one
+--   full            a character for each further page: 1 if it has no free slot, else 0
 -- The hash of waiters also has 'limit <claim>' if a waiter's limit has changed since it arrived.
 --@include keys
 --@include now
@@ -31,6 +33,7 @@ local OPERATION, claim, format = '@operation@', ARGV[1], string.format
 local HOLD = '^(%d+) (%S+) (%S+) (%d+) (%d+) (.*)$'
 local DEMAND = '^(%d+)ms (%-?%d+),(%d+),([^, ]*)%S* (.*)$'
 local SUMMARY = '^([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]*) ([^ ]*) (.*)'
+local PAGE, MAX_CLIENT_BYTES = 128, 1024
 local IDLE = '0 0 0 0 0 0   ,'
 local is_acquire = OPERATION == 'acquire'
 if is_acquire and now_us > tonumber(ARGV[3]) or OPERATION == 'renew' and now_us > tonumber(ARGV[4]) then
@@ -38,8 +41,8 @@ if is_acquire and now_us > tonumber(ARGV[3]) or OPERATION == 'renew' and now_us 
 end
 local lease_ms, wanted, limit, sponsor, who = string.match(is_acquire and ARGV[4] or '', DEMAND)
 local wanted_kind = (wanted == '0' or wanted == '-1') and 'rwlock' or 'semaphore'
-local kind, issued, ahead_us, abandoned, readers, pool, own =
-  unpack(call('HMGET', lock, 'kind', 'token', 'ahead', 'abandoned', 'readers', 'pool', 'held ' .. (claim or '')))
+local kind, issued, ahead_us, abandoned, readers, pool, uses, last, own =
+  unpack(call('HMGET', lock, 'kind', 'token', 'ahead', 'abandoned', 'readers', 'pool', 'uses', 'last', 'held ' .. (claim or '')))
 local is_other_kind = is_acquire and kind ~= wanted_kind
 local at_us, soonest_us, count, used, last_limit, widest, writer, slots, clients =
   string.match(not is_other_kind and pool or IDLE, SUMMARY)
@@ -49,29 +52,31 @@ local function summary()
   return now .. format(' %d %d %d %d %d ', soonest_us, count, used, last_limit, widest) .. writer .. ' ' .. slots .. ' ' .. clients
 end
 
-local function set_slot(slot, state)
-  slots = string.sub(slots, 1, slot) .. state .. string.sub(slots, slot + 2)
+-- Returns the text with another character at this offset, which may be its end.
+local function with(text, offset, character)
+  return string.sub(text, 1, offset) .. character .. string.sub(text, offset + 2)
 end
 
 local function note_client(owner)
   local client = string.match(owner, '^[^/-]*') .. ','
   if not string.find(clients, ',' .. client, 1, true) then
-    clients = clients .. client
+    clients = (#clients < MAX_CLIENT_BYTES and clients or string.match(clients, '^,[^,]*(.*)')) .. client
   end
 end
 
 -- The ordinary grant and release of one permit or a reader, spelt out as in acquire.lua: nobody waits
--- or writes, no lease has ended, and the last call was in this period.
-if writer == '' and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and (count == 0 or now_us < tonumber(soonest_us)) then
+-- or writes, the name is not young, no lease has ended, and the last call was in this period.
+if writer == '' and #slots <= PAGE and not uses and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and (count == 0 or now_us < tonumber(soonest_us)) then
   if is_acquire and not (own or ahead_us) and string.sub(ARGV[5], 1, 1) ~= 'b'
-    and (wanted == '0' or wanted == '1' and used + 1 <= tonumber(limit) and not string.find(slots, 'a', 1, true))
+    and (wanted == '0' or wanted == '1' and used + 1 <= tonumber(limit) and not string.find(slots, 'a', 1, true)
+      and (#slots < PAGE or string.find(slots, '0', 1, true)))
     and math.max(issued, ARGV[2]) + BATCH <= now_us and call('EXISTS', queue, withdrawn) == 0 then
     local until_us = now_us + lease_ms * 1000
     local limit_in_use = count > 0 and last_limit or '0'
     local share = '0,' .. limit
     if wanted == '1' then
       local slot = (string.find(slots, '0', 1, true) or #slots + 1) - 1
-      set_slot(slot, '1')
+      slots = with(slots, slot, '1')
       share, used = share .. format(',%d', slot), used + 1
     elseif count > 0 and readers then
       share = readers .. ',0'
@@ -85,9 +90,9 @@ if writer == '' and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and
     return { ok = 'granted ' .. now .. ' ' .. now .. ' ' .. lease_ms .. ' ' .. abandoned .. ' ' .. share .. ' ' .. limit_in_use }
   elseif OPERATION == 'release' and own and ARGV[3] == '0' then
     local token, slot = string.match(own, '^([^ ]+) %d+,%d+,?(%d*) ')
-    if token == ARGV[2] and call('EXISTS', queue) == 0 then
+    if token == ARGV[2] and (tonumber(slot) or 0) < PAGE and call('EXISTS', queue) == 0 then
       if slot ~= '' then
-        set_slot(slot, '0')
+        slots = with(slots, slot, '0')
         used = used - 1
       end
       count, widest = count - 1, 0
@@ -100,6 +105,11 @@ if writer == '' and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and
 end
 
 --@include queue
+--@include forgetting
+local is_fading = last and not issued
+issued = last_token(issued, last)
+local mark = is_acquire and (issued or '0') == '0' and read_high_water(string.sub(ARGV[5], 4))
+uses = tonumber(uses) or mark and 0
 if is_other_kind then
 --@include lease
 --@include idle_pool
@@ -127,13 +137,58 @@ local RELEASED = { ['1'] = '0', A = '0' }
 local ABANDONED = { ['1'] = 'a', A = 'a' }
 local UNUSED = { ['1'] = '0', A = 'a' }
 
+local pages, changed_pages, full = {}, {}, nil
+
+local function page_of(number)
+  if number > 0 and not pages[number] then
+    pages[number] = call('HGET', lock, 'slots ' .. number) or ''
+  end
+  return number == 0 and slots or pages[number]
+end
+
+local function full_pages()
+  full = full or call('HGET', lock, 'full') or ''
+  return full
+end
+
+local function slot_state(slot)
+  return string.sub(page_of(math.floor(slot / PAGE)), slot % PAGE + 1, slot % PAGE + 1)
+end
+
+local function set_slot(slot, state)
+  local number = math.floor(slot / PAGE)
+  local page = with(page_of(number), slot % PAGE, state)
+  if number == 0 then
+    slots = page
+  else
+    pages[number], changed_pages[number] = page, true
+    full = with(full_pages(), number - 1, (#page < PAGE or string.find(page, '[0a]')) and '0' or '1')
+  end
+end
+
+if #slots > PAGE then -- an earlier version has kept all slots in the summary
+  local all = slots
+  slots = string.sub(all, 1, PAGE)
+  for slot = PAGE, #all - 1 do
+    set_slot(slot, string.sub(all, slot + 1, slot + 1))
+  end
+end
+
+local function lowest_free_slot()
+  local number = 0
+  if #slots == PAGE and not string.find(slots, '[0a]') then
+    number = string.find(full_pages(), '0', 1, true) or #full + 1
+  end
+  return number * PAGE + (string.find(page_of(number), '[0a]') or #page_of(number) + 1) - 1
+end
+
 -- Frees all but the first slots of a share, and returns what is left of the share.
 local function keep_slots(share, kept, ending)
   local head, taken = string.match(share, '^(%d+,%d+)(.*)')
   return head .. string.gsub(taken, ',(%d+)', function(slot)
     kept = kept - 1
     if kept < 0 then
-      set_slot(slot, ending[string.sub(slots, slot + 1, slot + 1)])
+      set_slot(slot, ending[slot_state(slot)])
       used = used - 1
       return ''
     end
@@ -143,7 +198,7 @@ end
 -- Returns '1' if the last writer, or the previous holder of one of these slots, did not release.
 local function abandoned_of(share)
   for slot in string.gmatch(string.match(share, '^%d+,%d+(.*)'), '%d+') do
-    if string.sub(slots, slot + 1, slot + 1) == 'A' then
+    if slot_state(slot) == 'A' then
       return '1'
     end
   end
@@ -162,7 +217,13 @@ local function remove(owner, hold, ending)
 end
 
 local function save(reply)
+  if is_fading and count == 0 then
+    return { ok = reply } -- nothing has changed, and the hash is to expire
+  end
   call('HSET', lock, 'token', issued, 'abandoned', abandoned, 'pool', summary())
+  for number in pairs(changed_pages) do
+    call('HSET', lock, 'slots ' .. number, pages[number], 'full', full)
+  end
   if at_us < now_us - now_us % PERIOD_US and call('PTTL', lock) < tonumber(MEMORY_MS) then
     call('PEXPIRE', lock, MEMORY_MS)
   end
@@ -173,10 +234,16 @@ local function fits(permits, limit)
   return permits < 0 and count == 0 or permits >= 0 and writer == '' and used + permits <= limit
 end
 
+-- Returns true if neither a waiter nor the caller can get anything.
+local function is_full()
+  return writer ~= '' or used > 0 and used >= math.max(widest, limit or 0)
+end
+
 -- Makes the claim a holder, and returns the number of the grant (see grant.lua) and its share.
 local function grant(owner, who, permits, limit, until_us, floor)
-  local above = math.max(issued + BATCH - 1, floor + BATCH - 1, now_us + ahead_us - 1)
+  local above = math.max(math.max(issued, floor, mark or 0) + BATCH - 1, now_us + ahead_us - 1)
   issued = above < now_us and now or format('%d', above + 1)
+  uses = uses and count_use(uses)
   local share = format('0,%d', limit)
   if permits < 0 then
     writer = owner
@@ -187,9 +254,9 @@ local function grant(owner, who, permits, limit, until_us, floor)
     call('HSET', lock, 'readers', readers)
   end
   for _ = 1, permits do
-    local free = string.find(slots, '[0a]') or #slots + 1
-    set_slot(free - 1, string.sub(slots, free, free) == 'a' and 'A' or '1')
-    share, used = share .. format(',%d', free - 1), used + 1
+    local slot = lowest_free_slot()
+    set_slot(slot, slot_state(slot) == 'a' and 'A' or '1')
+    share, used = share .. format(',%d', slot), used + 1
   end
   call('HSET', lock, 'held ' .. owner, issued .. ' ' .. share .. format(' %d %d 0 ', permits, until_us) .. who)
   soonest_us = count == 0 and until_us or math.min(soonest_us, until_us)
@@ -222,27 +289,28 @@ end
 local function serve(channels)
   local passed_over, widest_passed = 0, 0
   local blocked_limit = -1 -- claims with a limit up to this one stay behind an earlier waiter
-  local shortest_ms = MAX_SPAN_MS
+  local shortest_ms, next_place = MAX_SPAN_MS, queue_reader()
   for _ = 1, MAX_PLACES do
-    local place, ticket = unpack(call('ZRANGE', queue, passed_over, passed_over, 'WITHSCORES'))
+    local place, ticket, beat = next_place(passed_over)
     if not place then
       widest = queue and widest_passed or widest
       return (limit or 0) <= blocked_limit
     end
-    local owner, left_us, _, span_ms, floor, holder = waiter(place, ticket)
+    local owner, left_us, _, span_ms, floor, holder, missed_us = waiter(place, ticket, beat)
     local _, permits, its_limit, _, who = string.match(owner and left_us > 0 and holder or '', DEMAND)
     permits = tonumber(permits)
     if not permits or (permits > 0) ~= (kind == 'semaphore') then
       leave_queue(owner or '', place)
+    elseif shortest_ms == MAX_SPAN_MS and is_full() then
+      return true -- so the renewals and beats of a busy pool do not walk past a dead client's places
+    elseif owner ~= claim and not listens(channels, owner) then
+      if blocked_limit < 0 and awaits(channels, place, ticket, left_us, missed_us, claim) then
+        return true
+      end
+      passed_over, widest_passed = passed_over + 1, widest
     else
       its_limit = tonumber(permits > 0 and call('HGET', waiters, 'limit ' .. owner) or its_limit)
       local has_turn = its_limit > blocked_limit
-      if has_turn and owner ~= claim and not listens(channels, owner) then
-        if awaits(channels, place, ticket, claim) then
-          return true
-        end
-        has_turn = false
-      end
       if has_turn and fits(permits, its_limit) then
         leave_queue(owner, place)
         local token, share = grant(owner, who, permits, its_limit, now_us + left_us, floor)
@@ -394,4 +462,9 @@ if not kind then -- the server has lost its data, or the name is that of a lock
   return { ok = reply }
 end
 serve(channels)
-return save(reply)
+reply = save(reply)
+if uses and not is_fading and count == 0 and abandoned == '0' and ahead_us == 0
+  and #slots < PAGE and not string.find(slots, 'a') and forget_soon(issued, channels) then
+  call('HSET', lock, 'pool', IDLE)
+end
+return reply

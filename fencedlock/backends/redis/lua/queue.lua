@@ -8,21 +8,44 @@
 -- moved slot, after which living waiters may not listen here yet.
 local RECONNECT_US = 1000000 -- how long such a waiter keeps its turn
 local MAX_PLACES = 10000 -- one hand-off looks at no more places, so that loops are bounded
+local PAGE_PLACES = 128
 local MAX_LOOKED_AT = 100 -- places, where one waiter is looked for that can be reached
 
 -- Returns what an entry of the queue and the last beat of its waiter tell: the claim, for how many
 -- µs more it counts as alive (at most its span, even if the clock was set back), since when it does,
 -- its span, its floor, its holder, and when it was missed (see awaits), if it was.
 -- Returns nil for an entry of the first format.
-local function waiter(place, ticket)
+-- beat: the waiter's entry in the hash of waiters, or '', if that was read already.
+local function waiter(place, ticket, beat)
   local claim, span_ms, floor, holder = string.match(place, '^(%S+) (%d+) (%d+) (.*)$')
   if claim then
-    local since_us, seen, missed_us = string.match(call('HGET', waiters, claim) or '', '^(%d+) (%d+) ?(%d*)$')
+    local since_us, seen, missed_us = string.match(beat or call('HGET', waiters, claim) or '', '^(%d+) (%d+) ?(%d*)$')
     since_us, floor = since_us or ticket, seen or floor
     if tonumber(since_us) > now_us then
       since_us = now
     end
     return claim, since_us - now_us + span_ms * 1000, since_us, tonumber(span_ms), floor, holder, tonumber(missed_us or '')
+  end
+end
+
+-- Returns a function that returns the next entry of the queue, its ticket, and perhaps its beat.
+-- Its argument is the number of entries that were passed over. All others must have been removed.
+-- Behind one that was passed over, whole pages are read, because a dead client has many entries.
+local function queue_reader()
+  local page, beats, at = {}, {}, 0
+  return function(passed_over)
+    at = at + 1
+    if not page[2 * at] then
+      page = call('ZRANGE', queue, passed_over, passed_over > 0 and passed_over + PAGE_PLACES or 0, 'WITHSCORES')
+      beats, at = {}, 1
+      if page[3] then
+        for first = 1, #page, 2 do
+          beats[#beats + 1] = string.match(page[first], '^%S*')
+        end
+        beats = call('HMGET', waiters, unpack(beats))
+      end
+    end
+    return page[2 * at - 1], page[2 * at], page[3] and (beats[at] or '')
   end
 end
 
@@ -42,12 +65,17 @@ end
 -- because the message would travel to the replicas, where an inbox that a failover left behind may
 -- hear of a grant that was given to somebody else.
 -- In a cluster, the lock's slot may have moved here. So the waiter is asked to look.
+-- The server is asked once for each client.
+local listening = {}
 local function listens(channels, claim)
-  local counts = redis.pcall('PUBSUB', 'NUMSUB', string.sub(channels, 3) .. string.match(claim, '^[^/]*'))
-  if counts[2] == 0 and string.sub(channels, 1, 1) == '0' then
-    ask_to_look(channels, claim)
+  local client = string.match(claim, '^[^/]*')
+  if listening[client] == nil then
+    listening[client] = redis.pcall('PUBSUB', 'NUMSUB', string.sub(channels, 3) .. client)[2] ~= 0
+    if not listening[client] and string.sub(channels, 1, 1) == '0' then
+      ask_to_look(channels, claim)
+    end
   end
-  return counts[2] ~= 0
+  return listening[client]
 end
 
 -- Has the first waiter that can be reached ask the server again, because the lock opens sooner than
@@ -81,8 +109,8 @@ local awaited_ms
 
 -- Returns true if this living waiter, which does not listen, keeps its turn because it may be
 -- reconnecting after a failover. Nobody behind it may be served then.
-local function awaits(channels, place, ticket, caller)
-  local _, left_us, _, _, _, _, missed_us = waiter(place, ticket)
+-- left_us, missed_us: see waiter.
+local function awaits(channels, place, ticket, left_us, missed_us, caller)
   if not missed_us and string.sub(channels, 1, 1) == '2' then
     -- All are noted at once, so that many dead waiters cost no more time than one.
     note_if_missing(channels, place, ticket)
