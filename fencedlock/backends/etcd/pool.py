@@ -7,6 +7,7 @@ key, and a share only while there is no key ``holder``. The last release leaves 
 
 from __future__ import annotations
 
+import itertools
 import re
 import time
 from collections.abc import Iterable, Mapping
@@ -74,6 +75,15 @@ keeps it from getting its slots.
 
 MAX_GRACES = 8
 
+MAX_CHOICES = 24
+"""How many slots one transaction tries in turn. etcd allows 128 operations on all levels."""
+
+MAX_CONFLICTS = 3
+"""After so many conflicts, a claim on one permit takes a place, so that others defer to it."""
+
+_OF_RWLOCK = b"rwlock/"
+"""Begins the keys of readers and writers among the permits, so that one compare finds them."""
+
 _GROUP = 32
 """How many operations go into one nested transaction. etcd allows 128 on all levels together."""
 
@@ -113,16 +123,7 @@ class View:
         """The kind of the holders, or else of the first waiter. None if the name is idle."""
 
     def _holder(self, kv: Any, remaining: float) -> Holder:
-        found = read_holder(kv.value)
-        share, _, who = found.holder.partition(" ")
-        return Share.read(share).holder(
-            found.owner,
-            who,
-            grant=self.state.floors.token_of(kv.create_revision),
-            permits=found.depth,
-            remaining=remaining,
-            since=found.since_ms / 1000,
-        )
+        return _read_share(kv.value, self.state.floors.token_of(kv.create_revision), remaining)
 
     def _place(self, kv: Any, remaining: float) -> Place:
         waiter, kind = _read_waiter(kv.value, remaining)
@@ -134,6 +135,11 @@ class View:
         if self.holders:
             return kind_of(self.holders[0].permits)
         return self.places[0].kind if self.places else None
+
+    def last_write_of(self, client: str) -> int:
+        """Return the last revision at which a client has written a key that still exists."""
+        tail = f"/{client}/".encode()
+        return max([kv.mod_revision for key, kv in self.kvs.items() if tail in key], default=0)
 
     def key_of(self, grant: int) -> tuple[bytes, int]:
         """Return the key that the grant with this number has made, and its ``create_revision``.
@@ -153,6 +159,21 @@ class View:
         return info_of(name, self.holders, waiters)
 
 
+@lru_cache(4096)
+def _read_share(value: bytes, grant: int, remaining: float) -> Holder:
+    """Return the holder whose key has this value."""
+    found = read_holder(value)
+    share, _, who = found.holder.partition(" ")
+    return Share.read(share).holder(
+        found.owner,
+        who,
+        grant=grant,
+        permits=found.depth,
+        remaining=remaining,
+        since=found.since_ms / 1000,
+    )
+
+
 @lru_cache(4096)  # each event makes a new view of a queue that has hardly changed
 def _read_waiter(value: bytes, remaining: float) -> tuple[Waiter, str]:
     """Return the waiter whose place has this value, and its kind."""
@@ -164,24 +185,41 @@ def _read_waiter(value: bytes, remaining: float) -> tuple[Waiter, str]:
     return demand.waiter(owner, parts[2], remaining), demand.kind
 
 
+class _Noted(NamedTuple):
+    """When a waiter was first seen to have room."""
+
+    at: float
+    revision: int
+
+
+_NEVER = _Noted(-SUSPICION_SECONDS, 0)
+
+
 class Turns:
     """Remembers since when waiters could have taken their shares, to pass over dead ones."""
 
     def __init__(self) -> None:
-        self._since: dict[tuple[str, int], float] = {}
+        self._since: dict[tuple[str, int], _Noted] = {}
 
-    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:
+    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:  # noqa: C901
         """Return whether there is room for a claim and all before it, and whether time may help."""
         now = now_seconds()
         held = [each.permits for each in view.holders]
         is_pending = False
+        dead: set[str] = set()
         long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # wrong clocks cost only fairness
         for waiter, kind, arrival, version in view.places:
             if waiter.owner == claim.owner:
                 break
-            age = now - self._since.get((waiter.owner, version), -SUSPICION_SECONDS)
-            is_suspect = GRACE_SECONDS * min(version, MAX_GRACES) <= age < SUSPICION_SECONDS
-            if is_suspect or kind != view.kind:
+            client = waiter.owner.partition("/")[0]
+            if client in dead or kind != view.kind:
+                continue
+            noted = self._since.get((waiter.owner, version), _NEVER)
+            age = now - noted.at
+            if GRACE_SECONDS * min(version, MAX_GRACES) <= age < SUSPICION_SECONDS:
+                is_ours = claim.owner.startswith(f"{client}/")
+                if not is_ours and view.last_write_of(client) <= noted.revision:
+                    dead.add(client)  # so that its other claims are not waited for one by one
                 continue
             if not fits(waiter.permits, held, waiter.limit):
                 older = [
@@ -193,8 +231,8 @@ class Turns:
                     continue
                 return False, is_pending or waiter.limit < claim.limit
             if age >= SUSPICION_SECONDS:
-                self._note((waiter.owner, version), now)
-            elif age >= DEFER_SECONDS and (waiter.permits != READ or version > 1):
+                self._note((waiter.owner, version), _Noted(now, view.revision))
+            elif age >= DEFER_SECONDS and (waiter.permits not in (READ, 1) or version > 1):
                 return False, True
             if waiter.limit < claim.limit:  # our grant could take away the room that it has
                 return False, True
@@ -202,11 +240,11 @@ class Turns:
             is_pending = True
         return fits(claim.permits, held, claim.limit), is_pending
 
-    def _note(self, place: tuple[str, int], now: float) -> None:
-        self._since[place] = now
+    def _note(self, place: tuple[str, int], noted: _Noted) -> None:
+        self._since[place] = noted
         if len(self._since) % 1000 == 0:
             known = self._since.copy().items()
-            self._since = {each: at for each, at in known if now - at < SUSPICION_SECONDS}
+            self._since = {at: each for at, each in known if noted.at - each.at < SUSPICION_SECONDS}
 
 
 def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> ClaimAnswer | None:
@@ -231,7 +269,7 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAn
     assert claim.demand is not None
     keys = lock.keys
     ticket = ticket_of(claim)
-    has_failed = False
+    conflicts = 0
     was_called = now_seconds() < claim.recheck_at
     # The first guess is that the pool is idle. If that is wrong, the answer has the truth.
     view = View(keys, [], 0) if lock.was_alone and not ticket.place else read(lock, give_up_at)
@@ -245,13 +283,19 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAn
         value = place_value(claim.id, f"{claim.demand} {waiter.holder}")
         is_placed = placed is not None and (placed.lease, placed.value) == (ticket.lease.id, value)
         may_go, is_pending = lock.cluster.inbox.turns.may_go(view, waiter)
-        needs_place = has_failed and claim.patient  # so that others defer to it, and for longer
+        # With a place, others defer to it, and for longer.
+        needs_place = claim.patient and conflicts >= (MAX_CONFLICTS if waiter.permits == 1 else 1)
         if is_sponsored(claim.demand, view.holders):
             compare, writes = _taking(lock, claim, waiter, view, give_up_at)
         elif may_go and not needs_place:
-            compare, writes = _taking(lock, claim, waiter, view, give_up_at)
+            if _may_choose(waiter, view):
+                slots = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
+                compare, writes = _taking_one_of(slots, lock, claim, view, give_up_at)
+            else:
+                compare, writes = _taking(lock, claim, waiter, view, give_up_at)
             compare += [_nothing_new(keys.queue, view)] * (placed is None)
-            has_failed = was_called = view.revision > 0
+            was_called = view.revision > 0
+            conflicts += was_called
         elif not join:
             return None if is_pending else Busy(claim.rival)
         elif is_placed and not was_called:
@@ -261,7 +305,8 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAn
         else:  # a claim that has missed its turn writes its place again, to show that it lives
             compare = []
             writes = [put(place, value, ticket.lease.id)]
-            has_failed = was_called = False
+            conflicts = 0
+            was_called = False
         tombstone = keys.tombstone_of(claim.id)
         compare += [created_at(0, key) for key in (keys.holder, ticket.permit, tombstone)]
         compare.append(_same(place, view))
@@ -281,10 +326,12 @@ def _choose_keys(lock: EtcdLock, claim: Claim, view: View) -> bytes:
     """
     keys = lock.keys
     ticket = ticket_of(claim)
+    assert claim.demand is not None
+    prefix = keys.permits + (_OF_RWLOCK if claim.demand.kind == "rwlock" else b"")
     while True:
         ticket.number = ticket.number or lock.cluster.places.take()
         place = keys.place_of(claim.id, ticket.number)
-        ticket.permit = keys.permits + place.removeprefix(keys.queue)
+        ticket.permit = prefix + place.removeprefix(keys.queue)
         placed = view.kvs.get(place)
         held = view.kvs.get(ticket.permit)
         is_place_ours = placed is None or read_place(placed.value)[0] == claim.id
@@ -317,14 +364,59 @@ def _taking(
         compare = [created_at(revision, key), _same(keys.floor, view)]
     joined = 0 if reader is None else reader.token
     share = Share(joined, waiter.limit, free_slots(waiter.permits, view.holders))
-    ticket.asked_ms = time.time_ns() // 1_000_000
     ticket.marks = _marks(keys, waiter.permits, share)
-    value = holder_value(0, claim.id, waiter.permits, f"{share} {waiter.holder}", ticket.asked_ms)
+    return compare, _writes(lock, claim, share, give_up_at)
+
+
+def _writes(lock: EtcdLock, claim: Claim, share: Share, give_up_at: float) -> list[Any]:
+    """Return the operations that grant this share."""
+    assert claim.demand is not None
+    ticket, permits = ticket_of(claim), claim.demand.permits
+    ticket.asked_ms = time.time_ns() // 1_000_000
+    value = holder_value(0, claim.id, permits, f"{share} {claim.owner.holder}", ticket.asked_ms)
     writes = [put(ticket.permit, value, ticket.lease.id), *lock._leave(claim, ticket.number)]
-    if ticket.marks:
+    if marks := _marks(lock.keys, permits, share):
         lease_id = lock.cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
-        writes += _grouped([put(mark, claim.id.encode(), lease_id) for mark in ticket.marks])
-    return compare, writes
+        writes += _grouped([put(mark, claim.id.encode(), lease_id) for mark in marks])
+    return writes
+
+
+def _may_choose(waiter: Waiter, view: View) -> bool:
+    """Return True if any free slot below its limit will do for a claim, whatever others take.
+
+    There are only so many of these slots, so the limit holds without a count of the holders.
+    """
+    highest = max([slot for each in view.holders for slot in each.slots], default=0)
+    return waiter.permits == 1 and view.revision > 0 and highest < waiter.limit
+
+
+def _choices(waiter: Waiter, view: View, most: int) -> list[Share]:
+    """Return the lowest free slots, but not those that the waiters before this one need."""
+    ahead = itertools.takewhile(lambda place: place.waiter.owner != waiter.owner, view.places)
+    needed = sum(max(0, place.waiter.permits) for place in ahead)
+    room = waiter.limit - sum(each.permits for each in view.holders) - needed
+    slots = free_slots(max(1, min(room, most)), view.holders)
+    return [Share(0, waiter.limit, (slot,)) for slot in slots]
+
+
+def _taking_one_of(
+    shares: list[Share], lock: EtcdLock, claim: Claim, view: View, give_up_at: float
+) -> tuple[list[Any], list[Any]]:
+    """Return the conditions and the writes that grant the first of these slots that is still free.
+
+    Each grant writes the mark of its slot, and only its end deletes the mark. So nobody has a slot
+    that was free in the view and whose mark is unchanged. Claims on other slots do not conflict.
+    """
+    keys, known = lock.keys, messages()
+    marks = [keys.mark_of(share.slots[0]) for share in shares]
+    ticket_of(claim).marks = marks
+    otherwise: list[Any] = []
+    for share, mark in zip(reversed(shares), reversed(marks), strict=True):
+        writes = _writes(lock, claim, share, give_up_at)
+        choice = known.TxnRequest(compare=[_same(mark, view)], success=writes, failure=otherwise)
+        otherwise = [known.RequestOp(request_txn=choice)]
+    others = keys.permits + _OF_RWLOCK
+    return [created_at(0, others, after(others))], otherwise
 
 
 def _reader_to_join(claim: Claim, view: View) -> Holder | None:
