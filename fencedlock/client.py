@@ -281,7 +281,8 @@ class Client:
         """Return who holds the lock and who waits for it, as the server knows it.
 
         The threads of a client wait for an :class:`RLock` behind one of them. Only their own client
-        knows the others, and which of them the lock was handed to.
+        knows the others, and which of them the lock was handed to. The same holds for the waiters
+        of a client beyond the first 64 (on etcd, 16) of any other kind of lock.
 
         Raises BackendError, and ConfigurationError if the client is closed.
         """
@@ -296,8 +297,7 @@ class Client:
         for hold in [] if held is None else list(held.holds.values()):
             if hold.claim_id == info.owner and hold.token != hold.granted:
                 info = replace(info, holder=hold.owner.holder, token=hold.token, issued=hold.token)
-        lines = [table.lines, *[session.lines for session in list(table.sessions.values())]]
-        here = [claim for each in lines for claim in each.of(name)]
+        here = table.waiting_here(name)
         waiters = [Waiter(claim.id, claim.owner.holder, claim.span_seconds) for claim in here]
         return replace(info, waiters=(*info.waiters, *waiters))
 

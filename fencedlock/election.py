@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, Unpack
 from urllib.parse import quote, unquote
 
 from fencedlock.clock import Deadline
-from fencedlock.core.backend import LockInfo
+from fencedlock.core.backend import Detail, LockInfo
 from fencedlock.core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock.core.claims import KEPT, LOST, Hold
 from fencedlock.core.waiting import pause_seconds
@@ -41,6 +41,7 @@ from fencedlock.runtime.holding import lost_error, lost_event
 from fencedlock.runtime.interrupts import Event
 from fencedlock.runtime.notice import NoticeTimer
 from fencedlock.runtime.owners import CandidateOwner, Owner, current_owner
+from fencedlock.runtime.process import become_own
 from fencedlock.runtime.reporting import logger
 from fencedlock.token import FencingToken
 
@@ -81,6 +82,16 @@ class Leader:
         holder, _, label = info.holder.partition(" ")
         candidate = unquote(label.removeprefix(LABEL))
         return cls(candidate or holder, holder, FencingToken(info.name, info.token))
+
+
+def find_leader(handle: SelfOwned) -> Leader | None:
+    """Ask the server who holds this lock, but not who waits: every candidate may be asking."""
+    become_own()
+    settings = handle._settings
+    settings.state.raise_if_closed()
+    seconds = settings.state.backend.request_timeout_seconds
+    info = settings.resource.bound.inspect(seconds, Detail.LOCK_HOLDER)
+    return Leader.of(info) if info.kind == "lock" else None
 
 
 def label_as_candidate(lock: SelfOwned, candidate: str) -> None:
@@ -524,8 +535,7 @@ class Election(ElectionBase[Term]):
         Raises:
             BackendError: The server refuses or does not respond.
         """
-        info = self._handle.info()
-        return Leader.of(info) if info.kind == "lock" else None
+        return find_leader(self._handle)
 
     def observe(self, interval: float = 0.1) -> Iterator[Leader | None]:
         """Yield the current leader and then each change, with None for a vacancy.

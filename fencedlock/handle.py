@@ -23,7 +23,7 @@ from fencedlock.core.checks import (
 from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent, LeaseState
 from fencedlock.core.pools import Demand
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
-from fencedlock.runtime.client_state import HandleSettings
+from fencedlock.runtime.client_state import CROWD, HandleSettings
 from fencedlock.runtime.holding import raise_if_lost, report_lost
 from fencedlock.runtime.owners import HandleOwner, Owner, current_owner
 from fencedlock.runtime.process import become_own, own
@@ -175,6 +175,11 @@ class Handle:
     def _not_in_time(self, timeout: float, words: str = "") -> AcquireTimeoutError:
         """Return the error of a statement that could not acquire the lock. Asks who holds it."""
         words = words or f"lock {self.name!r} was not free within {timeout:g} s"
+        demand = self._settings.demand
+        if demand is not None and demand.limit.value >= CROWD:
+            # To name one of so many holders would cost more than it tells.
+            words += f", with a limit of {demand.limit.value}"
+            return AcquireTimeoutError(words, lock=self.name)
         info = self._settings.resource.recent_info(INSPECT_SECONDS)
         if info is None or info.held_since is None:
             return AcquireTimeoutError(words, lock=self.name)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import Hold
@@ -20,12 +20,29 @@ from fencedlock.errors import (
     LockLostError,
 )
 from fencedlock.handle import FOR_EVER, Handle, seconds_to_wait
-from fencedlock.locks import NamedLock
+from fencedlock.locks import FairLock, Lock, NamedLock, RLock
 from fencedlock.runtime.acquiring import Cancellation
-from fencedlock.runtime.owners import current_owner
+from fencedlock.runtime.bulk import (
+    MIN_LOCKS,
+    Attempt,
+    Releases,
+    Tried,
+    Wanted,
+    can_share_requests,
+    is_plain,
+)
+from fencedlock.runtime.client_state import ClientState
+from fencedlock.runtime.owners import HandleOwner, current_owner, raise_if_patched_too_late
 from fencedlock.token import FencingToken
 
 _Handle = TypeVar("_Handle", bound=Handle)
+
+FIRST_AT_ONCE = 100
+MAX_AT_ONCE = 1000
+"""How many locks are tried together. That doubles while all are free, and falls at a busy one."""
+
+MAX_LISTED = 10
+"""How many names, or further errors, a message lists."""
 
 
 class _MultiLockBase(Generic[_Handle]):
@@ -33,6 +50,8 @@ class _MultiLockBase(Generic[_Handle]):
 
     _kind: ClassVar[type[Handle]]
     """The class of the locks that it takes."""
+    _plain: ClassVar[tuple[type[Handle], ...]]
+    """The classes whose locks may share a request. A subclass may have changed their methods."""
 
     def __init__(self, locks: Iterable[_Handle]) -> None:
         self.locks: tuple[_Handle, ...] = tuple(locks)
@@ -95,6 +114,39 @@ class _MultiLockBase(Generic[_Handle]):
             ):
                 yield lock
 
+    def _wanted_from(self, first: int, most: int) -> list[Wanted]:
+        """Return the next locks if they can be tried together, and otherwise none."""
+        state = self._in_order[first]._settings.state
+        if not can_share_requests(state):
+            return []
+        wanted = []
+        for lock in self._in_order[first : first + most]:
+            settings = lock._settings
+            if (
+                type(lock) not in self._plain
+                or settings.state is not state
+                or settings.resource.holds
+            ):
+                break
+            owner = lock._owner()
+            wanted.append(
+                Wanted(settings, owner.here() if isinstance(owner, HandleOwner) else owner)
+            )
+        return wanted if len(wanted) >= MIN_LOCKS else []
+
+    def _releasable(self, locks: Iterable[_Handle]) -> dict[ClientState, dict[_Handle, Hold]]:
+        """Return the caller's holds of these locks that can be released together, by client."""
+        found: dict[ClientState, dict[_Handle, Hold]] = {}
+        for lock in locks:
+            hold = lock._hold() if type(lock) in self._plain else None
+            if hold and is_plain(hold) and lock.owned() and not lock._settings.superseded:
+                found.setdefault(lock._settings.state, {})[lock] = hold
+        return {
+            state: holds
+            for state, holds in found.items()
+            if len(holds) >= MIN_LOCKS and can_share_requests(state)
+        }
+
     def ensure_held(self) -> None:
         """Raise LockLostError if the lease of one of the locks has ended. No network I/O."""
         for lock in self.locks:
@@ -115,30 +167,55 @@ class _MultiLockBase(Generic[_Handle]):
         return made
 
     def _not_in_time(self) -> AcquireTimeoutError:
-        names = ", ".join(repr(lock.name) for lock in self.locks)
-        words = f"the locks {names} were not all free within {self._timeout:g} s"
+        words = f"the locks {self._names()} were not all free within {self._timeout:g} s"
         return self._busy._not_in_time(self._timeout, words)
+
+    def _names(self) -> str:
+        names = ", ".join(repr(lock.name) for lock in self.locks[:MAX_LISTED])
+        more = len(self.locks) - MAX_LISTED
+        return f"{names} and {more} more" if more > 0 else names
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.locks,), {"_timeout": self._timeout}
 
     def __repr__(self) -> str:
-        names = ", ".join(repr(lock.name) for lock in self.locks)
-        return f"<{self._kind._package}.MultiLock of {names}>"
+        return f"<{self._kind._package}.MultiLock of {self._names()}>"
+
+
+def next_size(taken: int) -> int:
+    """Return how many locks to try together, after so many in a row were free."""
+    return min(MAX_AT_ONCE, max(2 * taken, 2 * MIN_LOCKS))
+
+
+def timeout_until(deadline: float, *, was_silent: bool) -> float:
+    """Return the timeout for the next lock. One of 0 would wait for a whole request again."""
+    if deadline == FOR_EVER:
+        return -1
+    return max(0.001 if was_silent else 0.0, deadline - now_seconds())
 
 
 def raise_first(errors: list[FencedLockError]) -> None:
     """Raise the first of these errors, if there is one, with a note for each other one."""
     if errors:
         first, *others = errors
-        for error in others:
+        for error in others[:MAX_LISTED]:
             first.add_note(f"besides: {error}")
+        if others[MAX_LISTED:]:
+            first.add_note(f"and {len(others) - MAX_LISTED} more errors")
         try:
             raise first
         finally:
             # An error in a variable of a frame that it has passed keeps all frames alive.
             del first, others
             errors.clear()
+
+
+class _Entered(NamedTuple):
+    """One lock of a ``with`` statement."""
+
+    lock: NamedLock
+    hold: Hold | None
+    leave: Callable[..., None]
 
 
 class _ExitOfAll:
@@ -151,7 +228,7 @@ class _ExitOfAll:
     def __get__(self, lock: MultiLock | None, cls: type[MultiLock]) -> Callable[..., None]:
         if lock is None:
             return _exit_of_class  # contextlib.ExitStack looks it up in the class
-        exits: list[Callable[..., None]] = []
+        exits: list[_Entered] = []
         leave = partial(_exit, lock, exits)
         lock._entering.exits = weakref.ref(leave)
         return leave
@@ -159,7 +236,8 @@ class _ExitOfAll:
 
 def _exit_of_class(lock: MultiLock, kind: Any, error: BaseException | None, trace: Any) -> None:
     if any(each._hold() is None and each._was_detached(None) for each in lock.locks):
-        _leave([partial(each._leave, []) for each in lock._in_order], kind, error, trace)
+        exits = [_Entered(each, None, partial(each._leave, [])) for each in lock._in_order]
+        _leave(exits, kind, error, trace)
         return
     try:
         lock.release()
@@ -169,20 +247,43 @@ def _exit_of_class(lock: MultiLock, kind: Any, error: BaseException | None, trac
         error.add_note(f"besides: {ours}")
 
 
-def _exit(lock: MultiLock, exits: list[Callable[..., None]], *error: Any) -> None:
-    if exits:
-        _leave(exits, *error)
-    else:  # it was entered by a call of __enter__()
+def _exit(lock: MultiLock, exits: list[_Entered], *error: Any) -> None:
+    if not exits:  # it was entered by a call of __enter__()
         _exit_of_class(lock, *error)
-
-
-def _leave(exits: list[Callable[..., None]], *error: Any) -> None:
-    """End the statements of the locks, the last one first, whatever they raise."""
+        return
+    errors: list[FencedLockError] = []
+    released: set[NamedLock] = set()
     try:
-        exits.pop()(*error)
+        unchanged = [each.lock for each in exits if each.lock._hold() is each.hold]
+        lock._release_together(unchanged, released, errors)
     finally:
-        if exits:
+        if released:
+            # After an interrupt, some of these are still held.
+            exits[:] = [
+                each
+                for each in exits
+                if each.lock not in released or each.lock._hold() is each.hold
+            ]
+        _leave(exits, *error)
+    if error[1] is None:
+        raise_first(errors)
+    for ours in errors[:MAX_LISTED]:
+        error[1].add_note(f"besides: {ours}")
+
+
+def _leave(exits: list[_Entered], *error: Any) -> None:
+    """End the statements of the locks, the last one first, whatever they raise."""
+    errors: list[FencedLockError] = []
+    try:
+        while exits:
+            try:
+                exits.pop().leave(*error)
+            except FencedLockError as ours:
+                errors.append(ours)
+    finally:
+        if exits:  # after an interrupt
             _leave(exits, *error)
+    raise_first(errors)
 
 
 class MultiLock(_MultiLockBase[NamedLock]):
@@ -194,10 +295,13 @@ class MultiLock(_MultiLockBase[NamedLock]):
     have to be the same everywhere. A thread that holds one of them already must not wait for others
     by a MultiLock.
 
+    Free locks of one server are acquired and released together, about a hundred in each round trip.
+
     Raises ConfigurationError if there is no lock, or one twice, or if the order is not clear.
     """
 
     _kind = NamedLock
+    _plain = (RLock, FairLock, Lock)
 
     def __init__(self, locks: Iterable[NamedLock]) -> None:
         super().__init__(locks)
@@ -228,11 +332,22 @@ class MultiLock(_MultiLockBase[NamedLock]):
     def _acquire_by(self, deadline: float, cancel: Cancellation | None) -> bool | None:
         """Try once. Return None if a lease has ended while other locks were waited for."""
         try:
-            for lock in self._in_order:
-                left = -1.0 if deadline == FOR_EVER else max(0.0, deadline - now_seconds())
+            count, size = 0, FIRST_AT_ONCE
+            while count < len(self._in_order):
+                if cancel is not None:
+                    cancel.raise_if_cancelled(self._in_order[count].name)
+                was_silent = False
+                if wanted := self._wanted_from(count, size):
+                    taken, was_silent = _try_together(wanted, deadline)
+                    count, size = count + taken, next_size(taken)
+                    if taken == len(wanted):
+                        continue
+                lock = self._in_order[count]
+                left = timeout_until(deadline, was_silent=was_silent)
                 if not lock.acquire(timeout=left, cancel=cancel):
                     self._busy = lock
                     return False
+                count += 1
             for lock in self._in_order:
                 lock.ensure_held()
         except LockLostError:
@@ -241,11 +356,33 @@ class MultiLock(_MultiLockBase[NamedLock]):
 
     def _return_to(self, before: list[tuple[Hold | None, int]]) -> None:
         """Release what this call has acquired, and nothing that was held before."""
+        caller = current_owner()
+        new = [
+            lock
+            for lock, (earlier, _) in zip(self._in_order, before, strict=True)
+            if (hold := lock._hold()) is not None
+            and hold is not earlier
+            and (hold.acquirer or hold.owner) is caller
+        ]
+        self._release_together(new, set(), [])
         for lock in self._acquired_since(before):
             try:
                 lock.release()
             except LockLostError:
                 pass  # this is why the locks are given back
+
+    def _release_together(
+        self, locks: list[NamedLock], released: set[NamedLock], errors: list[FencedLockError]
+    ) -> None:
+        """Release those of the locks that can share a request. Add them, and their errors."""
+        for state, holds in self._releasable(locks).items():
+            releases = Releases(state)
+            released.update(holds)
+            try:
+                releases.begin(list(holds.values()))
+                errors += releases.send()
+            finally:
+                releases.abandon()
 
     def release(self) -> None:
         """Release all locks, the last one first.
@@ -253,9 +390,12 @@ class MultiLock(_MultiLockBase[NamedLock]):
         Raises the first error after all were released. See :meth:`fencedlock.RLock.release`.
         """
         errors: list[FencedLockError] = []
+        released: set[NamedLock] = set()
+        self._release_together(self._in_order, released, errors)
         for lock in reversed(self._in_order):
             try:
-                lock.release()
+                if lock not in released:
+                    lock.release()
             except FencedLockError as error:
                 errors.append(error)
         raise_first(errors)
@@ -273,7 +413,7 @@ class MultiLock(_MultiLockBase[NamedLock]):
                 for lock in self._in_order:
                     leave = lock.__exit__
                     lock._entered()
-                    exits.append(leave)
+                    exits.append(_Entered(lock, lock._hold(), leave))
             return self.tokens
         except BaseException:  # an interrupt, after which there will be no __exit__
             self.release()
@@ -290,3 +430,17 @@ class MultiLock(_MultiLockBase[NamedLock]):
 
     else:
         __exit__ = _ExitOfAll()
+
+
+def _try_together(wanted: list[Wanted], deadline: float) -> Tried:
+    """Take the first of these locks that are free."""
+    raise_if_patched_too_late()
+    attempt = Attempt(wanted, deadline, wanted[0].settings.state.client_id)
+    try:
+        attempt.ask()
+        count = attempt.enter()
+        if attempt.has_surplus:
+            attempt.give_back()
+    finally:
+        attempt.abandon()
+    return Tried(count, attempt.was_silent)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVa
 from urllib.parse import quote
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.claims import Hold, LeaseState
+from fencedlock.core.claims import Hold
 from fencedlock.core.pools import READ, WRITE, Demand, Limit
 from fencedlock.errors import (
     ConfigurationError,
@@ -28,9 +28,10 @@ from fencedlock.runtime.acquiring import Cancellation
 from fencedlock.runtime.client_state import HandleSettings
 from fencedlock.runtime.holding import lost_event, raise_if_lost, tell_depth
 from fencedlock.runtime.nesting import enclose
-from fencedlock.runtime.owners import Dropped, Owner, current_owner
+from fencedlock.runtime.owners import Dropped, current_owner
 from fencedlock.runtime.process import become_own
 from fencedlock.runtime.reporting import logger
+from fencedlock.taken import Taken
 from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
@@ -193,8 +194,7 @@ class SemaphoreBase(Pool[_Permit]):
         super().__init__(name, client, options)
         self._limit = Limit(checked_count("value", value, 0, MAX_VALUE))
         self._one = Demand(1, self._limit)
-        self._taken: list[tuple[Owner, _Permit]] = []
-        """An entry for each permit that ``acquire`` has taken, with the caller."""
+        self._taken: Taken[_Permit] = Taken()
 
     def __reduce__(self) -> tuple[Any, ...]:
         make, arguments = super().__reduce__()
@@ -222,24 +222,21 @@ class SemaphoreBase(Pool[_Permit]):
         self, n: int, ends_statement: bool = False, entered: Hold | None = None
     ) -> tuple[list[_Permit], list[_Permit]]:
         """Forget n permits. Return the handles to release, and those that keep some permits."""
-        taken, whole, partly = self._taken, [], {}
+        whole, partly = [], {}
         n = n if n == 1 else checked_count("n", n, 1, MAX_VALUE)
         with Hold.changing:
-            for entry in [each for each in taken if each[1]._exit and not each[1]._exit()]:
-                # Its statement was interrupted, or is in a generator that is being collected.
-                if (left := hold_of(entry[1])).state is LeaseState.RELEASED and left is not entered:
-                    taken.remove(entry)
-            if n > len(taken) and self._is_bounded:
+            numbers = self._taken.choose(n, ends_statement=ends_statement, entered=entered)
+            if len(numbers) < n and self._is_bounded:
                 raise ValueError("Semaphore released too many times")
-            if n > len(taken) and self._is_unpickled:
+            if len(numbers) < n and self._is_unpickled:
                 raise NotOwnedError(
                     f"this unpickled copy of semaphore {self.name!r} can't release the permits of "
                     "the original: release them in the process that has acquired them",
                     lock=self.name,
                 )
-            places = self._places(n, ends_statement, entered) if taken[1:2] else [0] * len(taken)
-            for place in sorted(places, reverse=True):
-                permit, n = taken.pop(place)[1], n - 1
+            for number in sorted(numbers, reverse=True):
+                permit = self._taken.pop(number)
+                n -= 1
                 hold = permit._settings.latest
                 if hold is not None and hold.permits > 1:
                     hold.returned += 1
@@ -266,34 +263,6 @@ class SemaphoreBase(Pool[_Permit]):
                 self.name,
                 self._limit.value,
             )
-
-    def _places(self, n: int, ends_statement: bool, entered: Hold | None) -> list[int]:
-        """Return which entries a release gives back, or a statement that has entered this hold."""
-        caller, taken = current_owner(), self._taken
-        # If a statement does not find its hold, its body has released it and acquired another.
-        is_any_statement = ends_statement and entered is None
-
-        def rank(place: int) -> tuple[int, ...]:
-            owner, permit = taken[place]
-            hold = hold_of(permit)
-            return (
-                hold is not entered,
-                owner is not caller,
-                hold.owner.id not in permit._settings.resource.holds,  # as after a fork
-                (not permit._in_statement and owner is not caller)
-                if is_any_statement
-                else permit._in_statement,
-                # Otherwise a lost permit would stay for ever below those that take turns.
-                ends_statement or not hold.reason,
-                -place if owner is caller else place,
-            )
-
-        own = [
-            place
-            for place, (owner, permit) in enumerate(taken)
-            if owner is caller or permit._settings.latest is entered
-        ]
-        return sorted(own if len(own) >= n else range(len(taken)), key=rank)[:n]
 
     def _give_back(self, whole: list[Any], partly: list[_Permit]) -> None:
         """Tell the server what :meth:`_to_release` has decided. Raises the first error last."""
@@ -376,7 +345,7 @@ class Semaphore(WithStatement, SemaphoreBase[Permit]):
     def _take(self, permit: Permit, n: int, cancel: Cancellation | None) -> bool:
         if not Lock.acquire(permit, True, permit._timeout, cancel=cancel):
             return False
-        self._taken.extend([(current_owner(), permit)] * n)
+        self._taken.add(current_owner(), permit, n)
         return True
 
     def release(self, n: int = 1) -> None:

@@ -18,6 +18,7 @@ from fencedlock.election import (
     TermBase,
     can_pass,
     checked_interval,
+    find_leader,
     lock_timeout,
     may_campaign_again,
 )
@@ -189,8 +190,7 @@ class Election(ElectionBase[Term]):
 
     async def leader(self) -> Leader | None:
         """Ask the server who leads: see :meth:`fencedlock.Election.leader`."""
-        info = await self._handle.info()
-        return Leader.of(info) if info.kind == "lock" else None
+        return await self._handle._in_thread(find_leader, self._handle)
 
     async def observe(self, interval: float = 0.1) -> AsyncIterator[Leader | None]:
         """Yield the leader and each change: see :meth:`fencedlock.Election.observe`."""

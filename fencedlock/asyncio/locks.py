@@ -11,7 +11,16 @@ from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Generic, NoReturn, TypeVar
 
-from fencedlock.asyncio.operations import Release, acquire, attach, detach, release, release_nested
+from fencedlock.asyncio.operations import (
+    Release,
+    acquire,
+    attach,
+    detach,
+    release,
+    release_nested,
+    release_together,
+    try_together,
+)
 from fencedlock.asyncio.session import Session, call_soon, finish, session_of
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import LockInfo
@@ -19,7 +28,8 @@ from fencedlock.core.checks import checked_ttl
 from fencedlock.core.claims import Hold, LeaseState
 from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError, NotOwnedError
 from fencedlock.handle import FOR_EVER, Handle, SelfOwned, seconds_to_wait
-from fencedlock.multi import _MultiLockBase, raise_first
+from fencedlock.multi import FIRST_AT_ONCE, _MultiLockBase, next_size, raise_first, timeout_until
+from fencedlock.runtime.client_state import ClientState
 from fencedlock.runtime.holding import acquire_nested, lost_error, lost_event, renew, unless_checked
 from fencedlock.runtime.interrupts import Event
 from fencedlock.runtime.owners import Owner, acting_for, current_owner
@@ -595,6 +605,7 @@ class MultiLock(_MultiLockBase[TaskLock]):
     """
 
     _kind = TaskLock
+    _plain = (RLock, FairLock, Lock)
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> Coroutine[Any, Any, bool]:
         """Acquire all locks for the task that calls. Await it.
@@ -630,11 +641,20 @@ class MultiLock(_MultiLockBase[TaskLock]):
     async def _acquire_by(self, deadline: float) -> bool | None:
         """Try once. Return None if a lease has ended while other locks were waited for."""
         try:
-            for lock in self._in_order:
-                left = -1.0 if deadline == FOR_EVER else max(0.0, deadline - now_seconds())
+            count, size = 0, FIRST_AT_ONCE
+            while count < len(self._in_order):
+                was_silent = False
+                if wanted := self._wanted_from(count, size):
+                    taken, was_silent = await try_together(wanted, deadline)
+                    count, size = count + taken, next_size(taken)
+                    if taken == len(wanted):
+                        continue
+                lock = self._in_order[count]
+                left = timeout_until(deadline, was_silent=was_silent)
                 if not await lock.acquire(timeout=left):
                     self._busy = lock
                     return False
+                count += 1
             for lock in self._in_order:
                 lock.ensure_held()
         except LockLostError:
@@ -648,11 +668,19 @@ class MultiLock(_MultiLockBase[TaskLock]):
 
     async def release(self) -> None:
         """Release all locks. Raises the first error after all were released."""
-        await self._end([lock.release for lock in self._in_order])
+        together = self._releasable(self._in_order)
+        await self._end(together, [lock.release for lock in self._others_than(together)])
+
+    def _others_than(self, together: dict[ClientState, dict[TaskLock, Hold]]) -> list[TaskLock]:
+        locks = set[TaskLock]().union(*together.values())
+        return [lock for lock in self._in_order if lock not in locks]
 
     @staticmethod
-    async def _end(ends: list[Callable[[], Release]]) -> None:
+    async def _end(
+        together: dict[ClientState, dict[TaskLock, Hold]], ends: list[Callable[[], Release]]
+    ) -> None:
         """Begin to end all holds, the last one first, and then wait for that."""
+        shared = [release_together(state, list(each.values())) for state, each in together.items()]
         releases, errors = list[Release](), list[FencedLockError]()
         for end in reversed(ends):
             try:
@@ -664,6 +692,8 @@ class MultiLock(_MultiLockBase[TaskLock]):
                 await begun
             except FencedLockError as error:
                 errors.append(error)
+        for sent in shared:
+            errors += await asyncio.shield(sent)
         raise_first(errors)
 
     async def __aenter__(self) -> tuple[FencingToken, ...]:
@@ -679,8 +709,16 @@ class MultiLock(_MultiLockBase[TaskLock]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        caller = current_owner()
+        unchanged = [
+            lock for lock in self._in_order if lock._entered_holds[-1:] == [(caller, lock._hold())]
+        ]
+        together = self._releasable(unchanged)
+        for holds in together.values():
+            for lock in holds:
+                lock._forget_entered()
         try:
-            await self._end([lock._leave for lock in self._in_order])
+            await self._end(together, [lock._leave for lock in self._others_than(together)])
         except FencedLockError as ours:
             if error is None:
                 raise

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from fencedlock.asyncio.session import Session, TaskWakeup, session_of
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Busy, ClaimAnswer, Grant, ReleaseAnswer, SleepOn, Waiting
+from fencedlock.core.backend import Busy, ClaimAnswer, Gone, Grant, ReleaseAnswer, SleepOn, Waiting
 from fencedlock.core.claims import Claim, Hold, LeaseState
 from fencedlock.core.waiting import (
     Ask,
@@ -24,6 +24,7 @@ from fencedlock.core.waiting import (
 from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
+    FencedLockError,
     KindConflictError,
     LockLostError,
     WouldDeadlockError,
@@ -35,6 +36,7 @@ from fencedlock.runtime.acquiring import (
     enter,
     give_up,
     leave,
+    needs_window,
     no_such_hold,
     raise_if_client_closed,
     raise_if_held_by_thread_of_loop,
@@ -43,6 +45,7 @@ from fencedlock.runtime.acquiring import (
     tell_who_holds,
     withdraw_later,
 )
+from fencedlock.runtime.bulk import Attempt, Releases, Tried, Wanted
 from fencedlock.runtime.client_state import (
     ClientState,
     HandleSettings,
@@ -81,6 +84,7 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     previous = None
+    has_waited = False
     may_take_over = state.takes_over
     while True:
         session = session_of(state)
@@ -115,6 +119,11 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
                 )
                 previous = claim
                 answer = Busy() if claim.is_paused else None
+            # The tasks that wait for the first connection are not among the claims yet.
+            if (state.claims or not session.listening) and answer is None and needs_window(claim):
+                size = state.backend.window_size
+                if not session.windows.admits(claim, size, has_waited=has_waited):
+                    answer = await _wait_in_window(settings.resource, session, claim, deadline)
             if answer is None:
                 seconds = (
                     settings.request_seconds
@@ -138,6 +147,7 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
                 if claim.wakeup is not None:
                     session.discard(claim)
                 return True
+            has_waited = claim.issued is not None
             withdrawn = _give_up(session, claim)
             if withdrawn is not None:
                 await asyncio.wait((withdrawn,), timeout=WITHDRAW_SECONDS)
@@ -183,6 +193,23 @@ async def _wait_in_line(session: Session, claim: Claim, deadline: float) -> Clai
         if is_over or state.is_away(claim.bound) or not lines.stays(claim, now, deadline):
             return lines.step_out(claim, now, deadline)
         await wakeup.wait(deadline - now)
+
+
+async def _wait_in_window(
+    resource: Resource, session: Session, claim: Claim, deadline: float
+) -> ClaimAnswer | None:
+    """Wait in the line of the claim's window. Return None if the claim has to ask the server."""
+    state = session.state
+    assert claim.window is not None
+    claim.wakeup = wakeup = TaskWakeup(session)
+    state.claims[claim.id] = claim
+    for step in claim.window.wait(claim, deadline, state.outage_timeout):
+        raise_if_client_closed(state, claim.bound.name)
+        if isinstance(step, Stalled):
+            nesting.review(resource, claim, step)
+        else:
+            await wakeup.wait(step.until - now_seconds())
+    return Gone() if claim.closed else None
 
 
 async def _ask_and_sleep(
@@ -238,6 +265,8 @@ async def _ask(
         raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
         answer = await session.calls.acquire(claim, join, timeout_seconds, sleep)
+        if claim.window is not None:
+            claim.window.answered(claim, answer)
         if claim.other_limit:
             state.warn_of_two_limits(claim)
         if state.outage.since:
@@ -458,3 +487,44 @@ def release_nested(state: ClientState, hold: Hold) -> Release:
     except LockLostError as error:
         return Release.ended(error)
     return Release.ended(None)
+
+
+async def try_together(wanted: list[Wanted], deadline: float) -> Tried:
+    """Take the first of these locks that are free."""
+    # Twin of fencedlock.multi._try_together.
+    bound = wanted[0].settings.resource.bound
+    session = session_of(wanted[0].settings.state)
+    attempt = Attempt(wanted, deadline, session.client_id, session.loop_reference)
+    try:
+        try:
+            # The threads may all be waiting for the server, on behalf of more patient tasks.
+            async with asyncio.timeout(attempt.seconds + WITHDRAW_SECONDS):
+                await session.in_thread(bound, attempt.ask)
+        except TimeoutError:
+            return Tried(0, was_silent=True)
+        count = attempt.enter()
+        if attempt.has_surplus:
+            await session.in_thread(bound, attempt.give_back)
+    finally:
+        attempt.abandon()
+    return Tried(count, attempt.was_silent)
+
+
+def release_together(
+    state: ClientState, holds: list[Hold]
+) -> asyncio.Future[list[FencedLockError]]:
+    """Begin to release plain holds. That goes on if the task is cancelled, or the loop ends."""
+    session, releases = session_of(state), Releases(state)
+
+    def send() -> list[FencedLockError]:
+        try:
+            return releases.send()
+        finally:
+            releases.abandon()
+
+    try:
+        releases.begin(holds)
+        return asyncio.wrap_future(session.submit(holds[0].bound, send))
+    except BaseException:
+        releases.abandon()
+        raise

@@ -94,7 +94,7 @@ class Semaphore(SemaphoreBase[Permit]):
         if not await Lock.acquire(permit, True, permit._timeout):
             return False
         hold_of(permit).acquirer = caller  # wait_for() of Python 3.11 has a task of its own
-        self._taken.extend([(caller, permit)] * n)
+        self._taken.add(caller, permit, n)
         return True
 
     def release(self, n: int = 1) -> Awaitable[None]:

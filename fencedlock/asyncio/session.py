@@ -20,6 +20,7 @@ from fencedlock.runtime.interrupts import Event
 from fencedlock.runtime.lines import ENTRY_SECONDS, FIRST_LOOK_SECONDS, LOOK_SECONDS, Lines
 from fencedlock.runtime.owners import this_thread
 from fencedlock.runtime.process import become_own, own
+from fencedlock.runtime.windows import Windows
 
 MAX_THREADS = 8
 """The number of threads of one event loop that make the calls that block."""
@@ -46,6 +47,7 @@ class Session:
         """The ids of the claims of the loop's tasks begin with it."""
         self.closed: bool = False
         self.lines: Lines = Lines()
+        self.windows: Windows = Windows()
         self._look_timer: asyncio.TimerHandle | None = None
         self._thread = this_thread.owner
         self._was_tried = False

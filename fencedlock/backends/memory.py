@@ -23,6 +23,7 @@ from fencedlock.core.backend import (
     BackendSettings,
     Busy,
     ClaimAnswer,
+    Detail,
     Gone,
     Holder,
     Listener,
@@ -303,7 +304,7 @@ class MemoryLock:
                 grant.until = now_seconds() + claim.lease_seconds
         self._serve()
 
-    def inspect(self, timeout_seconds: float) -> LockInfo:
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         self._serve(looks=True)
         entry = self._entry
         with _mutex:

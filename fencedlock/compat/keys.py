@@ -110,7 +110,7 @@ def text_of(name: object) -> str:
 
 def _is_a(value: object, *names: str) -> bool:
     """Compare classes by their names, because valkey-py has its own copies of redis-py's."""
-    return any(cls.__name__ in names for cls in type(value).__mro__)
+    return not {cls.__name__ for cls in type(value).__mro__}.isdisjoint(names)
 
 
 def _is_lasting(refusal: Exception) -> bool:

@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from fencedlock.errors import ConfigurationError
 
@@ -200,6 +201,16 @@ class LockInfo:
         return self.owner is not None and self.owner.startswith(DETACHED)
 
 
+class Detail(Enum):
+    """How much of a :class:`LockInfo` is needed. A backend may tell more if that costs nothing."""
+
+    ALL = auto()
+    NO_LEASES = auto()
+    """The remaining times may be 0. etcd needs a request for each lease."""
+    LOCK_HOLDER = auto()
+    """The same, and the waiters and the holders of a pool may be missing."""
+
+
 def not_on_quorum(feature: str) -> ConfigurationError:
     """Return the error for something that a quorum does not have."""
     return ConfigurationError(
@@ -295,6 +306,8 @@ class Backend(Protocol):
     """The longest lease for which the server remembers who holds a lock."""
     needs_beats: bool = True
     """False if leases have no end. The heartbeat's thread starts only for unusual work then."""
+    window_size: int = 64
+    """How many fair claims with one wish may ask the server: see :mod:`~.runtime.windows`."""
     has_batches: bool = False
     """True if the tokens of two grants leave room for a batch: see :mod:`~.runtime.lines`."""
     quarantine_seconds: float | None = None
@@ -420,6 +433,21 @@ class Backend(Protocol):
 
         A connection stays open as long as any copy of it is open.
         """
+
+
+@runtime_checkable
+class BulkBackend(Protocol):
+    """A backend that can ask about many locks in one exchange. A quorum can't."""
+
+    def try_each(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        """Try once to take the lock of each claim. Return one answer or one error for each."""
+
+    def release_each(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseAnswer | Exception]:
+        """Release holds of locks that have no successor. Return an answer or an error for each."""
 
 
 BackendFactory: TypeAlias = Callable[[str], Backend]

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast, runtime_checkab
 
 from fencedlock.core.backend import (
     ClaimAnswer,
+    Detail,
     Gone,
     Grant,
     LockInfo,
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from fencedlock.runtime.interrupts import Event
     from fencedlock.runtime.lines import Lines
     from fencedlock.runtime.owners import Owner
+    from fencedlock.runtime.windows import Window
 
 
 COUNTED_SHARE = 0.999
@@ -160,7 +162,7 @@ class BoundLock(Protocol):
         After that, a packet of the claim that is still under way has no effect.
         """
 
-    def inspect(self, timeout_seconds: float) -> LockInfo:
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         """Return the holder and the queue of the lock."""
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
@@ -240,6 +242,12 @@ class Claim:
     """The token and the ``abandoned`` of a notification that came before the answer "wait"."""
     lines: Lines | None = None
     """Where the claim leads or waits, if owners of this process may hand the lock to each other."""
+    window: Window | None = None
+    """Where the claim is a member, or waits to become one, unless it has ``lines``."""
+    lined_at: float = 0.0
+    """The local time at which it has joined the line of its window, or 0."""
+    stalled_since: float = 0.0
+    """If it has moved up in its window: the local time since which no member has got the lock."""
     batch_until: float = 0.0
     """The local time until which its hold may be passed to the next claim of the line."""
     predecessor: Hold | None = None

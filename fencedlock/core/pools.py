@@ -31,9 +31,11 @@ class Limit:
     """The limit of one semaphore object. Its claims share it, so waiting claims see a change."""
 
     value: int
+    was_changed: bool = False
 
     def set(self, value: int) -> None:
         """Change the limit for all later requests."""
+        self.was_changed = self.was_changed or value != self.value
         self.value = value
 
 

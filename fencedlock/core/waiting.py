@@ -98,7 +98,8 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
     # The driver may have slept before it takes these steps.
     asked_at = outcome.asked_at if isinstance(outcome, Waiting) else now_seconds()
     slow_at = asked_at + SLOW_SECONDS
-    stalled_at = asked_at + claim.stall_seconds
+    waiting_since = claim.stalled_since or asked_at
+    stalled_at = waiting_since + claim.stall_seconds
     failing_since: float | None = None
     failures, is_short = 0, False
     while True:
@@ -116,7 +117,7 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
                     return None
                 if now >= stalled_at:
                     stalled_at = now + claim.stall_seconds
-                    yield Stalled(asked_at, is_endless=deadline == _FOR_EVER)
+                    yield Stalled(waiting_since, is_endless=deadline == _FOR_EVER)
                     continue
                 if claim.must_ask or now >= claim.recheck_at:
                     claim.must_ask = False

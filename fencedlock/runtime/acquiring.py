@@ -12,7 +12,7 @@ from functools import partial
 from typing import TypeGuard
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Busy, ClaimAnswer, Grant, LockInfo, Waiting
+from fencedlock.core.backend import Busy, ClaimAnswer, Detail, Gone, Grant, LockInfo, Waiting
 from fencedlock.core.claims import NOT_OURS_REASON, Claim, Hold, LeaseEvent, LeaseState, Waker
 from fencedlock.core.pools import fits
 from fencedlock.core.waiting import (
@@ -115,6 +115,7 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     previous = None
+    has_waited = False
     may_take_over = state.takes_over
     if cancel is not None:
         cancel.raise_if_cancelled(settings.resource.name)
@@ -147,6 +148,11 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
                 )
                 previous = claim
                 answer = Busy() if claim.is_paused else None
+            # A client's only claim needs no window, so a free lock pays nothing for it.
+            if state.claims and answer is None and needs_window(claim):
+                size = state.backend.window_size
+                if not state.windows.admits(claim, size, has_waited=has_waited):
+                    answer = ThreadWait(settings.resource, claim, deadline, cancel).in_window()
             if answer is None:
                 seconds = (
                     settings.request_seconds
@@ -161,6 +167,7 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
             )
             if grant is not None and enter(settings, owner, claim, grant):
                 return True
+            has_waited = claim.issued is not None
             give_up(state, claim)
         except CopiedProcessError:
             become_own()  # by a fork in C, which told nobody
@@ -187,6 +194,11 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
         raise_if_ended(state, settings.resource.name, cancel)
 
 
+def needs_window(claim: Claim) -> bool:
+    """Return True for a claim that may wait at the server, and has no line of an RLock."""
+    return claim.patient and claim.lines is None and not claim.detached
+
+
 def ask(
     state: ClientState, claim: Claim, join: bool, timeout_seconds: float
 ) -> ClaimAnswer | BackendUnavailableError:
@@ -203,6 +215,8 @@ def ask(
             raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
         answer = claim.bound.acquire(claim, join, timeout_seconds)
+        if claim.window is not None:
+            claim.window.answered(claim, answer)
         if claim.other_limit:
             state.warn_of_two_limits(claim)
         if state.outage.since:
@@ -261,6 +275,8 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
         forget(state, hold)
         return False
     state.claims.pop(claim.id, None)  # only now, so that who closes finds the claim or the hold
+    if claim.window is not None:
+        claim.window.leave(claim)
     if claim.wakeup is not None:  # it has waited, so the heartbeat may know it
         state.heartbeat.discard(claim)
         if claim.logged_at:
@@ -368,6 +384,8 @@ def stop_waiting(state: ClientState, claim: Claim) -> None:
 
 def leave_line(state: ClientState, claim: Claim) -> None:
     """Take a claim that was given up out of its line, and release what was passed to it."""
+    if claim.window is not None:
+        claim.window.leave(claim)
     if claim.lines is not None:
         claim.lines.leave(claim)
         before = claim.predecessor
@@ -404,7 +422,11 @@ def record_failure(
     if error.lock is None:
         error.lock, error.owner = claim.bound.name, claim.id
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
-    return isinstance(error, BackendUnavailableError)
+    if not isinstance(error, BackendUnavailableError):
+        return False
+    if claim.window is not None:
+        claim.window.failed(claim, error)
+    return True
 
 
 def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -> None:
@@ -484,6 +506,29 @@ class ThreadWait:
         finally:
             if self._cancel is not None:
                 self._cancel._detach(self._wakeup)
+
+    def in_window(self) -> ClaimAnswer | None:
+        """Wait in the line of the claim's window. Return None if the claim has to ask."""
+        claim, state = self._claim, self._state
+        assert claim.window is not None
+        raise_if_deadlocked(self._resource, claim)
+        if self._deadline == _NEVER:
+            raise_if_held_by_another_client(state, claim)
+        try:
+            if self._cancel is not None:
+                self._cancel._attach(self._wakeup)
+            for step in claim.window.wait(claim, self._deadline, state.outage_timeout):
+                self._raise_if_ended()
+                if isinstance(step, Stalled):
+                    nesting.review(self._resource, claim, step)
+                else:
+                    seconds = min(step.until - now_seconds(), MAX_SLEEP_SECONDS)
+                    wait_without_mutexes(partial(self._wakeup.wait, seconds))
+                self._raise_if_ended()
+        finally:
+            if self._cancel is not None:
+                self._cancel._detach(self._wakeup)
+        return Gone() if claim.closed else None
 
     def for_grant(self, outcome: Outcome) -> Grant | None:
         """Return the grant, after this outcome of the first question.
@@ -603,7 +648,7 @@ def tell_who_holds(state: ClientState, claim: Claim, deadline: float) -> None:
     claim.logged_at = now
     info: LockInfo | FencedLockError
     try:
-        info = claim.bound.inspect(state.seconds_to_ask(claim, deadline))
+        info = claim.bound.inspect(state.seconds_to_ask(claim, deadline), Detail.NO_LEASES)
     except FencedLockError as error:
         info = error
     log_long_wait(claim, info)
@@ -732,6 +777,8 @@ def _holds_against(resource: Resource, claim: Claim) -> list[Hold]:
     if claim.demand is None:
         return list(resource.holds.values())
     sides = resource.state.resources_of(resource.name)
+    if claim.demand.permits > 0 and not resource.state.sessions:
+        return []  # any thread may release the permit of a thread, and there may be thousands
     holds = [hold for side in sides for hold in list(side.holds.values())]
     return [hold for hold in holds if hold.owner is not claim.owner]  # a writer may read
 
@@ -742,8 +789,9 @@ def raise_if_held_by_thread_of_loop(resource: Resource, claim: Claim) -> None:
     It can't release the lock while the loop runs. Other tasks can, so a task may wait for them.
     """
     thread = this_thread.owner
-    for hold in _holds_against(resource, claim):
-        if hold.owner is thread and _is_in_thread(hold, thread):
+    for side in [resource] if claim.demand is None else resource.state.resources_of(resource.name):
+        hold = side.holds.get(thread.id)
+        if hold is not None and _is_in_thread(hold, thread):
             raise WouldDeadlockError(
                 f"lock {resource.name!r} is held by {thread.name()}, which runs this event loop "
                 "and can't release it while a task waits",

@@ -11,7 +11,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Backend, BackendFactory, ClaimAnswer, LockInfo, not_on_quorum
+from fencedlock.core.backend import (
+    Backend,
+    BackendFactory,
+    ClaimAnswer,
+    Detail,
+    LockInfo,
+    not_on_quorum,
+)
 from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseState
 from fencedlock.core.pools import Demand, Limit, Share
 from fencedlock.errors import BackendError, ConfigurationError
@@ -22,6 +29,7 @@ from fencedlock.runtime.process import own
 from fencedlock.runtime.reporting import Callbacks, Calls, Outage, logger
 from fencedlock.runtime.takeover import identity
 from fencedlock.runtime.threads import SharedWeakSet
+from fencedlock.runtime.windows import Windows
 
 if TYPE_CHECKING:
     from fencedlock.asyncio.session import Session
@@ -44,7 +52,7 @@ MIN_OUTAGE_REQUEST_SECONDS = 0.1
 """The same while a server is known to be away."""
 
 CROWD = 50
-"""From this number of waiters on, the state of a lock is used for a second: it lists them all."""
+"""With so many holders and waiters, the state of a lock is used for a second: it lists them all."""
 
 MAX_LIMIT_WARNINGS = 100
 """For how many names a client logs that two limits are in use. There may be one per customer."""
@@ -78,6 +86,8 @@ class ClientState:
         self._make_backend = make_backend
         self.statistics: Statistics | None = None
         self.closed: bool = False
+        self.losses: int = 0
+        """How many holds were lost so far. While it stays the same, no other one was."""
         self.at_exit: bool = False
         """True once everything was released because the interpreter ends.
 
@@ -109,6 +119,7 @@ class ClientState:
         self.leaving: set[Claim] = set()
         """The claims that are being withdrawn. Closing the client must not cut that short."""
         self.lines: Lines = Lines()
+        self.windows: Windows = Windows()
         self.calls: Calls = Calls()
         self.sessions: dict[Any, Session] = {}
         """Maps each event loop whose tasks use this client to what they share."""
@@ -118,6 +129,13 @@ class ClientState:
         """Return the lock of this name, or the parts of the pool."""
         keys: Any = (name, (name, "permit"), (name, "read"), (name, "write"))
         return list(filter(None, map(self.resources.get, keys)))
+
+    def waiting_here(self, name: str) -> list[Claim]:
+        """Return the claims on this name that wait in the process, unknown to the server."""
+        claims = [*self.lines.of(name), *self.windows.waiting_for(name)]
+        for session in list(self.sessions.values()):
+            claims += [*session.lines.of(name), *session.windows.waiting_for(name)]
+        return claims
 
     def close_ended_sessions(self) -> None:
         """Close the sessions of event loops that were closed without a shutdown."""
@@ -343,10 +361,10 @@ class Resource:
         until, info = self._crowded
         if now_seconds() >= until:
             try:
-                info = self.bound.inspect(timeout_seconds)
+                info = self.bound.inspect(timeout_seconds, Detail.NO_LEASES)
             except BackendError:
                 info = None
-            if info is None or len(info.waiters) >= CROWD:
+            if info is None or len(info.waiters) + len(info.holders) >= CROWD:
                 self._crowded = now_seconds() + 1, info
         return info
 
@@ -361,9 +379,10 @@ class Resource:
     def __del__(self) -> None:
         if hasattr(self, "entered"):
             self.spare_variables.append(self.entered)
+        # A copy, because the heartbeat may remove a lost hold meanwhile.
         held = [
             hold
-            for hold in getattr(self, "holds", {}).values()
+            for hold in getattr(self, "holds", {}).copy().values()
             if hold.state in (LeaseState.HELD, LeaseState.UNKNOWN)
         ]
         if held and own[0]:

@@ -360,6 +360,7 @@ def _tell_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -
     with hold.changing:
         if not hold.happened(event, reason):
             return False
+        state.losses += 1
         hold.told_at_risk = False
         if call is not None and not hold.has_notice:
             what = f"the lock was lost: {reason}"

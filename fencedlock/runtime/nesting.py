@@ -57,7 +57,7 @@ def prepare(
     Raises ConfigurationError if it asks for more permits than its limit, unless the limit is 0 or
     is being raised from there.
     """
-    was_paused = previous is not None and previous.issued is None
+    was_paused = previous is not None and previous.issued is None and not previous.lined_at
     if demand.permits > demand.limit.value > 0 and not was_paused:
         raise ConfigurationError(
             f"semaphore {resource.name!r} has a limit of {demand.limit.value}, so {demand.permits} "

@@ -9,12 +9,14 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import time
 from collections.abc import Callable
-from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from fencedlock.clock import Deadline
+from fencedlock.clock import Deadline, now_seconds
+from fencedlock.core.backend import Detail
 from fencedlock.core.claims import BoundLock, Claim
 from fencedlock.errors import FencedLockError
 from fencedlock.runtime.interrupts import raise_if_handlers
@@ -25,6 +27,10 @@ if TYPE_CHECKING:
 
 LOOK_SECONDS = 0.05
 """The interval at which the processes before a waiting claim are looked at."""
+
+FEW = 4
+MAX_SLOWNESS = 5
+"""With more than FEW processes before each claim, the interval grows, up to this factor."""
 
 ASK_SECONDS = 0.5
 """How long the server has to say who holds a lock, and to free it."""
@@ -41,28 +47,37 @@ def holder_has_ended(state: ClientState, claim: Claim) -> bool:
 
 
 def take_over(
-    state: ClientState, bound: BoundLock, timeout_seconds: float = ASK_SECONDS
-) -> set[Neighbour] | None:
+    state: ClientState, bound: BoundLock, timeout_seconds: float = ASK_SECONDS, claim_id: str = ""
+) -> list[Neighbour] | None:
     """Free the lock if the process of its holder has ended.
 
-    Return the processes that may hold it now or later, or None if they are not known.
+    Return the processes that may hold it before this claim, the last in the queue first. Return
+    None if they are not known.
     """
+    has_ended = cache(Neighbour.has_ended)  # one process may hold many permits
     try:
-        info = bound.inspect(timeout_seconds)
-        found = {neighbour_of(waiter.owner, state.client_id) for waiter in info.waiters}
+        info = bound.inspect(timeout_seconds, Detail.NO_LEASES)
+        found = []
         for held in info.holders:
             holder = neighbour_of(held.owner, state.client_id)
-            if holder is None or not holder.has_ended():
-                found.add(holder)
-            elif info.kind == "lock" and bound.inspect(timeout_seconds).owner != held.owner:
+            if holder is None or not has_ended(holder):
+                found.append(holder)
+            elif (
+                info.kind == "lock"
+                and bound.inspect(timeout_seconds, Detail.LOCK_HOLDER).owner != held.owner
+            ):
                 # It has passed the lock on before its end, perhaps with the same token.
-                return take_over(state, bound, timeout_seconds)
+                return take_over(state, bound, timeout_seconds, claim_id)
             elif bound.force_release(held.grant, timeout_seconds):
                 text = "lock %r was taken from %s, token %d, because that process has ended"
                 logger.warning(text, bound.name, held.holder.partition(" ")[0], held.token)
     except FencedLockError:
         return None
-    return {each for each in found if each is not None}
+    waiters = [waiter.owner for waiter in info.waiters]
+    # In a pool, a claim with a larger limit may overtake.
+    ahead = waiters.index(claim_id) if claim_id in waiters and info.kind == "lock" else None
+    found += [neighbour_of(each, state.client_id) for each in waiters[:ahead]]
+    return [each for each in dict.fromkeys(reversed(found)) if each is not None]
 
 
 class Watch:
@@ -70,9 +85,12 @@ class Watch:
 
     def __init__(self, state: ClientState) -> None:
         self._state = state
-        self._before: dict[Claim, set[Neighbour] | None] = {}
+        self._before: dict[Claim, list[Neighbour] | None] = {}
         """The processes that may get the lock before a claim. None until the server was asked."""
         self._pause_until: dict[object, float] = {}
+        self._rest_until: dict[BoundLock, float] = {}
+        """Until when a lock with many holders or waiters is read only if a process has ended."""
+        self._looks = 0
 
     def look(self, now: float, spare_seconds: Callable[[], float]) -> float:
         """Free what has to be freed. Return the local time of the next call, or infinity."""
@@ -80,19 +98,47 @@ class Watch:
         claims = list(state.claims.values())
         oldest = {claim.bound: claim for claim in reversed(claims) if claim.issued is not None}
         self._before = {claim: known.get(claim) for claim in oldest.values()}
-        ended = {each for each in set().union(*filter(None, known.values())) if each.has_ended()}
+        self._rest_until = {bound: at for bound, at in self._rest_until.items() if at > now}
+        ended = self._ended_among([each for each in self._before.values() if each])
         for claim, before in self._before.items():
-            # Most waits are over before their second look, and cost no question.
-            is_due = claim in known if before is None else before & ended
+            if before is None:
+                # Most waits are over before their second look, and cost no question.
+                is_due = claim in known and claim.bound not in self._rest_until
+            else:
+                is_due = not ended.isdisjoint(before)
             server = state.backend.server_of(claim.bound)
             may_ask = turn.left() and now >= self._pause_until.get(server, 0.0)
             if may_ask and (is_due or holder_has_ended(state, claim)):
-                claim.rival = ""
-                found = take_over(state, claim.bound, min(ASK_SECONDS, spare_seconds() / 2))
-                self._before[claim] = None if found is None else found - ended
+                found = self._ask(claim, min(ASK_SECONDS, spare_seconds() / 2))
+                self._before[claim] = found and [each for each in found if each not in ended]
                 if found is None:
                     self._pause_until[server] = now + 4 * ASK_SECONDS
-        return now + LOOK_SECONDS * max(1, len(claims) / 500) if claims else float("inf")
+        if not claims:
+            return float("inf")
+        nearest = min([len(each or ()) for each in self._before.values()], default=0)
+        slowness = max(1, min(nearest / FEW, MAX_SLOWNESS), len(oldest) / 500, len(claims) / 5000)
+        return now + LOOK_SECONDS * slowness
+
+    def _ask(self, claim: Claim, timeout_seconds: float) -> list[Neighbour] | None:
+        claim.rival = ""
+        began_at = time.thread_time()
+        found = take_over(self._state, claim.bound, timeout_seconds, claim.id)
+        work_seconds = time.thread_time() - began_at
+        if work_seconds > LOOK_SECONDS / 10:
+            self._rest_until[claim.bound] = now_seconds() + 100 * work_seconds
+        return found
+
+    def _ended_among(self, lists: list[list[Neighbour]]) -> set[Neighbour]:
+        """Return the processes that were found to have ended.
+
+        Only ``/proc`` tells of one that its parent has not collected yet, and that is slow to read.
+        So it is read for the first of each list, and for others in turn.
+        """
+        self._looks += 1
+        suspects = {each for each in set().union(*lists) if not each.has_pid()}
+        for each in lists:
+            suspects.update(each[:2], [each[self._looks % len(each)]])
+        return {each for each in suspects if each.has_ended()}
 
 
 def identity() -> str:
@@ -133,11 +179,17 @@ class Neighbour(NamedTuple):
             raise_if_handlers(error)
             return False
 
-    def _exists(self) -> bool:
+    def has_pid(self) -> bool:
+        """Return True if any process has this id, even if it is another one or has ended."""
         try:
-            with suppress(PermissionError):
-                os.kill(self.pid, 0)  # /proc may hide the processes of other users
-        except ProcessLookupError:
+            os.kill(self.pid, 0)  # /proc may hide the processes of other users
+        except OSError as error:
+            raise_if_handlers(error)
+            return not isinstance(error, ProcessLookupError)
+        return True
+
+    def _exists(self) -> bool:
+        if not self.has_pid():
             return False
         status = _status(self.pid)
         is_zombie = status[_STATE] == b"Z" and int(status[_THREADS]) <= 1

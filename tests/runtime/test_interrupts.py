@@ -12,7 +12,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -203,6 +204,64 @@ def test_at_each_place_of_a_call(
     assert faults == []
     assert number > 10
     stage.let_go()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("server", ["redis"], indirect=True)
+@pytest.mark.parametrize("is_busy", [False, True], ids=["free", "busy"])
+def test_at_each_place_of_a_multilock(is_busy: bool, stage: _Stage, name: str) -> None:
+    locks = [stage.client.RLock(f"{name}/{number}") for number in range(4)]
+    multi = fencedlock.MultiLock(locks).within(0)
+    busy = stage.other.RLock(f"{name}/1")
+
+    def use() -> None:
+        with suppress(fencedlock.AcquireTimeoutError), multi:
+            pass
+
+    def are_free() -> bool:
+        held = {each.name for each in locks if stage.other.inspect(each.name).locked}
+        return held == ({busy.name} if is_busy else set())
+
+    with busy if is_busy else nullcontext():
+        for number in range(1, MAX_PLACES):
+            interrupt = Interrupt(number, TimeLimit)
+            with suppress(TimeLimit):
+                interrupt.run(use)
+            if not interrupt.came:
+                break
+            # The ttl is 20 s, so this does not wait for the end of a lease.
+            with suppress(AssertionError):
+                eventually(are_free, 15)
+            assert are_free(), interrupt.where
+            assert not any(each.owned() for each in locks), interrupt.where
+    assert number > 100
+
+
+@pytest.mark.parametrize("server", ["redis"], indirect=True)
+@pytest.mark.parametrize("size", [1, 2], ids=["in the line", "as a member"])
+def test_at_each_place_of_a_wait_in_a_window(size: int, stage: _Stage, name: str) -> None:
+    state, lock = stage.client._table, stage.client.FairLock(name)
+    state.backend.window_size = size
+
+    def visit() -> None:
+        with lock:
+            pass
+
+    with ThreadPoolExecutor() as pool, stage.theirs:
+        for count in (1, 2):  # the first one needs no window
+            pool.submit(visit)
+            eventually(lambda: len(stage.other.inspect(name).waiters) == count)  # noqa: B023
+        (window,) = state.windows._by_wish.values()
+        for number in range(1, MAX_PLACES):
+            interrupt = Interrupt(number, TimeLimit)
+            with suppress(TimeLimit):
+                interrupt.run(lambda: lock.acquire(timeout=0.005))
+            assert (len(window._members), window.line()) == (1, []), interrupt.where
+            if not interrupt.came:
+                break
+    assert number > 10
+    assert not state.windows._by_wish
 
 
 class LostByHandlerError(errors.LockLostError):

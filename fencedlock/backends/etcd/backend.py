@@ -9,17 +9,19 @@ from typing import Any, TypeVar
 from fencedlock.backends.etcd.connections import RANGE, STATUS, TXN, Connections
 from fencedlock.backends.etcd.inbox import Inbox
 from fencedlock.backends.etcd.leases import EtcdTicket, Lease, Leases, Places, ticket_of
-from fencedlock.backends.etcd.lock import EtcdLock
+from fencedlock.backends.etcd.lock import EtcdLock, release_answer
 from fencedlock.backends.etcd.messages import after, lock_keys, locks_prefix, messages, name_of
 from fencedlock.backends.thread_calls import ThreadCalls
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import (
     Backend,
     BackendSettings,
+    Busy,
     ClaimAnswer,
     Gone,
     Listener,
     NotOurs,
+    ReleaseAnswer,
     RenewAnswer,
     Renewed,
 )
@@ -28,8 +30,8 @@ from fencedlock.core.claims import Claim, Hold
 from fencedlock.errors import BackendError, BackendMisconfiguredError, FencedLockError
 
 _PAGE = 1000
-_RELEASES = 100
-"""The number of releases in one transaction. etcd allows 128 operations by default."""
+_TOGETHER = 100
+"""The number of locks in one transaction. etcd allows 128 operations by default."""
 
 CLOSING_SECONDS = 1.0
 """How long closing waits at most for the leases to end. Later they end by themselves."""
@@ -40,6 +42,8 @@ _Answer = TypeVar("_Answer")
 
 class EtcdBackend(Backend):
     """The connections, leases, places in queues, inbox and highest known revision of a client."""
+
+    window_size: int = 16  # each request reads the whole queue
 
     def __init__(self, connections: Connections, settings: BackendSettings) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
@@ -92,16 +96,63 @@ class EtcdBackend(Backend):
         ]
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
-        some = holds[:_RELEASES]
-        if len(some) < _RELEASES or any(
+        some = holds[:_TOGETHER]
+        if len(some) < _TOGETHER or any(
             ticket_of(each).unanswered or each.successor or len(ticket_of(each).marks) > 1
             for each in some
         ):
             return super().release_some(holds, timeout_seconds)
-        known = messages()
-        each = [known.RequestOp(request_txn=_lock_of(hold).release_request(hold)) for hold in some]
-        self.connections.call(TXN, known.TxnRequest(success=each), timeout_seconds)
+        self._together([_lock_of(hold).release_request(hold) for hold in some], timeout_seconds)
         return len(some)
+
+    def try_each(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        return _in_transactions(self._try_together, claims, timeout_seconds)
+
+    def _try_together(self, claims: Sequence[Claim], timeout_seconds: float) -> list[ClaimAnswer]:
+        give_up_at = now_seconds() + timeout_seconds
+        requests = [_lock_of(claim).try_request(claim, give_up_at) for claim in claims]
+        for claim in claims:
+            ticket_of(claim).unanswered = True
+        if True in [claim.closed for claim in claims]:  # as in EtcdLock._ask_for
+            return [Gone() for _ in claims]
+        at_least = self.highest_revision
+        answer, sent = self._together(requests, give_up_at - now_seconds())
+        self.saw_revision(answer.header.revision, at_least)
+        answers: list[ClaimAnswer] = []
+        for claim, response in zip(claims, answer.responses, strict=True):
+            ticket_of(claim).unanswered = sent > 1
+            own = response.response_txn
+            own.header.revision = answer.header.revision
+            lock = _lock_of(claim)
+            answers.append(
+                lock.granted_by(own, claim, ticket_of(claim)) if own.succeeded else Busy()
+            )
+        return answers
+
+    def release_each(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseAnswer | Exception]:
+        return _in_transactions(self._release_together, holds, timeout_seconds)
+
+    def _release_together(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseAnswer]:
+        if True in [ticket_of(hold).unanswered for hold in holds]:  # they need tombstones
+            return [hold.bound.release(hold, timeout_seconds) for hold in holds]
+        requests = [_lock_of(hold).release_request(hold) for hold in holds]
+        answer, sent = self._together(requests, timeout_seconds)
+        return [
+            release_answer(hold, response.response_txn, sent)
+            for hold, response in zip(holds, answer.responses, strict=True)
+        ]
+
+    def _together(self, requests: list[Any], timeout_seconds: float) -> tuple[Any, int]:
+        """Send transactions about different locks as one. Return its answer and how often."""
+        known = messages()
+        request = known.TxnRequest(success=[known.RequestOp(request_txn=each) for each in requests])
+        return self.connections.call_counted(TXN, request, timeout_seconds)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         start = locks_prefix(self._namespace, prefix)
@@ -277,3 +328,18 @@ class _Round:
 def _lock_of(target: Claim | Hold) -> EtcdLock:
     assert isinstance(target.bound, EtcdLock)
     return target.bound
+
+
+def _in_transactions(
+    send: Callable[[Sequence[_Target], float], list[_Answer]],
+    targets: Sequence[_Target],
+    timeout_seconds: float,
+) -> list[_Answer | Exception]:
+    """Call ``send`` with as many targets as fit. After an error, all others get that error."""
+    answers: list[_Answer | Exception] = []
+    try:
+        for first in range(0, len(targets), _TOGETHER):
+            answers += send(targets[first : first + _TOGETHER], timeout_seconds)
+    except BackendError as error:
+        answers += [error] * (len(targets) - len(answers))
+    return answers

@@ -15,8 +15,8 @@ from fencedlock.backends.etcd.messages import (
     OLDEST_FIRST,
     LockKeys,
     claim_of_holder,
-    claims_in,
     messages,
+    read_place,
 )
 from fencedlock.backends.etcd.pool import GRACE_SECONDS, SUSPICION_SECONDS, Turns, View
 from fencedlock.clock import now_seconds
@@ -34,15 +34,58 @@ MAX_PAUSE_SECONDS = 1.0
 """The longest pause between two attempts to open the stream again."""
 
 
+FAR_CLIENTS = 5
+"""With so many other clients before it, a client watches one of their places, not the holder."""
+
+FAR_SECONDS = 0.75
+"""The time after which it follows the holder for one turn, because several clients may be dead."""
+
+MAX_IDLE_EVENTS = 5
+"""After so many events without a waiter, a watch does not linger any more."""
+
+MAX_REWRITTEN = 64
+"""How many places one transaction rewrites. etcd allows 128 operations."""
+
+
 class _Watch:
     """The queue of one lock, and the id of the server's watcher that follows it."""
 
-    __slots__ = ("id", "keys", "queue")
+    __slots__ = ("id", "idle_events", "is_served", "keys", "marker", "places", "queue")
 
-    def __init__(self, keys: LockKeys) -> None:
-        self.id: int = 0
+    def __init__(self, keys: LockKeys, queue: LockQueue) -> None:
+        self.id: int = -1
         self.keys: LockKeys = keys
-        self.queue: LockQueue = LockQueue()
+        self.queue: LockQueue = queue
+        self.is_served: bool = False
+        """True once the present stream has brought something for this lock."""
+        self.places: dict[str, Any] = {}
+        """The places that were read last, by their claims."""
+        self.marker: Any = None
+        """The place that is watched instead of the holder. Nothing is known of the queue then."""
+        self.idle_events: int = 0
+
+
+def _marker_among(places: Iterable[Any]) -> Any:
+    """Return which of the places before it a client watches. None if they are of too few clients.
+
+    It is the last place of the second client ahead. If that client is dead, the one in between
+    passes it over and rewrites its places, which are no markers after that.
+    """
+    last_of: dict[bytes, Any] = {}
+    for kv in places:
+        if kv.version == 1:
+            client = kv.value.partition(b"/")[0]
+            last_of.pop(client, None)
+            last_of[client] = kv
+    return list(last_of.values())[-2] if len(last_of) >= FAR_CLIENTS else None
+
+
+def _passed_over(places: dict[str, Any]) -> list[str]:
+    return [claim_id for claim_id, kv in places.items() if kv.version > 1]
+
+
+def _by_claim(kvs: Iterable[Any], keys: LockKeys) -> dict[str, Any]:
+    return {read_place(kv.value)[0]: kv for kv in kvs if kv.key.startswith(keys.queue)}
 
 
 class Inbox:
@@ -52,6 +95,9 @@ class Inbox:
     event wakes every process that waits, so there should be few events. If a process dies, its
     place ends with its lease without such an event. The other waiters then wait for its turn once
     and pass it over, as they do while a dead process still has its place.
+
+    A client that is far back in the queue watches only one place before its own, and follows the
+    holder when that place changes. So a release wakes about two processes, however many wait.
 
     A watcher that begins at a past revision gets its first events up to 100 ms late. Each watcher
     therefore begins at the present revision. When the server has confirmed it, the queue is read.
@@ -89,24 +135,35 @@ class Inbox:
         keys: LockKeys,
         claim_id: str,
         revision: int,
-        ahead: list[str],
+        line: Iterable[Any],
         *,
         are_all: bool,
         held_since: int,
     ) -> None:
         """Follow this lock's queue for a claim that waits in it.
 
-        The arguments after ``keys`` are those of :meth:`LockQueue.placed`.
+        ``line`` has the first places of the queue at this revision. See :meth:`LockQueue.placed`.
         """
+        places = _by_claim(line, keys)
+        ahead = itertools.takewhile(lambda each: _client_of(each) != _client_of(claim_id), places)
         with self._mutex:
             watch = self._watch(keys, of_pool=False)
+            watch.places.update(places)
+            before = [places[each] for each in ahead]
+            if not watch.queue.is_awaited:
+                self._aim(watch, _marker_among(before))
+            elif watch.marker is not None and watch.marker not in before:
+                self._aim(watch, None)
+            watch.idle_events = 0
             watch.queue.wait(claim_id)
             watch.queue.heard_of_hold(held_since)
             if (
-                not watch.queue.placed(claim_id, revision, ahead, are_all=are_all)
+                not watch.queue.placed(claim_id, revision, list(places), are_all=are_all)
                 and self._responses is not None
             ):
                 self._responses.cancel()  # the next stream begins with a read of everything
+            watch.queue.were_passed_over(_passed_over(places), now_seconds())
+            self._forget_places(watch, places)
             next_id, due = self._next(watch)
         self._tell(next_id, due)
 
@@ -114,6 +171,8 @@ class Inbox:
         """Follow all keys of a pool for a claim that waits there."""
         with self._mutex:
             watch = self._watch(keys, of_pool=True)
+            self._aim(watch, None)
+            watch.idle_events = 0
             watch.queue.wait(claim_id)
             next_id, due = self._next(watch)
         self._tell(next_id, due)
@@ -136,16 +195,19 @@ class Inbox:
         """Return True while events of this lock arrive."""
         with self._mutex:
             watch = self._watches.get(keys.queue)
-            return watch is not None and watch.queue.revision > 0
+            return watch is not None and watch.is_served
 
-    def may_pass_over(self, keys: LockKeys, claim_id: str) -> bool:
-        """Return True if this claim may pass over the ones before it in the queue.
+    def places_to_pass(self, keys: LockKeys, claim_id: str) -> list[Any] | None:
+        """Return None unless there are claims before this one, and each has let a turn pass.
 
-        That is so if there are any, and each of them has let a turn pass.
+        Otherwise return those of their places that others may be watching as markers.
         """
         with self._mutex:
             watch = self._watches.get(keys.queue)
-            return watch is not None and watch.queue.may_pass_over(claim_id)
+            if watch is None or not watch.queue.may_pass_over(claim_id):
+                return None
+            places = [watch.places.get(each) for each in watch.queue.ahead_of({claim_id})]
+        return [kv for kv in places if kv is not None and kv.version == 1][-MAX_REWRITTEN:]
 
     def maintain(self, now: float) -> float | None:
         """Call the claims whose time to ask has come, and end the watches that nobody needs.
@@ -158,6 +220,7 @@ class Inbox:
                 del self._due[key]
                 watch = self._watches[key]
                 if watch.queue.is_awaited:
+                    self._aim(watch, None)
                     claim_ids.append(self._next(watch)[0])
                 else:
                     self._end(watch)
@@ -192,24 +255,46 @@ class Inbox:
         if watch is None or isinstance(watch.queue, PoolQueue) != of_pool:
             if watch is not None:  # the name has another kind now
                 self._end(watch)
-            watch = self._watches[keys.queue] = _Watch(keys)
-            if of_pool:
-                watch.queue = PoolQueue(keys, self.turns)
-            self._send(self._create_request(watch))
+            queue = PoolQueue(keys, self.turns) if of_pool else LockQueue()
+            watch = self._watches[keys.queue] = _Watch(keys, queue)
         return watch
+
+    def _aim(self, watch: _Watch, marker: Any) -> None:
+        """Have the server send the events of a marker, or without one those of the holder."""
+        if marker is None and watch.marker is None and self._by_id.get(watch.id) is watch:
+            return
+        self._cancel(watch)
+        watch.marker = marker
+        watch.queue.forget()
+        self._send(self._create_request(watch))
+        if marker is not None:
+            self._due[watch.keys.queue] = now_seconds() + FAR_SECONDS
+
+    def _forget_places(self, watch: _Watch, latest: dict[str, Any]) -> None:
+        """Keep the places that the queue knows, and those that it is about to learn of."""
+        if len(watch.places) > 2 * len(latest):
+            known = {*latest, *watch.queue.ahead_of(set())}
+            watch.places = {each: kv for each, kv in watch.places.items() if each in known}
 
     def _next(self, watch: _Watch) -> tuple[str | None, float | None]:
         """Return what to :meth:`_tell` the client about this queue."""
+        if watch.marker is not None:
+            return None, self._due.get(watch.keys.queue)
         claim_id, due = watch.queue.next(now_seconds())
         if due is not None:
             self._due[watch.keys.queue] = due
         return claim_id, due
 
     def _end(self, watch: _Watch) -> None:
-        del self._watches[watch.keys.queue], self._by_id[watch.id]
-        self._send(
-            messages().WatchRequest(cancel_request=messages().WatchCancelRequest(watch_id=watch.id))
-        )
+        del self._watches[watch.keys.queue]
+        self._due.pop(watch.keys.queue, None)
+        self._cancel(watch)
+
+    def _cancel(self, watch: _Watch) -> None:
+        if self._by_id.get(watch.id) is watch:
+            del self._by_id[watch.id]
+            cancel = messages().WatchCancelRequest(watch_id=watch.id)
+            self._send(messages().WatchRequest(cancel_request=cancel))
 
     def _send(self, request: Any) -> None:
         if self._requests is not None:
@@ -222,6 +307,8 @@ class Inbox:
         known = messages()
         end = watch.keys.queue_end if isinstance(watch.queue, PoolQueue) else watch.keys.left_end
         create = known.WatchCreateRequest(key=watch.keys.holder, range_end=end, watch_id=watch.id)
+        if watch.marker is not None:
+            create.key, create.range_end = watch.marker.key, b""
         return known.WatchRequest(create_request=create)
 
     # --- the thread
@@ -271,6 +358,7 @@ class Inbox:
                 # that has had several holders since, and its waiters seem dead.
                 for watch in self._watches.values():
                     watch.queue.forget()
+                    watch.is_served = False
             requests.put(None)
 
     def _take(self, response: Any) -> None:
@@ -288,30 +376,56 @@ class Inbox:
                 f"etcd ended the watch of {watch.keys.queue!r}: "
                 f"{response.cancel_reason or 'compacted'}"
             )
-        if response.created:
-            self._read_queue(watch)
+        marker = watch.marker
+        if marker is not None:
+            self._look_at_marker(watch, marker, response)
+        elif response.created:
+            self._read_queue(watch, response.watch_id)
         elif response.events:
             self._follow(watch, response)
 
-    def _read_queue(self, watch: _Watch) -> None:
+    def _look_at_marker(self, watch: _Watch, marker: Any, response: Any) -> None:
+        has_changed = bool(response.events)
+        if response.created:
+            request = messages().RangeRequest(key=marker.key)
+            kvs = self._connections.call(RANGE, request, self._timeout_seconds).kvs
+            has_changed = not kvs or kvs[0].mod_revision != marker.mod_revision
+        with self._mutex:
+            if self._by_id.get(response.watch_id) is not watch:
+                return
+            watch.is_served = True
+            if has_changed and watch.queue.is_awaited:
+                self._aim(watch, None)
+            elif has_changed:
+                self._end(watch)
+
+    def _read_queue(self, watch: _Watch, watch_id: int) -> None:
         request = messages().RangeRequest(
             key=watch.keys.holder, range_end=watch.keys.queue_end, **OLDEST_FIRST
         )
         answer = self._connections.call(RANGE, request, self._timeout_seconds)
-        claim_ids = claims_in(answer.kvs, watch.keys)
+        places = _by_claim(answer.kvs, watch.keys)
         held = any(kv.key == watch.keys.holder for kv in answer.kvs)
         with self._mutex:
+            if self._by_id.get(watch_id) is not watch:
+                return
+            watch.is_served = True
+            watch.places = places
             if isinstance(watch.queue, PoolQueue):
                 watch.queue.kvs = {kv.key: kv for kv in answer.kvs}
             watch.queue.read(
-                answer.header.revision, held=held, claim_ids=claim_ids, now=now_seconds()
+                answer.header.revision, held=held, claim_ids=list(places), now=now_seconds()
             )
+            watch.queue.were_passed_over(_passed_over(places), now_seconds())
             claim_id, due = self._next(watch)
         self._tell(claim_id, due)
 
     def _follow(self, watch: _Watch, response: Any) -> None:
         queue, holder = watch.queue, watch.keys.holder
+        has_new_holder = False
         with self._mutex:
+            if self._by_id.get(response.watch_id) is not watch:
+                return
             for event in response.events:
                 kv, ended = event.kv, event.type == DELETE
                 if kv.mod_revision <= queue.revision:
@@ -325,13 +439,27 @@ class Inbox:
                         queue.freed(now_seconds())
                     elif kv.version == 1:
                         queue.held_by(claim_of_holder(kv.value), kv.mod_revision)
+                        has_new_holder = True
                 elif not ended:
                     queue.left(kv.value.decode(errors="replace"), kv.mod_revision)
             # The header's revision would be wrong here: it is the server's newest, and events up to
             # it may still be under way.
             queue.revision = max(queue.revision, response.events[-1].kv.mod_revision)
+            self._step_back(watch, len(response.events), has_new_holder=has_new_holder)
             claim_id, due = self._next(watch)
         self._tell(claim_id, due)
+
+    def _step_back(self, watch: _Watch, events: int, *, has_new_holder: bool) -> None:
+        """Stop following a busy lock while no claim waits for it, or none is near its turn."""
+        if not watch.queue.is_awaited:
+            watch.idle_events += events
+            if watch.idle_events > MAX_IDLE_EVENTS and not isinstance(watch.queue, PoolQueue):
+                self._end(watch)
+        elif has_new_holder:
+            places = [watch.places.get(each) for each in watch.queue.living_ahead()]
+            marker = _marker_among(filter(None, places))
+            if marker is not None:
+                self._aim(watch, marker)
 
 
 _MAX_LOGGED = 64
@@ -368,6 +496,9 @@ class LockQueue:
         """The claims that have let a turn pass, each with the local time until which nobody waits
         for it again.
         """
+        self._silent: dict[str, float] = {}
+        """The same for other clients that have shown no life since one of their claims did so."""
+        self._heard_of: set[str] = set()
         self._now = 0.0
         """The local time of the last call that told it."""
         self._ours: set[str] = set()
@@ -426,7 +557,31 @@ class LockQueue:
 
     def _suspect(self, claim_ids: Iterable[str]) -> None:
         for claim_id in claim_ids:
+            if claim_id not in self._suspects and claim_id not in self._ours:
+                self._silent.setdefault(_client_of(claim_id), self._now + SUSPICION_SECONDS)
             self._suspects.setdefault(claim_id, self._now + SUSPICION_SECONDS)
+
+    def were_passed_over(self, claim_ids: list[str], now: float) -> None:
+        """Suspect the claims that another client has passed over, each of them once."""
+        if self.revision:
+            for claim_id in set(claim_ids) - self._heard_of - self._ours:
+                self._suspects.setdefault(claim_id, now + SUSPICION_SECONDS)
+            self._heard_of = set(claim_ids)
+
+    def _is_suspect(self, claim_id: str) -> bool:
+        """Return True also for the later claims of a dead client, so that it costs one wait."""
+        return claim_id in self._suspects or _client_of(claim_id) in self._silent
+
+    def ahead_of(self, claim_ids: set[str]) -> list[str]:
+        """Return the claims before the first of these, or all claims if none has a place."""
+        return list(itertools.takewhile(lambda each: each not in claim_ids, self._places))
+
+    def living_ahead(self) -> list[str]:
+        """Return the claims that are not suspected before our first one, if its place is known."""
+        ahead = self.ahead_of(self._ours)
+        if len(ahead) == len(self._places):
+            return []
+        return [each for each in ahead if not self._is_suspect(each)]
 
     def forget(self) -> None:
         """Know nothing until the next :meth:`read`, because events may have been missed."""
@@ -444,12 +599,15 @@ class LockQueue:
         self._free_since, self._called, self._now = now, "", now
         for claim_id in [each for each, until in self._suspects.items() if until <= now]:
             del self._suspects[claim_id]  # it may have been slow once, and is waited for again
+        if self._silent:
+            self._silent = {client: until for client, until in self._silent.items() if until > now}
 
     def left(self, claim_id: str, revision: int) -> None:
         """Record that a claim has no place any more."""
         self._log.append((revision, claim_id))
         self._places.pop(claim_id, None)
         self._suspects.pop(claim_id, None)
+        self._silent.pop(_client_of(claim_id), None)
         if self._called == claim_id:
             self._called = ""
 
@@ -480,7 +638,7 @@ class LockQueue:
         for place, ahead in enumerate(self._places):
             if ahead == claim_id:
                 return place > 0
-            if ahead not in self._suspects:
+            if not self._is_suspect(ahead):
                 return False
         return False
 
@@ -501,7 +659,7 @@ class LockQueue:
                 due = self._free_since + GRACE_SECONDS * len(clients)
                 if now < due:
                     return None, due
-                if not self._suspects.keys() >= set(passed):
+                if not all(map(self._is_suspect, passed)):
                     self._suspect(passed)
                     self._free_since = now  # the turn of those behind them begins now
                 if self._called == claim_id and now < self._called_at + GRACE_SECONDS:
@@ -509,9 +667,13 @@ class LockQueue:
                 self._called, self._called_at = claim_id, now
                 return claim_id, now + GRACE_SECONDS
             passed.append(claim_id)
-            if claim_id not in self._suspects:
-                clients.add(claim_id.partition("/")[0])
+            if not self._is_suspect(claim_id):
+                clients.add(_client_of(claim_id))
         return None, None
+
+
+def _client_of(claim_id: str) -> str:
+    return claim_id.partition("/")[0]
 
 
 class PoolQueue(LockQueue):

@@ -28,7 +28,6 @@ from fencedlock.backends.etcd.messages import (
     LockState,
     LockTransactions,
     claim_of_holder,
-    claims_in,
     created_at,
     delete,
     first_values_of,
@@ -47,6 +46,7 @@ from fencedlock.core.backend import (
     RELEASED,
     Busy,
     ClaimAnswer,
+    Detail,
     Gone,
     Grant,
     LockInfo,
@@ -145,15 +145,17 @@ class EtcdLock:
         ticket = self._ticket_with_lease(claim, give_up_at)
         if join and not ticket.number:
             ticket.number = cluster.places.take()
-        pass_over = bool(ticket.place) and cluster.inbox.may_pass_over(self.keys, claim.id)
+        passed = cluster.inbox.places_to_pass(self.keys, claim.id) if ticket.place else None
+        pass_over = passed is not None
         request = self._acquire_request(claim, ticket, shared_id, join=join, pass_over=pass_over)
+        request.success.extend(map(_rewrite, passed or ()))
         answer = self._ask_for(claim, request, give_up_at)
         if not answer.succeeded:
             self._raise_if_pool(claim, answer)
         if not (answer.succeeded or join or claim.patient):
             answer = self._try_again_if_free(claim, ticket, shared_id, answer)
         if answer.succeeded:
-            return self._granted_by(answer, claim, ticket)
+            return self.granted_by(answer, claim, ticket)
         state = LockState(answer.responses[0].response_range.kvs, self.keys)
         if state.holder is not None and read_holder(state.holder.value).owner == claim.id:
             # An earlier copy of the question was granted, and its answer was lost.
@@ -180,12 +182,11 @@ class EtcdLock:
                 )
                 raise LeaseGoneError("the claim's place was tied to a lease that is over")
             ticket.place = place[0].create_revision
-        ahead = claims_in(line.kvs, self.keys)
         cluster.inbox.wait(
             self.keys,
             claim.id,
             answer.header.revision,
-            ahead,
+            line.kvs,
             are_all=not line.more,
             held_since=getattr(state.holder, "create_revision", 0),
         )
@@ -193,6 +194,12 @@ class EtcdLock:
             # No event tells whose turn it is, so this claim looks as a single try does.
             answer = self._try_again_if_free(claim, ticket, shared_id, answer)
         return self._granted_or_waiting(answer, claim, ticket)
+
+    def try_request(self, claim: Claim, give_up_at: float) -> Any:
+        """Return the transaction of a single try, for a caller that sends several together."""
+        shared_id = self.cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
+        ticket = self._ticket_with_lease(claim, give_up_at)
+        return self._acquire_request(claim, ticket, shared_id, join=False, pass_over=False)
 
     def _raise_if_pool(self, claim: Claim, answer: Any) -> None:
         """Raise ConfigurationError if a failed transaction has found the name in use as a pool."""
@@ -206,10 +213,10 @@ class EtcdLock:
 
     def _granted_or_waiting(self, answer: Any, claim: Claim, ticket: EtcdTicket) -> ClaimAnswer:
         if answer.succeeded:
-            return self._granted_by(answer, claim, ticket)
+            return self.granted_by(answer, claim, ticket)
         return self.waiting(now_seconds() + RECHECK_SECONDS)
 
-    def _granted_by(self, answer: Any, claim: Claim, ticket: EtcdTicket) -> Grant:
+    def granted_by(self, answer: Any, claim: Claim, ticket: EtcdTicket) -> Grant:
         """Return the grant that a successful transaction has made."""
         state = LockState(answer.responses[0].response_range.kvs, self.keys)
         return self._granted(
@@ -421,13 +428,7 @@ class EtcdLock:
         answer, sent = self._end_claim(hold.claim, make, timeout_seconds, attempts=attempts)
         if ticket.permit and not ticket.unanswered:
             self.cluster.places.give_back(ticket, 0)
-        if answer.succeeded:
-            return RELEASED
-        # The grant writes the mark, and only a release of the hold deletes it. If the mark is still
-        # there, nobody has released the hold.
-        kvs = answer.responses[0].response_range.kvs
-        ended = 0 if kvs and kvs[0].mod_revision == ticket.revision else hold.token
-        return NotOurs(ended=ended, replayed=sent > 1)
+        return release_answer(hold, answer, sent)
 
     def _leave_to_successor(
         self, hold: Hold, timeout_seconds: float, attempts: int
@@ -596,9 +597,10 @@ class EtcdLock:
 
     # --- inspection and repair
 
-    def inspect(self, timeout_seconds: float) -> LockInfo:
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         keys = self.keys
-        look = messages().RangeRequest(key=keys.floor, range_end=keys.queue_end, **OLDEST_FIRST)
+        end = keys.holder_end if detail is Detail.LOCK_HOLDER else keys.queue_end
+        look = messages().RangeRequest(key=keys.floor, range_end=end, **OLDEST_FIRST)
 
         def leases_of(answer: Any) -> set[int]:
             return {kv.lease for kv in answer.kvs if kv.key == keys.holder or kv.key > keys.permits}
@@ -606,8 +608,13 @@ class EtcdLock:
         def is_place(kv: Any) -> bool:
             return bool(kv.key.startswith(keys.queue))
 
-        answer, leases = self.cluster.connections.read_with_leases(look, leases_of, timeout_seconds)
-        left = {lease_id: max(0.0, lease.TTL) for lease_id, lease in leases.items()}
+        connections = self.cluster.connections
+        if detail is Detail.ALL:
+            answer, leases = connections.read_with_leases(look, leases_of, timeout_seconds)
+            left = {lease_id: max(0.0, lease.TTL) for lease_id, lease in leases.items()}
+        else:
+            answer = connections.call(RANGE, look, timeout_seconds)
+            left = dict.fromkeys(leases_of(answer), 0.0)
         view = pool.View(keys, answer.kvs, answer.header.revision, left)
         if view.kind not in (None, "lock"):
             return view.info(self.name)
@@ -680,3 +687,24 @@ def _value_of(hold: Hold, operation: int, owner: str, depth: int) -> bytes:
     if ticket.permit:
         depth, who = hold.permits, f"{hold.claim.shares[hold.token]} {who}"
     return holder_value(ticket.before + operation, owner, depth, who, ticket.asked_ms)
+
+
+def release_answer(hold: Hold, answer: Any, sent: int) -> ReleaseAnswer:
+    """Return what the answer to a release says that was sent so often."""
+    if answer.succeeded:
+        return RELEASED
+    # The grant writes the mark, and only a release of the hold deletes it. If the mark is still
+    # there, nobody has released the hold.
+    kvs = answer.responses[0].response_range.kvs
+    ended = 0 if kvs and kvs[0].mod_revision == ticket_of(hold).revision else hold.token
+    return NotOurs(ended=ended, replayed=sent > 1)
+
+
+def _rewrite(place: Any) -> Any:
+    """Return the operation that wakes whoever watches a place that is passed over. It stays."""
+    known = messages()
+    request = known.TxnRequest(
+        compare=[modified_at(place.mod_revision, place.key)],
+        success=[put(place.key, place.value, place.lease)],
+    )
+    return known.RequestOp(request_txn=request)

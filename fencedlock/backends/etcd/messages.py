@@ -174,11 +174,6 @@ def read_place(value: bytes) -> tuple[str, str]:
     return claim_id, holder
 
 
-def claims_in(kvs: Any, keys: LockKeys) -> list[str]:
-    """Return the ids of the claims whose places are among these keys, in the order of the keys."""
-    return [read_place(kv.value)[0] for kv in kvs if kv.key.startswith(keys.queue)]
-
-
 def first_values_of(claim_id: str) -> tuple[bytes, bytes]:
     """Return two values that enclose all values of this claim's first operation.
 

@@ -9,7 +9,14 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from fencedlock.backends.redis.connections import left_of
-from fencedlock.backends.redis.lock import MAX_LATE, Floors, RedisLock, RedisServer, clock_jumps
+from fencedlock.backends.redis.lock import (
+    MAX_LATE,
+    Floors,
+    RedisLock,
+    RedisServer,
+    clock_jumps,
+    released_or_not,
+)
 from fencedlock.backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
 from fencedlock.backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock.backends.redis.wire import Wire
@@ -86,6 +93,35 @@ class RedisBackend(RedisServer, Backend):
             if isinstance(answer, Exception):
                 raise answer
         return len(answers)
+
+    def try_each(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        repeated: set[Claim] = set()
+
+        def make(claim: Claim, not_after_us: int) -> bytes:
+            # As in RedisLock.acquire, the ticket is changed before the claim is looked at.
+            claim.ticket.not_after_us = max(claim.ticket.not_after_us, not_after_us)
+            return _bound(claim).pack_acquire(claim, 0 if claim.closed else not_after_us, "try")
+
+        answers = self._ask(claims, make, self.read_claim_answer, timeout_seconds, repeated)
+        for claim, answer in zip(claims, answers, strict=True):
+            if claim not in repeated and not isinstance(answer, Exception):
+                claim.ticket.not_after_us = 0
+        return answers
+
+    def release_each(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseAnswer | Exception]:
+        repeated: set[Hold] = set()
+
+        def make(hold: Hold, _not_after_us: int) -> bytes:
+            return _bound(hold).pack_release(hold)
+
+        def read(hold: Hold, reply: bytes, _asked_at: float) -> ReleaseAnswer:
+            return released_or_not(reply, 2 if hold in repeated else 1)
+
+        return self._ask(holds, make, read, timeout_seconds, repeated)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         cursor, pattern = b"0", scan_pattern(self._namespace, prefix)
@@ -207,12 +243,14 @@ class RedisBackend(RedisServer, Backend):
         make: _Make[_Target],
         read: _Read[_Target],
         timeout_seconds: float,
+        repeated: set[_Target] | None = None,
     ) -> list[Any]:
         """Call a script for each target, and return what ``read`` makes of the answers.
 
         There is one exchange for each :data:`CHUNK` of them. ``make`` packs the call for a target
         and a "not after" in µs of the server's clock. If a packet was late, the answer tells the
-        server's time, and the question is asked again.
+        server's time, and the question is asked again. The targets whose call was sent more than
+        once on a broken connection are added to ``repeated``.
         """
         answers: dict[_Target, _Answer | Exception] = {}
         for first in range(0, len(targets), CHUNK):
@@ -223,12 +261,14 @@ class RedisBackend(RedisServer, Backend):
                 pack = partial(_pack_all, make, unanswered, not_after_us)
                 talk = partial(Wire.ask_lines, count=len(unanswered))
                 try:
-                    replies, _ = self.connections.converse(
+                    replies, sent = self.connections.converse(
                         pack(), timeout_seconds, asked_at, 1, talk, pack
                     )
                 except FencedLockError as error:
                     # The other targets get the same error, because each would wait as long for it.
                     return [answers.get(target, error) for target in targets]
+                if sent > 1 and repeated is not None:
+                    repeated.update(unanswered)
                 for target, reply in zip(unanswered, replies, strict=True):
                     answer = self._read_or_error(read, target, reply, asked_at)
                     if answer is not None:

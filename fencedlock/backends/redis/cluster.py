@@ -22,6 +22,7 @@ from fencedlock.core.backend import (
     BackendSettings,
     Busy,
     ClaimAnswer,
+    Detail,
     Gone,
     Listener,
     LockInfo,
@@ -300,8 +301,8 @@ class ClusterLock:
 
         self._ask(ask, timeout_seconds)
 
-    def inspect(self, timeout_seconds: float) -> LockInfo:
-        return self._ask(lambda lock, left: lock.inspect(left), timeout_seconds)
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
+        return self._ask(lambda lock, left: lock.inspect(left, detail), timeout_seconds)
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
         return self._ask(lambda lock, left: lock.force_release(token, left), timeout_seconds)
@@ -538,6 +539,16 @@ class ClusterBackend(Backend):
         except RuntimeError as error:  # the interpreter ends, or the client is closed
             raise_if_handlers(error)
             return call
+
+    def try_each(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        return self._at_nodes(claims, lambda node, some: node.try_each(some, timeout_seconds))
+
+    def release_each(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseAnswer | Exception]:
+        return self._at_nodes(holds, lambda node, some: node.release_each(some, timeout_seconds))
 
     def beat(
         self, claims: Sequence[Claim], timeout_seconds: float

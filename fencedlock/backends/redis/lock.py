@@ -21,6 +21,7 @@ from fencedlock.core.backend import (
     BackendSettings,
     Busy,
     ClaimAnswer,
+    Detail,
     Gone,
     LockInfo,
     NotOurs,
@@ -266,10 +267,15 @@ class RedisLock:
         reply, _ = self._server.call(packed, timeout_seconds)
         return reply == b"+lifted\r\n"
 
-    def inspect(self, timeout_seconds: float) -> LockInfo:
-        packed = self._scripts.inspect.pack(self._keys)
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
+        if detail is Detail.LOCK_HOLDER:
+            packed = self._scripts.inspect_holder.pack(self._keys, "")
+        else:
+            packed = self._scripts.inspect.pack(self._keys)
         reply = self._server.connections.ask(packed, timeout_seconds)
         try:
+            if len(reply) == 1 and detail is Detail.LOCK_HOLDER:
+                return info_of(self.name, [], [])
             if len(reply) == 1:
                 return self._inspect_pool(timeout_seconds)
             owner, holder, token, count, remaining_ms, issued, ahead_us, line = reply

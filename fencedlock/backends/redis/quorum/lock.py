@@ -36,6 +36,7 @@ from fencedlock.core.backend import (
     RELEASED,
     Busy,
     ClaimAnswer,
+    Detail,
     Gone,
     Grant,
     LockInfo,
@@ -459,11 +460,11 @@ class QuorumLock:
             if result is not UNDECIDED and not isinstance(result, Exception)
         ]
 
-    def inspect(self, timeout_seconds: float) -> LockInfo:
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         majority = len(self._nodes) // 2 + 1
 
         def look(lock: LockAtServer) -> tuple[Node, LockInfo]:
-            info = lock.inspect(timeout_seconds)
+            info = lock.inspect(timeout_seconds, detail)
             lock.node.learn_run()
             return lock.node, info
 

@@ -1,0 +1,341 @@
+"""Crowds of waiters, holders and names: what the server sees of them, and that all are served."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock import (
+    AcquireCancelledError,
+    BackendUnavailableError,
+    Client,
+    LockLostError,
+    MultiLock,
+    WouldDeadlockError,
+)
+from fencedlock.testing import lose
+from tests.conftest import Connect, NewServer, eventually, is_free
+from tests.servers import LockServer
+
+pytestmark = pytest.mark.not_on_quorum
+
+
+def window_of(client: Client) -> int:
+    return client._table.backend.window_size
+
+
+async def until(condition: Callable[[], Any]) -> None:
+    await asyncio.to_thread(eventually, condition)
+
+
+def make(kind: str, name: str, client: Client) -> Any:
+    if kind == "write":
+        return fencedlock.asyncio.RWLock(name, client=client).write
+    return getattr(fencedlock.asyncio, kind)(name, client=client)
+
+
+@pytest.mark.parametrize("cls", ["FairLock", "Semaphore", "write"])
+def test_a_window_of_tasks_waits_at_the_server_and_all_are_served_in_order(
+    cls: str, client: Client, backend: LockServer, connect: Connect, name: str
+) -> None:
+    count, served = window_of(client) + 30, []
+    lock, observer = make(cls, name, client), connect(backend.url)
+
+    async def work(number: int) -> None:
+        async with lock:
+            served.append(number)
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as tasks, lock:
+            for number in range(count):
+                tasks.create_task(work(number))
+            await until(lambda: len(client.inspect(name).waiters) == count)
+            # The first claim of a client does not count.
+            assert len(observer.inspect(name).waiters) <= window_of(client) + 1
+
+    asyncio.run(main())
+    assert served == list(range(count))
+    assert is_free(client, name)
+
+
+def test_threads_keep_their_order_when_the_whole_window_gives_up(client: Client, name: str) -> None:
+    lock, cancellation, served = client.FairLock(name), fencedlock.Cancellation(), []
+    leaving = window_of(client) + 1
+
+    def work(number: int) -> None:
+        lock.acquire(cancel=cancellation if number < leaving else None)
+        served.append(number)
+        lock.release()
+
+    with ThreadPoolExecutor(leaving + 20) as pool, lock:
+        calls = []
+        for number in range(leaving + 20):
+            calls.append(pool.submit(work, number))
+            eventually(lambda: len(client.inspect(name).waiters) == len(calls))
+        cancellation.cancel()
+        for call in calls[:leaving]:
+            assert isinstance(call.exception(), AcquireCancelledError)
+    assert served == list(range(leaving, leaving + 20))
+
+
+@pytest.mark.parametrize("cls", ["RLock", "FairLock", "Semaphore"])
+def test_waiters_in_the_process_time_out_and_are_cancelled(
+    cls: str, client: Client, name: str
+) -> None:
+    lock, count = make(cls, name, client), window_of(client) + 10
+
+    async def wait(**options: float) -> bool:
+        if not await lock.acquire(**options):
+            return False
+        await lock.release()
+        return True
+
+    async def main() -> None:
+        await lock.acquire()
+        patient = [asyncio.create_task(wait()) for _ in range(count)]
+        await until(lambda: len(client.inspect(name).waiters) == count)
+        assert not any(await asyncio.gather(*[wait(timeout=0.05) for _ in range(5)]))
+        for task in patient[:-1]:
+            task.cancel()
+        await lock.release()
+        assert await patient[-1]
+
+    asyncio.run(main())
+    eventually(lambda: is_free(client, name))
+
+
+def test_changes_of_the_limit_do_not_widen_the_window(
+    client: Client, backend: LockServer, connect: Connect, name: str
+) -> None:
+    semaphore, observer = make("Semaphore", name, client), connect(backend.url)
+    count = 5 * window_of(client)
+
+    def have_entered(tasks: list[asyncio.Task[bool]], limit: int) -> bool:
+        return sum(task.done() for task in tasks) == limit
+
+    async def main() -> None:
+        tasks = [asyncio.create_task(semaphore.acquire()) for _ in range(count)]
+        for limit in range(2, 7):
+            await semaphore.set_limit(limit)
+            await until(partial(have_entered, tasks, limit))
+        assert len(observer.inspect(name).waiters) <= 2 * window_of(client) + 1
+        await semaphore.set_limit(count)
+        assert all(await asyncio.gather(*tasks))
+        await semaphore.release(count)
+
+    asyncio.run(main())
+
+
+def test_a_holder_that_waits_for_a_crowd_of_its_own_is_told(
+    backend: LockServer, connect: Connect, name: str
+) -> None:
+    client = connect(backend.url, ttl=4)
+    semaphore = make("Semaphore", name, client)
+
+    async def child() -> None:
+        async with semaphore:
+            pass
+
+    async def main() -> list[Any]:
+        async with semaphore:
+            children = [child() for _ in range(3 * window_of(client))]
+            return await asyncio.gather(*children, return_exceptions=True)
+
+    assert all(isinstance(each, WouldDeadlockError) for each in asyncio.run(main()))
+
+
+@pytest.mark.parametrize("event", ["outage", "empty restart"])
+def test_a_thousand_waiters_meet_a_server_that_fails(
+    event: str, new_server: NewServer, family: str, connect: Connect, name: str
+) -> None:
+    server = new_server()
+    client = connect(server.url, outage_timeout=1 if event == "outage" else 60, ttl=6)
+    lock, holder = make("FairLock", name, client), connect(server.url).Lock(name)
+
+    async def work() -> None:
+        async with lock:
+            pass
+
+    async def main() -> list[Any]:
+        tasks = asyncio.gather(*[work() for _ in range(1000)], return_exceptions=True)
+        await until(lambda: len(client.inspect(name).waiters) == 1000)
+        if event == "outage":
+            server.kill()
+        else:
+            server.wipe(name)
+        return await tasks
+
+    holder.acquire()
+    expected = BackendUnavailableError if event == "outage" else type(None)
+    assert all(isinstance(each, expected) for each in asyncio.run(main()))
+    holder._client.close()
+
+
+def test_many_holders_have_the_lowest_free_slots(client: Client, name: str) -> None:
+    semaphore = client.Semaphore(name, 1000)
+    with ExitStack() as stack:
+        blocks = [stack.enter_context(semaphore.permit(100)) for _ in range(3)]
+        single = [semaphore.permit() for _ in range(3)]
+        for permit in single:
+            permit.acquire()
+        assert [permit.slot for permit in single] == [300, 301, 302]
+        single[1].release()
+        lose(single[2])
+        blocks[1].release()
+        blocks[1].acquire()
+        assert blocks[1].slots == tuple(range(100, 200))
+        again = [stack.enter_context(semaphore.permit()) for _ in range(3)]
+        assert [(each.slot, each.abandoned) for each in again] == [
+            (301, False),
+            (302, True),
+            (303, False),
+        ]
+        single[0].release()
+        with pytest.raises(LockLostError):
+            single[2].release()
+
+
+def test_a_release_among_many_permits_gives_back_the_right_one(client: Client, name: str) -> None:
+    semaphore = client.BoundedSemaphore(name, 100)
+
+    def slots() -> set[int]:
+        return {slot for each in client.inspect(name).holders for slot in each.slots}
+
+    for _ in range(50):
+        semaphore.acquire()
+    for _ in range(2):
+        semaphore.release()  # the caller's latest
+    with semaphore:
+        semaphore.acquire()
+    thread = threading.Thread(target=semaphore.release)  # the oldest
+    thread.start()
+    thread.join()
+    assert slots() == {*range(1, 48), 49}
+    semaphore.release(48)
+    assert not slots()
+
+
+# --- MultiLock
+
+
+def names_in(client: Client, name: str) -> list[str]:
+    return sorted(info.name for info in client.locks(name))
+
+
+Use = Callable[[list[str], float, Callable[[Any], object]], bool]
+
+
+@pytest.fixture(params=["thread", "task"])
+def use(request: pytest.FixtureRequest, client: Client) -> Use:
+    """Runs a body inside a MultiLock of each class of lock. Returns False after the timeout."""
+
+    def run(names: list[str], timeout: float, body: Callable[[Any], object]) -> bool:
+        package: Any = fencedlock if request.param == "thread" else fencedlock.asyncio
+        classes = itertools.cycle([package.RLock, package.FairLock, package.Lock])
+        locks = [cls(each, client=client) for cls, each in zip(classes, names, strict=False)]
+        multi = package.MultiLock(locks).within(timeout)
+
+        async def in_task() -> None:
+            async with multi:
+                body(multi)
+
+        try:
+            if request.param == "task":
+                asyncio.run(in_task())
+            else:
+                with multi:
+                    body(multi)
+        except fencedlock.AcquireTimeoutError:
+            return False
+        return True
+
+    return run
+
+
+@pytest.mark.parametrize("count", [1100, pytest.param(10_000, marks=pytest.mark.slow)])
+def test_a_multilock_of_many_names(
+    count: int, use: Use, backend: LockServer, connect: Connect, name: str
+) -> None:
+    names, observer = [f"{name}/{number}" for number in range(count)], connect(backend.url)
+
+    def body(multi: Any) -> None:
+        assert [token.lock for token in multi.tokens] == names
+        assert not observer.Lock(names[-1]).acquire(blocking=False)
+
+    assert use(names, 100, body)
+    assert not names_in(observer, name)
+
+
+def test_a_multilock_waits_with_only_the_earlier_names(
+    use: Use, backend: LockServer, connect: Connect, name: str
+) -> None:
+    names, other = [f"{name}/{number}" for number in range(10)], connect(backend.url)
+    crashed, busy = other.Lock(names[8]), other.Lock(names[5])
+    crashed.acquire()
+    lose(crashed)
+    busy.acquire()
+    assert not use(names, 0, lambda _: None)
+    eventually(lambda: names_in(other, name) == [names[5]])
+
+    def body(multi: Any) -> None:
+        assert [lock.name for lock in multi.locks if lock.abandoned] == [names[8]]
+
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(use, names, 60, body)
+        eventually(lambda: other.inspect(names[5]).waiters)
+        assert names_in(other, name) == names[:6]
+        busy.release()
+        assert call.result()
+    with pytest.raises(LockLostError):
+        crashed.release()
+
+
+def test_a_multilock_reports_a_loss_and_releases_the_others(
+    use: Use, client: Client, backend: LockServer, connect: Connect, name: str
+) -> None:
+    names = [f"{name}/{number}" for number in range(10)]
+    with pytest.raises(LockLostError, match="/4' was lost"):
+        use(names, 60, lambda _: connect(backend.url).force_release(names[4]))
+    assert not names_in(client, name)
+
+
+@pytest.mark.not_in_memory
+def test_a_multilock_takes_few_requests(
+    backend: LockServer, proxy: Callable[[LockServer], Any], connect: Connect, name: str
+) -> None:
+    link = proxy(backend)
+    client = connect(link.url, ttl=600)
+    multi = MultiLock([client.RLock(f"{name}/{number}") for number in range(100)])
+    with multi:
+        link.requests.clear()
+    with multi.within(60):
+        pass
+    assert sum(map(link.is_operation, link.requests)) <= 12  # TCP may split a pipeline
+
+
+def test_a_multilock_keeps_its_timeout_on_a_frozen_server(
+    new_server: NewServer, connect: Connect
+) -> None:
+    server = new_server()
+    client = connect(server.url, ttl=600, socket_timeout=100)
+    multi = MultiLock([client.RLock(each) for each in "abc"])
+    with multi:
+        pass
+    server.freeze()
+    began_at = time.monotonic()
+    with pytest.raises(BackendUnavailableError):
+        multi.acquire(timeout=0.2)
+    assert time.monotonic() - began_at < 50
+    server.thaw()
+    eventually(lambda: not list(client.locks()))
