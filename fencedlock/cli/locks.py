@@ -11,6 +11,7 @@ import select
 import shutil
 import sys
 import termios
+import threading
 import time
 import tty
 from collections.abc import Iterator, Sequence
@@ -18,7 +19,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from typing import Any
 
-from fencedlock.clock import Deadline
+from fencedlock.client import Client
+from fencedlock.clock import Deadline, now_seconds
 from fencedlock.connecting import connect
 from fencedlock.core.backend import Holder, LockInfo
 from fencedlock.core.claims import KEPT
@@ -33,7 +35,7 @@ LOOK_SECONDS = 0.05
 def ls(options: argparse.Namespace) -> int:
     """Print the locks that are in use."""
     with connect(options.url) as client:
-        found = sorted(client.locks(options.prefix), key=lambda info: info.name)
+        found = sorted(_scan(client, options.prefix), key=lambda info: info.name)
     print(json.dumps(list(map(_plain, found))) if options.json else "\n".join(_table(found)))
     return 0
 
@@ -50,9 +52,10 @@ def top(options: argparse.Namespace) -> int:
     """Print the locks again and again, those with the most waiters first."""
     with connect(options.url) as client, _keyboard() as keyboard:
         for turn in itertools.count(1):
+            began_at = now_seconds()
             try:
                 found = sorted(
-                    client.locks(options.prefix),
+                    _scan(client, options.prefix),
                     key=lambda info: (-len(info.waiters), info.held_since or 0),
                 )
                 lines = [
@@ -73,9 +76,41 @@ def top(options: argparse.Namespace) -> int:
             elif turn > 1:
                 print()
             print("\n".join(lines), flush=True)
-            if turn == options.count or _quits_within(keyboard, options.interval):
+            pause = _pause_after(began_at, options.interval)
+            if turn == options.count or _quits_within(keyboard, pause):
                 break
     return 0
+
+
+def _scan(client: Client, prefix: str) -> list[LockInfo]:
+    """Return the locks in use. On a terminal, show that a long search goes on."""
+    found: list[LockInfo] = []
+    done = threading.Event()
+
+    def show_progress() -> None:
+        seconds = 0
+        while not done.wait(1):
+            seconds += 1
+            words = f"searching all keys of the server: {seconds} s, {len(found)} in use so far"
+            print(f"\r{words}", end="", file=sys.stderr, flush=True)
+        if seconds:
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+    progress = threading.Thread(target=show_progress, daemon=True)
+    if sys.stderr.isatty():
+        progress.start()
+    try:
+        found.extend(client.locks(prefix))
+    finally:
+        done.set()
+        if progress.is_alive():
+            progress.join()
+    return found
+
+
+def _pause_after(began_at: float, least_seconds: float) -> float:
+    """Return how long to pause after a look, so that the server works at most a tenth for it."""
+    return max(least_seconds, 10 * (now_seconds() - began_at))
 
 
 @contextmanager
@@ -144,10 +179,11 @@ def wait(options: argparse.Namespace) -> int:
     deadline = Deadline(math.inf if options.timeout < 0 else options.timeout)
     with connect(options.url) as client:
         while True:
+            began_at = now_seconds()
             take_over(client._table, client._table.backend.bind_lock(options.name))
             if not ((info := client.inspect(options.name)).locked and deadline.left()):
                 break
-            time.sleep(min(LOOK_SECONDS, deadline.left()))
+            time.sleep(min(_pause_after(began_at, LOOK_SECONDS), 1.0, deadline.left()))
     if options.json or info.locked:
         print(json.dumps(_plain(info)) if options.json else _details(info))
     return 75 if info.locked else 0
