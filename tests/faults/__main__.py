@@ -7,6 +7,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
+import os
 import random
 import shutil
 import sys
@@ -16,6 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.databases import PostgreSQLServer
+from tests.faults import crowds
 from tests.faults.nemeses import Nemesis
 from tests.faults.plants import PLANTS
 from tests.faults.report import table
@@ -69,7 +71,10 @@ def main() -> int:
     )
     parser.add_argument("--threads", type=int, default=2, help="threads, and tasks, of a process")
     parser.add_argument("--pools", action="store_true", help="semaphores, readers and leaders")
+    parser.add_argument("--crowded", action="store_true", help="treat a few waiters as a crowd")
     options = parser.parse_args()
+    if options.crowded:
+        os.environ[crowds.VARIABLE] = "1"
     if options.target == "table":
         print(table([json.loads(line) for line in options.report.read_text().splitlines()]))
         return 0

@@ -36,7 +36,7 @@ from fencedlock.backends.etcd import grpc_process
 from fencedlock.clock import now_seconds
 from fencedlock.core.claims import LeaseState
 from fencedlock.runtime.holding import detached_by
-from tests.faults import plants, pools
+from tests.faults import crowds, plants, pools
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
 from tests.faults.registers import REGISTERS, RefusedError
 from tests.faults.tasks import LockOfTask, Loop, Task, unanswered
@@ -786,6 +786,8 @@ def main() -> None:
     logging.getLogger("fencedlock").propagate = False
     made = Settings(**settings)
     plants.plant(made.plant)
+    if crowds.VARIABLE in os.environ:
+        crowds.lower_thresholds()
     worker = Worker(made)
     worker.recorder.write(made.process, NOTE, "born", pid=os.getpid())
     worker.run()

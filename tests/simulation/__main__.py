@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.faults import crowds
 from tests.faults.history import Event
 from tests.simulation.nemeses import drawn
 from tests.simulation.run import Report, simulate, simulated
@@ -150,7 +151,10 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--history", type=Path, help="a file for the last history")
     parser.add_argument("--threads", type=int, default=2, help="the threads of each process")
     parser.add_argument("--pools", action="store_true", help="semaphores, readers and leaders")
+    parser.add_argument("--crowded", action="store_true", help="treat a few waiters as a crowd")
     options = parser.parse_args()
+    if options.crowded:
+        crowds.lower_thresholds()
     if options.runs is None and options.minutes == float("inf"):
         options.runs = 100
     return options

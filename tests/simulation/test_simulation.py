@@ -43,7 +43,11 @@ def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProce
 
 
 @pytest.mark.parametrize(
-    "system", ["redis", "redis --threads 6", "etcd", "redis --pools", "etcd --pools"]
+    "system",
+    [
+        *("redis", "redis --threads 6", "etcd", "redis --pools", "etcd --pools"),
+        *("etcd --threads 4 --crowded", "redis --threads 4 --crowded --pools"),
+    ],
 )
 @pytest.mark.timeout(60 * (MINUTES + 5))
 def test_no_rule_is_broken(system: str, pytestconfig: pytest.Config) -> None:
