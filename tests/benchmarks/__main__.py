@@ -8,6 +8,7 @@ import argparse
 import os
 import platform
 import shlex
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 from tests.benchmarks import (
+    crowds,
     extras,
     handoff,
     holds,
@@ -341,6 +343,25 @@ def on_etcd(folder: Path, report: Report, rounds: int, seconds: float) -> None:
         server.kill()
 
 
+def on_crowds(folder: Path, report: Report, rounds: int, seconds: float) -> None:
+    report.add(crowds.compare(rounds))
+
+
+def on_etcd_service(folder: Path, report: Report, rounds: int, seconds: float) -> None:
+    rates = crowds.against_the_lock_service(rounds, 0.0, crowds.CLIENTS)
+    title = "acquisitions/s, empty section"
+    report.add(crowds.service_table("etcd-service", title, crowds.CLIENTS, rates))
+    if report.folder is not None:
+        from tests.benchmarks import plots
+
+        medians = {kind: list(map(statistics.median, each)) for kind, each in rates.items()}
+        file = report.folder / "etcd-service.svg"
+        plots.lines(file, "one lock on etcd", "processes", title, crowds.CLIENTS, medians)
+    rates = crowds.against_the_lock_service(rounds, 0.02, [8, 32])
+    title = "acquisitions/s, section of 20 ms"
+    report.add(crowds.service_table("etcd-service-20ms", title, [8, 32], rates))
+
+
 def peers() -> list[str]:
     """Return the names of the peers that are installed."""
     missing = [label for label, distribution in _PACKAGES.items() if not found(distribution)]
@@ -362,6 +383,8 @@ PARTS: dict[str, Callable[[Path, Report, int, float], None]] = {
     "permits": with_redis(on_redis_permits),
     "link": on_link,
     "etcd": on_etcd,
+    "service": on_etcd_service,
+    "crowds": on_crowds,
 }
 
 

@@ -61,9 +61,8 @@ def _row(port: int, server_pid: int, count: int, seconds: float) -> list[str]:
         process = _spawn.Process(target=_wait, args=(port, name, count // PROCESSES, theirs))
         process.start()
         crowd.append((process, ours))
-    queue = f"fencedlock:{{{name}}}:queue"
-    while raw.zcard(queue) < count:
-        time.sleep(0.1)
+    for _, ours in crowd:
+        ours.recv()
     # Wait until all waiters have come, idle connections are closed and only beats go on.
     time.sleep(LEASE_SECONDS / 3)
     connections = (len(raw.client_list()) - strangers) / PROCESSES
@@ -112,6 +111,7 @@ def _wait(port: int, name: str, count: int, results: Connection) -> None:
 
     for _ in range(count):
         threading.Thread(target=visit, daemon=True).start()
+    results.send("all have begun")
     results.recv()
     results.send(list(turns))
     time.sleep(3600)

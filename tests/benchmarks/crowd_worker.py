@@ -1,0 +1,179 @@
+"""One workload of ``crowds.py``: ``python crowd_worker.py FUNCTION '[arguments as JSON]'``.
+
+It uses only the public API, so it runs with an older version of the library on PYTHONPATH too. It
+prints a line when the measured part begins, and its results as JSON when that has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import multiprocessing
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+import fencedlock
+import fencedlock.asyncio
+
+LOCK_SERVICE = "Lock service"
+Figures = dict[str, float]
+
+
+def begin() -> None:
+    print("begun", flush=True)
+
+
+def lock_service(url: str, name: str) -> tuple[Callable[[], object], Callable[[], object]]:
+    """Return the calls of etcd's own Lock service, which runs the Go recipe in the server."""
+    import grpc
+
+    from fencedlock.backends.etcd.messages import messages
+
+    known = messages()
+    channel = grpc.insecure_channel(url.removeprefix("etcd://"))
+    grant: Any = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
+    lock: Any = channel.unary_unary("/v3lockpb.Lock/Lock")
+    unlock: Any = channel.unary_unary("/v3lockpb.Lock/Unlock")
+    answer = grant(known.LeaseGrantRequest(TTL=3600).SerializeToString())
+    lease = known.LeaseGrantResponse.FromString(answer).ID
+    # These messages of ours have the same fields as LockRequest and UnlockRequest.
+    asking = known.KeyValue(key=name.encode(), create_revision=lease).SerializeToString()
+    leaving = known.KeyValue(key=b"%b/%x" % (name.encode(), lease)).SerializeToString()
+    return lambda: lock(asking), lambda: unlock(leaving)
+
+
+def processes(
+    url: str, name: str, kind: str, count: int, section: float, seconds: float
+) -> Figures:
+    """Let so many processes take one lock in turns."""
+    fork = multiprocessing.get_context("fork")
+    ready = fork.Barrier(count + 1)
+    turns = fork.RawArray("q", count)
+
+    def contend(number: int) -> None:
+        if kind == LOCK_SERVICE:
+            acquire, release = lock_service(url, name)
+        else:
+            lock = getattr(fencedlock.connect(url), kind)(name)
+            acquire, release = lock.acquire, lock.release
+        acquire()
+        release()
+        ready.wait()
+        while True:
+            acquire()
+            if section:
+                time.sleep(section)
+            turns[number] += 1
+            release()
+
+    if url.startswith("etcd"):
+        import grpc  # noqa: F401 - once for all children
+    for number in range(count):
+        fork.Process(target=contend, args=(number,)).start()
+    ready.wait()
+    time.sleep(min(1, seconds))
+    begin()
+    before = sum(turns)
+    time.sleep(seconds)
+    return {"sections": sum(turns) - before, "seconds": seconds}
+
+
+def tasks(url: str, name: str, kind: str, count: int, section: float, seconds: float) -> Figures:
+    """Let so many tasks use one lock, or one semaphore of 100, again and again."""
+    arguments = (name, 100) if kind == "Semaphore" else (name,)
+    lock = getattr(fencedlock.asyncio, kind)(*arguments, client=fencedlock.connect(url))
+    done = 0
+
+    async def work() -> None:
+        nonlocal done
+        while True:
+            async with lock:
+                await asyncio.sleep(section)
+            done += 1
+
+    async def main() -> Figures:
+        begin()
+        began_at = time.monotonic()
+        await asyncio.wait([asyncio.create_task(work()) for _ in range(count)], timeout=seconds)
+        return {"sections": done, "seconds": time.monotonic() - began_at}
+
+    return asyncio.new_event_loop().run_until_complete(main())
+
+
+def multi(url: str, name: str, count: int, times: int) -> Figures:
+    """Acquire and release a MultiLock."""
+    client = fencedlock.connect(url)
+    lock = fencedlock.MultiLock([client.RLock(f"{name}/{number}") for number in range(count)])
+    with lock:
+        begin()
+    began_at = time.perf_counter()
+    for _ in range(times):
+        with lock:
+            pass
+    return {"sections": times, "seconds": time.perf_counter() - began_at}
+
+
+def hold_all(url: str, name: str) -> Figures:
+    """Hold all 100 permits until a line is read. Return how long it takes until others hold."""
+    client = fencedlock.connect(url)
+    with client.Semaphore(name, 100).permit(100):
+        begin()
+        sys.stdin.readline()
+        released_at = time.perf_counter()
+    while not client.inspect(name).holders:
+        time.sleep(0.01)
+    return {"seconds": time.perf_counter() - released_at}
+
+
+def permit_beside(url: str, name: str, holders: int) -> Figures:
+    """Take one more permit, and be refused two, beside so many holders."""
+    client = fencedlock.connect(url, ttl=3600)
+    semaphore = client.Semaphore(name, holders + 1)
+    for _ in range(200):  # a new name takes the general path at first
+        with semaphore:
+            pass
+    for _ in range(holders):
+        semaphore.acquire()
+    begin()
+    began_at = time.perf_counter()
+    for _ in range(500):
+        with semaphore:
+            pass
+    middle = time.perf_counter()
+    for _ in range(500):
+        assert not semaphore.acquire(blocking=False, n=2)
+    return {"granted": (middle - began_at) / 500, "refused": (time.perf_counter() - middle) / 500}
+
+
+def new_names(url: str, name: str, count: int) -> Figures:
+    client = fencedlock.connect(url)
+    begin()
+    for number in range(count):
+        with client.RLock(f"{name}/{number}"):
+            pass
+    return {"sections": count}
+
+
+def free(url: str, name: str) -> Figures:
+    """Acquire and release a free lock a hundred times for each line that is read."""
+    lock = fencedlock.connect(url).RLock(name)
+    begin()
+    for _ in sys.stdin:
+        began_at = time.perf_counter()
+        for _ in range(100):
+            with lock:
+                pass
+        print(json.dumps({"seconds": (time.perf_counter() - began_at) / 100}), flush=True)
+    return {}
+
+
+if __name__ == "__main__":
+    logging.disable()
+    print(json.dumps(globals()[sys.argv[1]](*json.loads(sys.argv[2]))), flush=True)
+    sys.stdin.read()  # the parent reads the CPU times meanwhile
+    os.killpg(0, signal.SIGKILL)

@@ -1,0 +1,278 @@
+"""Measures crowds of waiters, holders and names, in turns with an earlier commit.
+
+The earlier commit is taken from git. Each workload is a process of ``crowd_worker.py`` on a server
+of its own. CPU is that of the clients and the server together, for each critical section.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import psutil
+
+from tests.benchmarks import link
+from tests.benchmarks.crowd_worker import LOCK_SERVICE, Figures
+from tests.benchmarks.holds import cpu_seconds
+from tests.benchmarks.tables import Table, ratio
+from tests.benchmarks.uncontended import on_one_cpu
+from tests.etcd_servers import EtcdServer, any_etcd
+from tests.servers import RedisServer, any_redis_server, find_redis_server
+
+BASELINE = "12da736"
+"""The last commit before crowds were dealt with."""
+
+ROOT = Path(__file__).parents[2]
+CLIENTS = [2, 4, 8, 16, 32, 64]
+
+RATE = "sections/s"
+CPU = "CPU a section, ms"
+MESSAGES = "messages a section"
+SCRIPTS = "scripts a section"
+
+
+@contextmanager
+def worker(library: Path, function: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
+    """Start a workload with the library of this folder, and wait until it has begun."""
+    script = Path(__file__).with_name("crowd_worker.py")
+    with subprocess.Popen(
+        [sys.executable, "-P", script, function, json.dumps(arguments)],
+        env=os.environ | {"PYTHONPATH": str(library)},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline() == "begun\n"
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def figures_of(process: subprocess.Popen[str]) -> Figures:
+    assert process.stdout is not None
+    figures: Figures = json.loads(process.stdout.readline())
+    return figures
+
+
+@contextmanager
+def new_server(family: str) -> Iterator[Any]:
+    in_memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
+    with tempfile.TemporaryDirectory(prefix="flb", dir=in_memory) as folder:
+        if family == "etcd":
+            server: Any = EtcdServer(Path(folder), any_etcd())
+        else:
+            server = RedisServer(Path(folder), find_redis_server(any_redis_server()))
+        try:
+            yield server.start()
+        finally:
+            server.kill()
+
+
+def requests_of(server: Any) -> float:
+    """Return the scripts that Redis has run, or the messages that etcd has received and sent."""
+    if isinstance(server, RedisServer):
+        with server.client() as raw:
+            stats: Any = raw.info("commandstats")
+        return float(sum(each["calls"] for name, each in stats.items() if "_eval" in name))
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://127.0.0.1:{server.port}/metrics") as lines:
+        counts = [line for line in lines if line.startswith(b"grpc_server_msg_")]
+    return sum(float(line.split()[-1]) for line in counts)
+
+
+def contention(family: str, function: str, arguments: tuple[Any, ...], library: Path) -> Figures:
+    with (
+        new_server(family) as server,
+        worker(library, function, server.url, "x", *arguments) as run,
+    ):
+        parent = psutil.Process(run.pid)
+        everybody = [parent, *parent.children(), psutil.Process(server.process.pid)]
+        requests, cpu = requests_of(server), sum(map(cpu_seconds, everybody))
+        figures = figures_of(run)
+        cpu = sum(map(cpu_seconds, everybody)) - cpu
+        requests = requests_of(server) - requests
+    sections = max(1, figures["sections"])
+    return {
+        RATE: sections / figures["seconds"],
+        CPU: 1000 * cpu / sections,
+        MESSAGES if family == "etcd" else SCRIPTS: requests / sections,
+    }
+
+
+def multi_lock(library: Path) -> Figures:
+    with new_server("redis") as server, link.delayed([server.port], 0.001) as (port,):
+        with worker(library, "multi", f"redis://127.0.0.1:{port}", "x", 100, 10) as run:
+            figures = figures_of(run)
+    return {RATE: figures["sections"] / figures["seconds"]}
+
+
+def killed_worker(library: Path) -> Figures:
+    """Kill the first of two workers whose 1,000 tasks wait for a semaphore, and then free it."""
+    with new_server("redis") as server, ExitStack() as stack:
+        raw = stack.enter_context(server.client())
+        holder = stack.enter_context(worker(library, "hold_all", server.url, "x"))
+        waiting = partial(worker, library, "tasks", server.url, "x", "Semaphore", 1000, 60, 60)
+        workers = []
+        for _ in range(2):
+            workers.append(stack.enter_context(waiting()))
+            time.sleep(1)
+
+        def commands_in(seconds: float) -> float:
+            before = raw.info()["total_commands_processed"]
+            time.sleep(seconds)
+            return float(raw.info()["total_commands_processed"] - before)
+
+        time.sleep(2)
+        calm = commands_in(10 / 3)  # one round of beats
+        workers[0].kill()
+        after = commands_in(10 / 3)
+        print("release", file=holder.stdin, flush=True)
+        seconds = figures_of(holder)["seconds"]
+    return {"commands, x those before": after / calm, "next one holds after, ms": 1000 * seconds}
+
+
+def permit_beside_holders(library: Path) -> Figures:
+    times = []
+    for holders in (10, 10_000):
+        with on_one_cpu_with_server() as server:
+            with worker(library, "permit_beside", server.url, "x", holders) as run:
+                times.append(figures_of(run))
+    few, many = times
+    return {f"time if {case}, x that beside 10": many[case] / few[case] for case in few}
+
+
+def memory(library: Path) -> Figures:
+    """Measure the size and the time to live of 10,000 names, and scale them to a million a day."""
+    with new_server("redis") as server, server.client() as raw:
+        before = raw.info()["used_memory"]
+        with worker(library, "new_names", server.url, "orders", 10_000) as run:
+            figures_of(run)
+        size = (raw.info()["used_memory"] - before) / 10_000
+        days = raw.ttl("fencedlock:{orders/9999}") / 86400
+    return {"MB": size * days}
+
+
+@contextmanager
+def on_one_cpu_with_server() -> Iterator[Any]:
+    with new_server("redis") as server, on_one_cpu(server):
+        yield server
+
+
+def free_lock(libraries: list[Path]) -> list[float]:
+    """Return the rate of each library. Their blocks alternate, because the machine drifts."""
+    with on_one_cpu_with_server() as server, ExitStack() as stack:
+        runs = [
+            stack.enter_context(worker(each, "free", server.url, str(at)))
+            for at, each in enumerate(libraries)
+        ]
+        times: list[list[float]] = [[] for _ in runs]
+        for _ in range(100):
+            for run, own in zip(runs, times, strict=True):
+                print(file=run.stdin, flush=True)
+                own.append(figures_of(run)["seconds"])
+    return [1 / statistics.median(each) for each in times]
+
+
+def two_processes(library: Path) -> Figures:
+    return {RATE: contention("redis", "processes", ("FairLock", 2, 0, 0.5), library)[RATE]}
+
+
+class Workload(NamedTuple):
+    title: str
+    run: Callable[[Path], Figures]
+    repeats: int = 1
+    """How often it runs in each round, because a small difference has to be seen."""
+
+
+def _contention(title: str, family: str, function: str, *arguments: Any) -> Workload:
+    return Workload(title, partial(contention, family, function, arguments))
+
+
+WORKLOADS = [
+    _contention("etcd, 32 processes, FairLock", "etcd", "processes", "FairLock", 32, 0, 4),
+    _contention("etcd, 1,000 tasks, RLock", "etcd", "tasks", "RLock", 1000, 0, 6),
+    _contention("etcd, 1,000 tasks, FairLock", "etcd", "tasks", "FairLock", 1000, 0, 6),
+    _contention(
+        "etcd, 1,000 tasks, Semaphore(100), 2 s", "etcd", "tasks", "Semaphore", 1000, 2, 20
+    ),
+    _contention(
+        "Redis, 10,000 tasks, Semaphore(100), 1 s", "redis", "tasks", "Semaphore", 10_000, 1, 20
+    ),
+    Workload("MultiLock of 100, 1 ms link", multi_lock),
+    Workload("a worker with 1,000 waiters is killed", killed_worker),
+    Workload("a permit beside 10,000 holders", permit_beside_holders),
+    Workload("a million new names a day", memory),
+    Workload("Redis, 2 processes, FairLock", two_processes, repeats=4),
+]
+
+
+def compare(rounds: int, workloads: list[Workload] = WORKLOADS) -> Table:
+    table = Table("crowds", ["workload", "figure", "before", "now", "x before"])
+    with tempfile.TemporaryDirectory() as folder:
+        archive = subprocess.check_output(["git", "archive", BASELINE, "fencedlock"], cwd=ROOT)
+        subprocess.run(["tar", "x", "-C", folder], input=archive, check=True)
+        libraries = [Path(folder), ROOT]
+        for title, run, repeats in workloads:
+            found: dict[str, dict[Path, list[float]]] = defaultdict(lambda: defaultdict(list))
+            for turn in range(rounds * repeats):
+                for library in libraries[:: -1 if turn % 2 else 1]:
+                    for figure, value in run(library).items():
+                        found[figure][library].append(value)
+            for figure, values in found.items():
+                before, now = (values[library] for library in libraries)
+                table.rows.append(
+                    [title, figure, _median(before), _median(now), ratio(now, before)]
+                )
+        before, now = map(
+            list, zip(*[free_lock(libraries) for _ in range(2 * rounds)], strict=True)
+        )
+        table.rows.append(["a free lock", RATE, _median(before), _median(now), ratio(now, before)])
+    return table
+
+
+def against_the_lock_service(
+    rounds: int, section_seconds: float, clients: list[int]
+) -> dict[str, list[list[float]]]:
+    """Return the rates of each round, for each number of processes, of ours and of etcd's own."""
+    rates: dict[str, list[list[float]]] = {"FairLock": [], LOCK_SERVICE: []}
+    for count in clients:
+        for each in rates.values():
+            each.append([])
+        for _ in range(rounds):
+            for kind, each in rates.items():
+                arguments = (kind, count, section_seconds, 2)
+                each[-1].append(contention("etcd", "processes", arguments, ROOT)[RATE])
+    return rates
+
+
+def service_table(
+    name: str, title: str, clients: list[int], rates: dict[str, list[list[float]]]
+) -> Table:
+    table = Table(name, [title, "fencedlock FairLock", "etcd's Lock service", "x the service"])
+    for count, ours, theirs in zip(clients, *rates.values(), strict=True):
+        table.rows.append(
+            [f"{count} processes", _median(ours), _median(theirs), ratio(ours, theirs)]
+        )
+    return table
+
+
+def _median(values: list[float]) -> str:
+    value = statistics.median(values)
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
