@@ -14,27 +14,19 @@ from fencedlock.compat.additions import Additions
 from fencedlock.compat.bridge import Bridge
 from fencedlock.compat.clients import client_of_bridge, refuse_client
 from fencedlock.compat.keys import TOKEN_KEY, Key
+from fencedlock.compat.python_redis_lock import (
+    AlreadyAcquired,
+    AlreadyStarted,
+    InvalidTimeout,
+    NotAcquired,
+    NotExpirable,
+    TimeoutNotUsable,
+    TimeoutTooLarge,
+    reset_all,
+)
+from fencedlock.compat.python_redis_lock import Lock as OriginalLock
 from fencedlock.compat.steps import finish
 from fencedlock.token import FencingToken
-
-try:
-    from redis_lock import (
-        AlreadyAcquired,
-        AlreadyStarted,
-        InvalidTimeout,
-        NotAcquired,
-        NotExpirable,
-        TimeoutNotUsable,
-        TimeoutTooLarge,
-        reset_all,
-    )
-    from redis_lock import Lock as OriginalLock
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        "fencedlock.compat.redis_lock extends python-redis-lock, which is not installed: "
-        "pip install 'fencedlock[redis-lock]'",
-        name=error.name,
-    ) from error
 
 __all__ = [
     "AlreadyAcquired",
@@ -50,7 +42,7 @@ __all__ = [
 ]
 
 
-class Lock(OriginalLock):  # type: ignore[misc]
+class Lock(OriginalLock):
     """``redis_lock.Lock`` with a :attr:`fencing_token`.
 
     The arguments, the methods, the errors and the key are those of python-redis-lock, so this lock
@@ -60,10 +52,6 @@ class Lock(OriginalLock):  # type: ignore[misc]
 
     token_key: str = TOKEN_KEY
     """The key that remembers the last token. Change it if an ACL limits the client to a prefix."""
-
-    # python-redis-lock sets these. tests/compat fails if one of its private names changes.
-    _client: Any
-    _name: str
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -148,4 +136,4 @@ def _release_key(lock: Any) -> None:
 
 def _try_key(lock: Lock) -> bool:
     """Try once. The original logs a warning for each attempt that fails, so look first."""
-    return not OriginalLock.locked(lock) and bool(OriginalLock.acquire(lock, blocking=False))
+    return not OriginalLock.locked(lock) and OriginalLock.acquire(lock, blocking=False)

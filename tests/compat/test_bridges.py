@@ -147,7 +147,7 @@ def test_auto_renewal_renews_both_halves(raw: Any, client: Client, name: str) ->
             with suppress(redis_lock.NotAcquired):
                 self.release()
 
-    lock = ReleasedWhenCollected(raw, name, expire=6, auto_renewal=True)
+    lock: Any = ReleasedWhenCollected(raw, name, expire=6, auto_renewal=True)
     with lock:
         eventually(lambda: client.inspect(f"lock:{name}").remaining < 4)
         eventually(lambda: client.inspect(f"lock:{name}").remaining > 4)
