@@ -153,7 +153,8 @@ def kind_of(request: Call) -> str | None:  # noqa: PLR0911 - one for each operat
         for operation in transaction.success
         if operation.HasField("request_delete_range")
     ]
-    if any(b"/permits/" in each.request_put.key for each in transaction.success):
+    choices = [op for each in transaction.success for op in each.request_txn.success]
+    if any(b"/permits/" in each.request_put.key for each in [*transaction.success, *choices]):
         return "renew" if len(transaction.compare) == 2 else "acquire"
     if any(b"/permits/" in request.key for request in deleted):
         return "withdraw" if len(transaction.compare) == 2 else "release"

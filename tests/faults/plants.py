@@ -61,13 +61,13 @@ def grant_to_the_dead() -> None:
     """The head of the queue gets the lock even if it is dead, and without a limit of time."""
     _leave_ordinary_cases_to_the_others()
     for script in (SCRIPTS.acquire, SCRIPTS.release, SCRIPTS.withdraw):
-        _rewrite(script, "elseif claim and left_us > 0 and not", "elseif claim and not")
+        _rewrite(script, "local is_alive = claim and left_us > 0", "local is_alive = claim")
         _rewrite(
             script,
             "token = grant(was, claim, holder, since_us, span_ms, floor)",
             "token = grant(was, claim, holder, now, 86400000, floor)",
         )
-        _rewrite(script, "return counts[2] ~= 0", "return true")
+        _rewrite(script, "return listening[client]", "return true")
 
 
 def deadline_from_the_reply() -> None:
@@ -128,8 +128,9 @@ def floor_as_a_number() -> None:
     for script in (SCRIPTS.acquire, SCRIPTS.release, SCRIPTS.withdraw):
         _rewrite(
             script,
-            "math.max(was.issued + BATCH - 1, floor + BATCH - 1, now_us + was.ahead_us - 1)",
-            "math.max(was.issued, was.ahead_us > 0 and 0 or tonumber(floor), now_us - 1)",
+            "math.max(was.issued, floor, was.high_water or 0) + BATCH - 1, "
+            "now_us + was.ahead_us - 1",
+            "was.issued, was.ahead_us > 0 and 0 or tonumber(floor), now_us - 1",
         )
     Floors.of = lambda self, name, local_us: self.of_all  # type: ignore[method-assign]
     _rewrite(

@@ -102,6 +102,7 @@ def _show(system: System, report: Report, seconds: float, options: argparse.Name
     ]
     command += ["--nemeses", ",".join(nemeses), "--seconds", f"{seconds:g}"]
     command += ["--threads", str(options.threads), *["--pools"] * options.pools]
+    command += ["--crowded"] * options.crowded
     if options.lease:
         command += ["--lease", f"{options.lease:g}"]
     if options.plant:

@@ -103,6 +103,7 @@ def test_a_minority_may_fail(
         waiter.ask("make", "x", "FairLock")
         waiter.tell("acquire", "x")
         eventually(lambda: client.inspect("x").waiters and has_all(lock, nodes))
+        eventually(lambda: know_token(nodes, lock.token))
         fault(nodes[place])
         lock.renew()
         token = int(lock.token)
