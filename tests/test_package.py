@@ -32,7 +32,7 @@ def test_the_sdist_makes_a_wheel_with_the_package_and_nothing_else(tmp_path: Pat
         assert b"Apache" in wheel.read(f"{release}.dist-info/licenses/LICENSE")
     sources = {
         str(each.relative_to(ROOT))
-        for kind in ("py", "lua", "sql", "typed")
+        for kind in ("py", "pyi", "lua", "sql", "typed")
         for each in ROOT.glob(f"fencedlock/**/*.{kind}")
     }
     assert held == sources - {"fencedlock/testing/plugin.py"} | {"pytest_fencedlock.py"}
