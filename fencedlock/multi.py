@@ -108,16 +108,14 @@ class _MultiLockBase(Generic[_Handle]):
         """
         for lock, (earlier, depth) in zip(reversed(self._in_order), reversed(before), strict=True):
             while (hold := lock._hold()) is not None and (
-                hold.depth > depth
-                if hold is earlier
-                else (hold.acquirer or hold.owner) is current_owner()
+                hold.depth > depth if hold is earlier else _is_callers(hold)
             ):
                 yield lock
 
     def _wanted_from(self, first: int, most: int) -> list[Wanted]:
         """Return the next locks if they can be tried together, and otherwise none."""
         state = self._in_order[first]._settings.state
-        if not can_share_requests(state):
+        if len(self._in_order) - first < MIN_LOCKS or not can_share_requests(state):
             return []
         wanted = []
         for lock in self._in_order[first : first + most]:
@@ -180,6 +178,11 @@ class _MultiLockBase(Generic[_Handle]):
 
     def __repr__(self) -> str:
         return f"<{self._kind._package}.MultiLock of {self._names()}>"
+
+
+def _is_callers(hold: Hold) -> bool:
+    """Return True if this thread or task has acquired the hold, also through a shared handle."""
+    return (hold.acquirer or hold.owner) is current_owner()
 
 
 def next_size(taken: int) -> int:
@@ -356,13 +359,10 @@ class MultiLock(_MultiLockBase[NamedLock]):
 
     def _return_to(self, before: list[tuple[Hold | None, int]]) -> None:
         """Release what this call has acquired, and nothing that was held before."""
-        caller = current_owner()
         new = [
             lock
             for lock, (earlier, _) in zip(self._in_order, before, strict=True)
-            if (hold := lock._hold()) is not None
-            and hold is not earlier
-            and (hold.acquirer or hold.owner) is caller
+            if (hold := lock._hold()) is not None and hold is not earlier and _is_callers(hold)
         ]
         self._release_together(new, set(), [])
         for lock in self._acquired_since(before):
@@ -374,7 +374,11 @@ class MultiLock(_MultiLockBase[NamedLock]):
     def _release_together(
         self, locks: list[NamedLock], released: set[NamedLock], errors: list[FencedLockError]
     ) -> None:
-        """Release those of the locks that can share a request. Add them, and their errors."""
+        """Release those of the locks that can share a request.
+
+        They are added to ``released``, and their errors to ``errors``. A return value would not
+        tell the caller what was done before an interrupt.
+        """
         for state, holds in self._releasable(locks).items():
             releases = Releases(state)
             released.update(holds)

@@ -331,9 +331,10 @@ class MemoryLock:
         self._serve()
         with _mutex:
             grants = self._entry.grants
-            owner = next((each for each in grants if each.startswith(DETACHED)), None)
-            if owner is None or grants[owner].token != token:
+            detached = [each for each in grants if each.startswith(DETACHED)]
+            if not detached or grants[detached[0]].token != token:
                 return False
+            owner = detached[0]
             if seconds:
                 grants[owner].until = now_seconds() + seconds
             else:

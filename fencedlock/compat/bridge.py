@@ -50,7 +50,6 @@ LEASE_SECONDS = 3.0
 SLACK_SECONDS = 0.1
 """By how much the native half may outlast the key before it is shortened."""
 
-
 GRACE_SECONDS = 0.1
 """How long a bridge whose turn has come in the native queue tries to get the key.
 
@@ -320,8 +319,12 @@ def _is_half(info: LockInfo) -> bool:
     return info.detached and _LABEL in (info.holder or "")
 
 
+def _has_note_of(info: LockInfo, key: Key) -> bool:
+    return (info.holder or "").endswith(_note_of(key))
+
+
 def _is_half_of(info: LockInfo, key: Key) -> bool:
-    return info.detached and (info.holder or "").endswith(_note_of(key))
+    return info.detached and _has_note_of(info, key)
 
 
 def _is_native(info: LockInfo) -> bool:
@@ -330,7 +333,7 @@ def _is_native(info: LockInfo) -> bool:
 
 def _is_lost(info: LockInfo, key: Key, *, is_acquirer: bool) -> bool:
     """Return True if a holder that has no native half must not go on with the key alone."""
-    is_being_acquired = (info.holder or "").endswith(_note_of(key))
+    is_being_acquired = _has_note_of(info, key)
     return _is_native(info) or (is_acquirer and not is_being_acquired)
 
 

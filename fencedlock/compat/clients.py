@@ -101,4 +101,5 @@ def _address_in(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_fake(pool: Any) -> bool:
-    return any(cls.__module__.startswith("fakeredis.") for cls in pool.connection_class.__mro__)
+    packages = {cls.__module__.partition(".")[0] for cls in pool.connection_class.__mro__}
+    return "fakeredis" in packages

@@ -734,3 +734,8 @@ class Ticket(Protocol):
     @property
     def unanswered(self) -> bool:
         """True if a packet of the claim had no answer and may still be executed."""
+
+
+def client_id_of(claim_id: str) -> str:
+    """Return the id of the client that has made a claim."""
+    return claim_id.partition("/")[0]

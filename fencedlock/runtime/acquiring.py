@@ -776,9 +776,9 @@ def _holds_against(resource: Resource, claim: Claim) -> list[Hold]:
     """Return the holds of this client that a claim may have to wait for."""
     if claim.demand is None:
         return list(resource.holds.values())
-    sides = resource.state.resources_of(resource.name)
     if claim.demand.permits > 0 and not resource.state.sessions:
         return []  # any thread may release the permit of a thread, and there may be thousands
+    sides = resource.state.resources_of(resource.name)
     holds = [hold for side in sides for hold in list(side.holds.values())]
     return [hold for hold in holds if hold.owner is not claim.owner]  # a writer may read
 

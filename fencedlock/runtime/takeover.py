@@ -32,6 +32,10 @@ FEW = 4
 MAX_SLOWNESS = 5
 """With more than FEW processes before each claim, the interval grows, up to this factor."""
 
+LOCKS_PER_LOOK = 500
+CLAIMS_PER_LOOK = 5000
+"""With more awaited locks or waiting claims than these, the interval grows in proportion."""
+
 ASK_SECONDS = 0.5
 """How long the server has to say who holds a lock, and to free it."""
 
@@ -110,14 +114,22 @@ class Watch:
             may_ask = turn.left() and now >= self._pause_until.get(server, 0.0)
             if may_ask and (is_due or holder_has_ended(state, claim)):
                 found = self._ask(claim, min(ASK_SECONDS, spare_seconds() / 2))
-                self._before[claim] = found and [each for each in found if each not in ended]
                 if found is None:
+                    self._before[claim] = None
                     self._pause_until[server] = now + 4 * ASK_SECONDS
+                else:
+                    self._before[claim] = [each for each in found if each not in ended]
         if not claims:
             return float("inf")
-        nearest = min([len(each or ()) for each in self._before.values()], default=0)
-        slowness = max(1, min(nearest / FEW, MAX_SLOWNESS), len(oldest) / 500, len(claims) / 5000)
-        return now + LOOK_SECONDS * slowness
+        return now + LOOK_SECONDS * self._slowness(len(claims))
+
+    def _slowness(self, claim_count: int) -> float:
+        """Return the factor by which looks are rarer, because turns are far or looks are costly."""
+        fewest_before = min([len(each or ()) for each in self._before.values()], default=0)
+        for_distance = min(fewest_before / FEW, MAX_SLOWNESS)
+        for_locks = len(self._before) / LOCKS_PER_LOOK
+        for_claims = claim_count / CLAIMS_PER_LOOK
+        return max(1, for_distance, for_locks, for_claims)
 
     def _ask(self, claim: Claim, timeout_seconds: float) -> list[Neighbour] | None:
         claim.rival = ""
@@ -132,12 +144,13 @@ class Watch:
         """Return the processes that were found to have ended.
 
         Only ``/proc`` tells of one that its parent has not collected yet, and that is slow to read.
-        So it is read for the first of each list, and for others in turn.
+        So it is read for the first two of each list, and for others in turn.
         """
         self._looks += 1
         suspects = {each for each in set().union(*lists) if not each.has_pid()}
-        for each in lists:
-            suspects.update(each[:2], [each[self._looks % len(each)]])
+        for processes in lists:
+            suspects.update(processes[:2])
+            suspects.add(processes[self._looks % len(processes)])
         return {each for each in suspects if each.has_ended()}
 
 

@@ -30,7 +30,6 @@ LOOK_SECONDS = 5.0
 SECONDS_PER_PLACE = 0.01
 """How much later it looks for each claim before it, so that all looks together stay cheap."""
 
-
 MOVING_SECONDS = 1.0
 """How long the line waits for a thread that has moved up to reach the server. It may be blocked."""
 
@@ -42,8 +41,10 @@ class Wish(NamedTuple):
     is_fair: bool
     permits: int = 0
     limit: int = 0
-    """The limit of a semaphore. For one that is changed, a negative number that stays the same."""
+    """The limit of a semaphore, unless that was changed."""
     parents: tuple[str, ...] = ()
+    changed_limit_id: int = 0
+    """Identifies a limit that was changed, so that its claims keep their line at later changes."""
 
     @classmethod
     def of(cls, claim: Claim) -> Wish:
@@ -51,8 +52,9 @@ class Wish(NamedTuple):
         demand = claim.demand
         if demand is None:
             return cls(claim.bound.name, claim.fair)
-        limit = -id(demand.limit) if demand.limit.was_changed else demand.limit.value
-        return cls(claim.bound.name, True, demand.permits, limit, demand.parents)
+        if demand.limit.was_changed:
+            return cls(claim.bound.name, True, demand.permits, 0, demand.parents, id(demand.limit))
+        return cls(claim.bound.name, True, demand.permits, demand.limit.value, demand.parents)
 
 
 class Windows:
@@ -230,6 +232,7 @@ class Window:
 
 
 def _for_claim(error: BackendUnavailableError, claim: Claim) -> BackendUnavailableError:
+    """Return a copy of a member's error that a claim in the line can raise as its own."""
     own = copy.copy(error)
     own.owner = claim.id
     return own

@@ -21,6 +21,7 @@ from fencedlock.backends.etcd.messages import (
 from fencedlock.backends.etcd.pool import GRACE_SECONDS, SUSPICION_SECONDS, Turns, View
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Listener
+from fencedlock.core.claims import client_id_of
 from fencedlock.errors import BackendError, BackendUnavailableError
 from fencedlock.runtime.interrupts import Event, make_mutex, raise_if_handlers
 from fencedlock.runtime.threads import Worker
@@ -145,7 +146,8 @@ class Inbox:
         ``line`` has the first places of the queue at this revision. See :meth:`LockQueue.placed`.
         """
         places = _by_claim(line, keys)
-        ahead = itertools.takewhile(lambda each: _client_of(each) != _client_of(claim_id), places)
+        client_id = client_id_of(claim_id)
+        ahead = itertools.takewhile(lambda each: client_id_of(each) != client_id, places)
         with self._mutex:
             watch = self._watch(keys, of_pool=False)
             watch.places.update(places)
@@ -558,7 +560,7 @@ class LockQueue:
     def _suspect(self, claim_ids: Iterable[str]) -> None:
         for claim_id in claim_ids:
             if claim_id not in self._suspects and claim_id not in self._ours:
-                self._silent.setdefault(_client_of(claim_id), self._now + SUSPICION_SECONDS)
+                self._silent.setdefault(client_id_of(claim_id), self._now + SUSPICION_SECONDS)
             self._suspects.setdefault(claim_id, self._now + SUSPICION_SECONDS)
 
     def were_passed_over(self, claim_ids: list[str], now: float) -> None:
@@ -570,7 +572,7 @@ class LockQueue:
 
     def _is_suspect(self, claim_id: str) -> bool:
         """Return True also for the later claims of a dead client, so that it costs one wait."""
-        return claim_id in self._suspects or _client_of(claim_id) in self._silent
+        return claim_id in self._suspects or client_id_of(claim_id) in self._silent
 
     def ahead_of(self, claim_ids: set[str]) -> list[str]:
         """Return the claims before the first of these, or all claims if none has a place."""
@@ -607,7 +609,7 @@ class LockQueue:
         self._log.append((revision, claim_id))
         self._places.pop(claim_id, None)
         self._suspects.pop(claim_id, None)
-        self._silent.pop(_client_of(claim_id), None)
+        self._silent.pop(client_id_of(claim_id), None)
         if self._called == claim_id:
             self._called = ""
 
@@ -668,12 +670,8 @@ class LockQueue:
                 return claim_id, now + GRACE_SECONDS
             passed.append(claim_id)
             if not self._is_suspect(claim_id):
-                clients.add(_client_of(claim_id))
+                clients.add(client_id_of(claim_id))
         return None, None
-
-
-def _client_of(claim_id: str) -> str:
-    return claim_id.partition("/")[0]
 
 
 class PoolQueue(LockQueue):

@@ -39,7 +39,7 @@ from fencedlock.backends.etcd.messages import (
 )
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Busy, ClaimAnswer, Gone, Grant, Holder, LockInfo, Waiter
-from fencedlock.core.claims import Claim
+from fencedlock.core.claims import Claim, client_id_of
 from fencedlock.core.pools import (
     LONG_HOLD_SECONDS,
     READ,
@@ -141,6 +141,15 @@ class View:
         tail = f"/{client}/".encode()
         return max([kv.mod_revision for key, kv in self.kvs.items() if tail in key], default=0)
 
+    def permits_older_than(self, arrival: int) -> list[int]:
+        """Return the permits of the holds that began before a waiter arrived, or long ago."""
+        long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # wrong clocks cost only fairness
+        return [
+            each.permits
+            for each in self.holders
+            if each.grant < arrival or each.held_since < long_ago
+        ]
+
     def key_of(self, grant: int) -> tuple[bytes, int]:
         """Return the key that the grant with this number has made, and its ``create_revision``.
 
@@ -201,40 +210,35 @@ class Turns:
     def __init__(self) -> None:
         self._since: dict[tuple[str, int], _Noted] = {}
 
-    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:  # noqa: C901
+    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:
         """Return whether there is room for a claim and all before it, and whether time may help."""
         now = now_seconds()
         held = [each.permits for each in view.holders]
         is_pending = False
         dead: set[str] = set()
-        long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # wrong clocks cost only fairness
         for waiter, kind, arrival, version in view.places:
             if waiter.owner == claim.owner:
                 break
-            client = waiter.owner.partition("/")[0]
+            client = client_id_of(waiter.owner)
             if client in dead or kind != view.kind:
                 continue
             noted = self._since.get((waiter.owner, version), _NEVER)
             age = now - noted.at
             if GRACE_SECONDS * min(version, MAX_GRACES) <= age < SUSPICION_SECONDS:
-                is_ours = claim.owner.startswith(f"{client}/")
+                is_ours = client == client_id_of(claim.owner)
                 if not is_ours and view.last_write_of(client) <= noted.revision:
                     dead.add(client)  # so that its other claims are not waited for one by one
                 continue
             if not fits(waiter.permits, held, waiter.limit):
-                older = [
-                    each.permits
-                    for each in view.holders
-                    if each.grant < arrival or each.held_since < long_ago
-                ]
-                if may_overtake(waiter, older, claim.limit):
+                if may_overtake(waiter, view.permits_older_than(arrival), claim.limit):
                     continue
                 return False, is_pending or waiter.limit < claim.limit
             if age >= SUSPICION_SECONDS:
                 self._note((waiter.owner, version), _Noted(now, view.revision))
-            elif age >= DEFER_SECONDS and (waiter.permits not in (READ, 1) or version > 1):
-                return False, True
-            if waiter.limit < claim.limit:  # our grant could take away the room that it has
+            may_be_disturbed = waiter.permits not in (READ, 1) or version > 1
+            is_deferred_to = may_be_disturbed and DEFER_SECONDS <= age < SUSPICION_SECONDS
+            could_lose_room = waiter.limit < claim.limit  # by our grant
+            if is_deferred_to or could_lose_room:
                 return False, True
             held.append(waiter.permits)
             is_pending = True
@@ -243,8 +247,11 @@ class Turns:
     def _note(self, place: tuple[str, int], noted: _Noted) -> None:
         self._since[place] = noted
         if len(self._since) % 1000 == 0:
-            known = self._since.copy().items()
-            self._since = {at: each for at, each in known if noted.at - each.at < SUSPICION_SECONDS}
+            self._since = {
+                known: earlier
+                for known, earlier in self._since.copy().items()
+                if noted.at - earlier.at < SUSPICION_SECONDS
+            }
 
 
 def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> ClaimAnswer | None:
@@ -289,13 +296,13 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAn
             compare, writes = _taking(lock, claim, waiter, view, give_up_at)
         elif may_go and not needs_place:
             if _may_choose(waiter, view):
-                slots = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
-                compare, writes = _taking_one_of(slots, lock, claim, view, give_up_at)
+                shares = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
+                compare, writes = _taking_one_of(shares, lock, claim, view, give_up_at)
             else:
                 compare, writes = _taking(lock, claim, waiter, view, give_up_at)
             compare += [_nothing_new(keys.queue, view)] * (placed is None)
             was_called = view.revision > 0
-            conflicts += was_called
+            conflicts += 1 if was_called else 0  # a wrong first guess is no conflict
         elif not join:
             return None if is_pending else Busy(claim.rival)
         elif is_placed and not was_called:
@@ -345,7 +352,7 @@ def _meet_holders(lock: EtcdLock, claim: Claim, view: View) -> None:
     assert claim.demand is not None
     if view.kind is not None and view.kind != claim.demand.kind:
         raise refusal(lock.name, claim.demand, view.kind)
-    claim.rival = ",".join(sorted({each.owner.partition("/")[0] for each in view.holders}))
+    claim.rival = ",".join(sorted({client_id_of(each.owner) for each in view.holders}))
     if view.holders:
         claim.saw_limit(view.holders[-1].limit)
 

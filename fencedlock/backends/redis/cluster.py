@@ -30,7 +30,7 @@ from fencedlock.core.backend import (
     RenewAnswer,
     Waiting,
 )
-from fencedlock.core.claims import BoundLock, Claim, Hold, ThreadWaker
+from fencedlock.core.claims import BoundLock, Claim, Hold, ThreadWaker, client_id_of
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock.runtime.interrupts import make_mutex, raise_if_handlers
 from fencedlock.runtime.threads import ThreadPool
@@ -618,7 +618,7 @@ class ClusterBackend(Backend):
         self._inboxes[self._client_id].open(listener, timeout_seconds)
 
     def _inboxes_of(self, claim: Claim) -> _Inboxes:
-        return self._inboxes.get(claim.id.partition("/")[0]) or self._inboxes[self._client_id]
+        return self._inboxes.get(client_id_of(claim.id)) or self._inboxes[self._client_id]
 
     def listen_at(self, node: RedisBackend, claim: Claim, timeout_seconds: float) -> None:
         """Open the inbox at a node where a claim is about to wait."""

@@ -32,7 +32,7 @@ from fencedlock.core.backend import (
     Waiting,
 )
 from fencedlock.core.checks import MAX_TTL_SECONDS
-from fencedlock.core.claims import COUNTED_SHARE, Claim, Hold
+from fencedlock.core.claims import COUNTED_SHARE, Claim, Hold, client_id_of
 from fencedlock.core.pools import Demand, Share, info_of, refusal
 from fencedlock.errors import (
     BackendError,
@@ -657,7 +657,7 @@ class RedisServer(ServerTime):
         raise self._nonsense(reply)
 
     def _inbox_of(self, claim: Claim) -> Inbox:
-        return self._inboxes.get(claim.id.partition("/")[0], self._inbox)
+        return self._inboxes.get(client_id_of(claim.id), self._inbox)
 
     def read_renew_answer(self, _hold: Hold, reply: bytes, asked_at: float) -> RenewAnswer | None:
         """Read the answer of renew.lua. Return None if the packet was late."""

@@ -10,10 +10,14 @@ local high_water = string.match(lock, '^[^{]*') .. 'high-water'
 
 -- Returns the number above which the tokens of a new name have to be, or nil if there is none.
 local function read_high_water(channels)
-  if string.sub(channels, 1, 1) ~= '0' then
-    local mark = redis.pcall('HGET', high_water, 'token')
-    return type(mark) ~= 'table' and (tonumber(mark) or 0) or nil
+  if string.sub(channels, 1, 1) == '0' then -- a cluster
+    return nil
   end
+  local mark = redis.pcall('HGET', high_water, 'token')
+  if type(mark) == 'table' then -- an error, as from an ACL
+    return nil
+  end
+  return tonumber(mark) or 0
 end
 
 -- Notes a grant of a young name, which is remembered for long while it is held, in case its holder
@@ -34,8 +38,11 @@ end
 -- the long TTL when it takes the lock.
 local function forget_soon(token, channels)
   local mark = string.sub(channels, 1, 1) == '1' and read_high_water(channels)
-  if not mark or token - now_us >= 1000000
-    or type(redis.pcall('HSET', high_water, 'token', string.format('%.0f', math.max(mark, token)))) == 'table' then
+  if not mark or token - now_us >= 1000000 then
+    return false
+  end
+  local raised = string.format('%.0f', math.max(mark, token))
+  if type(redis.pcall('HSET', high_water, 'token', raised)) == 'table' then
     return false
   end
   call('PEXPIRE', high_water, math.max(MEMORY_MS, call('PTTL', high_water)))

@@ -60,7 +60,10 @@ end
 local function note_client(owner)
   local client = string.match(owner, '^[^/-]*') .. ','
   if not string.find(clients, ',' .. client, 1, true) then
-    clients = (#clients < MAX_CLIENT_BYTES and clients or string.match(clients, '^,[^,]*(.*)')) .. client
+    if #clients >= MAX_CLIENT_BYTES then
+      clients = string.match(clients, '^,[^,]*(.*)') -- without the oldest one
+    end
+    clients = clients .. client
   end
 end
 

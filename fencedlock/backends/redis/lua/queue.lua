@@ -36,7 +36,8 @@ local function queue_reader()
   return function(passed_over)
     at = at + 1
     if not page[2 * at] then
-      page = call('ZRANGE', queue, passed_over, passed_over > 0 and passed_over + PAGE_PLACES or 0, 'WITHSCORES')
+      local last = passed_over > 0 and passed_over + PAGE_PLACES or 0
+      page = call('ZRANGE', queue, passed_over, last, 'WITHSCORES')
       beats, at = {}, 1
       if page[3] then
         for first = 1, #page, 2 do
@@ -45,7 +46,9 @@ local function queue_reader()
         beats = call('HMGET', waiters, unpack(beats))
       end
     end
-    return page[2 * at - 1], page[2 * at], page[3] and (beats[at] or '')
+    local place, ticket = page[2 * at - 1], page[2 * at]
+    local has_beats = page[3] -- they are read only for a page of several entries
+    return place, ticket, has_beats and (beats[at] or '')
   end
 end
 
