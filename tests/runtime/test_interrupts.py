@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 import redis
@@ -24,6 +25,7 @@ from fencedlock import errors
 from fencedlock.backends.etcd.messages import FloorHistory
 from fencedlock.backends.redis import cluster
 from fencedlock.backends.redis.wire import BoundedSocket
+from fencedlock.clock import now_seconds
 from fencedlock.runtime.interrupts import raised_by_handler
 from tests.conftest import (
     Connect,
@@ -129,6 +131,19 @@ class _Stage:
     def is_free(self) -> bool:
         return is_free(self.other, self.lock.name)
 
+    def open_two_connections(self) -> None:
+        """Have a Redis connection for the next call, even while the heartbeat cleans up on one.
+
+        Interrupts of a call that connects have a test of their own.
+        """
+        backend: Any = self.client._table.backend
+        ping = b"*1\r\n$4\r\nPING\r\n"
+
+        def ask_on_another(_wire: object, packed: bytes) -> object:
+            return backend.connections.ask(packed, TTL_SECONDS)
+
+        backend.connections.converse(ping, TTL_SECONDS, now_seconds(), talk=ask_on_another)
+
     def works(self) -> bool:
         """Return True if another thread can use the client, and nobody holds its mutex."""
         outcome: list[bool] = []
@@ -225,6 +240,7 @@ def test_at_each_place_of_a_multilock(is_busy: bool, stage: _Stage, name: str) -
 
     with busy if is_busy else nullcontext():
         for number in range(1, MAX_PLACES):
+            stage.open_two_connections()
             interrupt = Interrupt(number, TimeLimit)
             with suppress(TimeLimit):
                 interrupt.run(use)

@@ -570,10 +570,12 @@ def test_tokens_rise_from_one_majority_to_the_next(
         with ahead.RLock("x") as token:
             pass
         ahead.raise_floor(fencedlock.FencingToken("x", int(token) + 3_600_000_000))
+    nodes[2].kill()  # otherwise the first majority may be without the server that is ahead
     client = connect(url_of(nodes), ttl=TTL_SECONDS, socket_timeout=0.5)
     with client.RLock("x") as first:
         assert int(first) > int(token) + 3_600_000_000
         assert client.inspect("x").token == int(first)
+    nodes[2].start()
     floor = fencedlock.FencingToken("x", int(first) + 10**9)
     client.raise_floor(floor)
     with client.RLock("x") as first:
