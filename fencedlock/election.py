@@ -34,10 +34,10 @@ from fencedlock.errors import (
     StaleTokenError,
     WouldDeadlockError,
 )
-from fencedlock.handle import SelfOwned, seconds_to_wait
+from fencedlock.handle import SelfOwned, hurry_releases, seconds_to_wait
 from fencedlock.locks import Lock
 from fencedlock.runtime.acquiring import Cancellation, raise_if_client_closed
-from fencedlock.runtime.holding import lost_error, lost_event
+from fencedlock.runtime.holding import lost_error, lost_event, renew
 from fencedlock.runtime.interrupts import Event
 from fencedlock.runtime.notice import NoticeTimer
 from fencedlock.runtime.owners import CandidateOwner, Owner, current_owner
@@ -128,6 +128,11 @@ class TermBase(SelfOwned):
     def _has_short_lease(self) -> bool:
         """Return True if the lease leaves too little time for a notice, as after a wait."""
         return self.remaining() < FULL_LEASE_SHARE * self._settings.lease_seconds
+
+    def _fill_lease(self, deadline: Deadline) -> None:
+        """Renew the lease of a new term, within the time of its campaign. This blocks."""
+        hold = self._held()
+        renew(self._settings.state, hold, hold.lease_seconds, deadline.at)
 
     def _start_timer(self) -> None:
         self._timer = NoticeTimer(self._settings.state, self._owned())
@@ -371,10 +376,11 @@ class Term(TermBase, Lock):
         while super().acquire(timeout=lock_timeout(deadline.left()), cancel=cancel):
             try:
                 if self._has_short_lease():
-                    self.renew()
+                    self._fill_lease(deadline)
                 self._start_timer()
                 return True
             except BaseException as error:
+                hurry_releases([self], deadline.at)
                 with suppress(LockLostError):
                     self.release()
                 if not may_campaign_again(error, deadline):

@@ -8,10 +8,10 @@ import operator
 import threading
 import time
 import warnings
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, ParamSpec, Self, cast
 
-from fencedlock.clock import now_seconds
+from fencedlock.clock import Deadline, now_seconds
 from fencedlock.core.checks import (
     MIN_TTL_SECONDS,
     checked_keep,
@@ -464,6 +464,20 @@ def _make_handle(cls: type[Handle], name: str, client: Client, settings: dict[st
             f"makes {handle.name!r} of {name!r}: give the class a __reduce__"
         )
     return handle
+
+
+def hurry_releases(locks: Iterable[Handle], deadline: float) -> None:
+    """Keep the releases of a failed acquisition from waiting long after its ``deadline``.
+
+    They share their time, so a silent server delays the caller once and not for each lock.
+    """
+    patience = None
+    for lock in locks:
+        hold = lock._hold()
+        if hold is not None:
+            if patience is None:
+                patience = Deadline(lock._settings.state.seconds_to_ask(hold.claim, deadline))
+            hold.hurry(patience)
 
 
 def seconds_to_wait(blocking: bool, timeout: float) -> float:

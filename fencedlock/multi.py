@@ -19,7 +19,7 @@ from fencedlock.errors import (
     FencedLockError,
     LockLostError,
 )
-from fencedlock.handle import FOR_EVER, Handle, seconds_to_wait
+from fencedlock.handle import FOR_EVER, Handle, hurry_releases, seconds_to_wait
 from fencedlock.locks import FairLock, Lock, NamedLock, RLock
 from fencedlock.runtime.acquiring import Cancellation
 from fencedlock.runtime.bulk import (
@@ -325,9 +325,9 @@ class MultiLock(_MultiLockBase[NamedLock]):
                 acquired = self._acquire_by(deadline, cancel)
                 if acquired:
                     return True
-                self._return_to(before)
+                self._return_to(before, deadline)
             except BaseException:  # perhaps an interrupt of the line above
-                self._return_to(before)
+                self._return_to(before, deadline)
                 raise
             if acquired is False:
                 return False
@@ -357,13 +357,14 @@ class MultiLock(_MultiLockBase[NamedLock]):
             return None if now_seconds() < deadline else False
         return True
 
-    def _return_to(self, before: list[tuple[Hold | None, int]]) -> None:
+    def _return_to(self, before: list[tuple[Hold | None, int]], deadline: float) -> None:
         """Release what this call has acquired, and nothing that was held before."""
         new = [
             lock
             for lock, (earlier, _) in zip(self._in_order, before, strict=True)
             if (hold := lock._hold()) is not None and hold is not earlier and _is_callers(hold)
         ]
+        hurry_releases(new, deadline)
         self._release_together(new, set(), [])
         for lock in self._acquired_since(before):
             try:

@@ -32,8 +32,10 @@ from fencedlock.errors import (
     FencedLockError,
     LockLostError,
 )
+from fencedlock.handle import hurry_releases, seconds_to_wait
 from fencedlock.multi import MultiLock
 from fencedlock.runtime import takeover
+from fencedlock.runtime.holding import renew
 
 LOST = 74
 """The exit status after a loss of the lock, from sysexits.h."""
@@ -199,13 +201,15 @@ def _announce(client: Client, names: list[str]) -> None:
 
 def _acquire(together: MultiLock, locks: list[Any], timeout: float, ttl: float) -> None:
     """Acquire all locks, each with a full lease. Nothing is held after an error."""
+    deadline = now_seconds() + seconds_to_wait(True, timeout)
     if not together.acquire(timeout=timeout):
         raise together._not_in_time() if locks[1:] else locks[0]._not_in_time(timeout)
     try:
         for lock in locks:
             if lock.remaining() < 0.9 * ttl:  # the first lease of a waiter is short
-                lock.renew()
+                renew(lock._settings.state, lock._held(), ttl, deadline)
     except FencedLockError:
+        hurry_releases(locks, deadline)
         with suppress(FencedLockError):
             together.release()
         raise

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast, runtime_checkable
 
+from fencedlock.clock import Deadline
 from fencedlock.core.backend import (
     ClaimAnswer,
     Detail,
@@ -458,6 +459,8 @@ class Hold:
     """True once its release was sent, because that claim did not take it."""
     is_detached: bool = False
     """True once ``detach`` has ended it here, also if that has raised."""
+    patience: Deadline | None = None
+    """How long its release waits for the server, if its acquisition has failed after the grant."""
     is_muted: bool = False
     """True while a test keeps beats from it."""
     unconfirmed: Hold | None = None
@@ -514,6 +517,10 @@ class Hold:
     def wants_beats(self) -> bool:
         """Return True while the lease is neither lost nor released."""
         return self.state is LeaseState.HELD or self.state is LeaseState.UNKNOWN
+
+    def hurry(self, patience: Deadline) -> None:
+        """Let the background finish the release, if the server has not answered by this time."""
+        self.patience = patience
 
     def begin(self, now: float) -> None:
         """Record when a reader or writer has entered."""

@@ -67,6 +67,7 @@ class Attempt:
     ) -> None:
         self._state = state = wanted[0].settings.state
         self._backend = cast("BulkBackend", state.backend)
+        self._deadline = deadline
         self._open: dict[Claim, HandleSettings] = {}
         """The claims that are neither holds nor known to be gone from the server."""
         self._answers: dict[Claim, ClaimAnswer | Exception] = {}
@@ -145,11 +146,12 @@ class Attempt:
                 token, deadline, abandoned, _ = answer
                 if not abandoned:  # a withdrawal keeps that for the next holder, a release does not
                     unused.append(Hold(claim, token, deadline, False, settings.handle, {}))
+        is_reachable = True
         if unused:
-            seconds = self._state.request_seconds(min(hold.lease_seconds for hold in unused))
+            seconds = self._state.seconds_to_ask(unused[0].claim, self._deadline)
             for hold, end in zip(unused, self._backend.release_each(unused, seconds), strict=True):
                 hold.claim.may_exist = isinstance(end, Exception)
-        is_reachable = True
+                is_reachable = is_reachable and not isinstance(end, BackendUnavailableError)
         for claim in list(self._open):
             is_reachable = give_up(self._state, claim, reachable=is_reachable)
             self._open.pop(claim, None)
@@ -191,7 +193,12 @@ class Releases:
         if not holds:
             return []
         seconds = state.request_seconds(min(hold.lease_seconds for hold in holds))
+        patience = holds[0].patience
+        if patience is not None and not (seconds := patience.left()):
+            return []  # abandon() passes them to the background
         answers = cast("BulkBackend", state.backend).release_each(holds, seconds)
+        if patience is not None and not isinstance(answers[-1], Exception):
+            patience.restart()
         errors: list[FencedLockError] = []
         is_logged = False
         for hold, answer in zip(holds, answers, strict=True):

@@ -63,12 +63,19 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         if claim.lines is not None and claim.lines.pass_on(hold):
             state.heartbeat.discard(hold)
             return
-        seconds = (
-            settings.request_seconds
-            if hold.lease_seconds == settings.lease_seconds
-            else state.request_seconds(hold.lease_seconds)  # renew(ttl) has changed the lease
-        )
-        answer = claim.bound.release(hold, seconds, 2)
+        if hold.patience is None:
+            seconds = (
+                settings.request_seconds
+                if hold.lease_seconds == settings.lease_seconds
+                else state.request_seconds(hold.lease_seconds)  # renew(ttl) has changed the lease
+            )
+            answer = claim.bound.release(hold, seconds, 2)
+        elif seconds := hold.patience.left():
+            answer = claim.bound.release(hold, seconds, 1)
+            hold.patience.restart()
+        else:
+            release_in_background(state, hold, None)
+            return
         # After the release, because somebody else waits for that.
         state.heartbeat.discard(hold)
     except BaseException as error:
@@ -523,17 +530,20 @@ def tell_depth(state: ClientState, hold: Hold) -> None:
             pass  # a beat tells it later
 
 
-def renew(state: ClientState, hold: Hold, lease_seconds: float) -> None:
+def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float = _NEVER) -> None:
     """Extend the lease now, and give it this length from now on.
 
+    ``deadline`` is the local time at which the acquisition ends of which this renewal is a part.
     Raises LockLostError, and BackendError if the server refuses or does not answer.
     """
     state.raise_if_past_quarantine(lease_seconds)
     raise_if_lost(state, hold)
     timeout_seconds = state.request_seconds(min(hold.lease_seconds, lease_seconds))
+    if deadline != _NEVER and hold.claim.patient:
+        timeout_seconds = state.seconds_to_ask(hold.claim, deadline)
     try:
         hold.change_lease(lease_seconds, now_seconds())
-        _tell(state, hold, timeout_seconds, manual=True)
+        _tell(state, hold, timeout_seconds, deadline, manual=True)
     except LockLostError:
         raise
     except BaseException as error:
@@ -548,18 +558,28 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float) -> None:
     state.heartbeat.add(hold, hold.pace_seconds / 3)
 
 
-def _tell(state: ClientState, hold: Hold, timeout_seconds: float, *, manual: bool = False) -> None:
+def _tell(
+    state: ClientState,
+    hold: Hold,
+    timeout_seconds: float,
+    deadline: float = _NEVER,
+    *,
+    manual: bool = False,
+) -> None:
     """Send the depth and the lease of a hold, and learn whether it stands.
 
     A manual renewal asks as often as there is time. Other operations ask twice, because the next
-    beat tells the server. Raises LockLostError, BackendError.
+    beat tells the server. Nothing is repeated after ``deadline``. Raises LockLostError,
+    BackendError.
     """
     operation, failures, give_up_at = hold.operation, 0, now_seconds() + timeout_seconds
     while True:
         (answer,) = state.backend.renew([hold], timeout_seconds, exact=manual)
         failures += 1
-        if not isinstance(answer, BackendUnavailableError):
+        if not isinstance(answer, BackendUnavailableError) or now_seconds() >= deadline:
             break
+        if deadline != _NEVER:
+            timeout_seconds = state.seconds_to_ask(hold.claim, deadline)
         if failures == 1:
             continue
         left = give_up_at - now_seconds()

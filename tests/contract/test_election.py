@@ -30,6 +30,7 @@ from fencedlock import (
 from fencedlock.cli.locks import _details
 from fencedlock.clock import Deadline, now_seconds
 from fencedlock.core.waiting import MAX_PAUSE_SECONDS, pause_seconds
+from fencedlock.election import TermBase
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.runtime import takeover
 from fencedlock.testing import lose
@@ -571,3 +572,25 @@ def test_one_renewal_that_times_out_deposes_nobody(
         monkeypatch.setattr(client._table.backend, "renew", time_out_once)
         eventually(lambda: hold.deadline > deadline or term.lost.is_set())
         assert not term.lost.is_set()
+
+
+@pytest.mark.slow
+def test_a_campaign_ends_in_time_if_the_server_stops_right_after_the_grant(
+    own: Any, connect: Connect, name: str, candidate: NewCandidate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def freeze_and_ask_for_a_renewal(_term: object) -> bool:
+        own.freeze()
+        return True
+
+    async def campaign_in_task() -> None:
+        await ours.election.campaign(2)
+
+    client = connect(own.url, ttl=600, socket_timeout=30)
+    ours = candidate(client)
+    monkeypatch.setattr(TermBase, "_has_short_lease", freeze_and_ask_for_a_renewal)
+    one_request = Deadline(30)
+    with pytest.raises(fencedlock.BackendUnavailableError):
+        asyncio.run(campaign_in_task()) if ours.is_task else ours.election.campaign(2)
+    assert one_request.left()
+    own.thaw()
+    eventually(lambda: not client.inspect(name).locked)

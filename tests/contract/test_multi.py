@@ -10,6 +10,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
@@ -18,7 +19,8 @@ import pytest
 import fencedlock
 import fencedlock.asyncio as tasks
 from fencedlock import ConfigurationError, MultiLock
-from tests.conftest import NewContender, eventually
+from fencedlock.clock import Deadline
+from tests.conftest import NewContender, NewServer, eventually
 from tests.interrupts import Interrupt, TimeLimit
 from tests.servers import LockServer, RedisServer
 
@@ -339,3 +341,25 @@ def test_an_exit_that_was_looked_up_in_vain_ends_no_later_statement(
         assert all(lock.info().locked for lock in locks)
         both.release()
     assert copy.copy(both.within(0.3))._timeout == 0.3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 10])
+def test_a_timeout_holds_if_the_server_stops_while_the_last_lock_is_waited_for(
+    new_server: NewServer, connect: Callable[..., Any], name: str, count: int
+) -> None:
+    own = new_server()
+    client = connect(own.url, ttl=600, socket_timeout=30)
+    locks = [client.RLock(f"{name}/{number}") for number in range(count)]
+    with connect(own.url, ttl=600).Lock(locks[-1].name), ThreadPoolExecutor(1) as threads:
+        one_request = Deadline(30)
+        acquired = threads.submit(MultiLock(locks).acquire, timeout=3)
+        eventually(lambda: locks[-1].info().waiters or acquired.done())
+        own.freeze()
+        try:
+            with suppress(fencedlock.BackendUnavailableError):
+                assert not acquired.result()
+        finally:
+            own.thaw()
+        assert one_request.left()
+    eventually(lambda: free(locks))
