@@ -50,7 +50,7 @@ def lock_service(url: str, name: str) -> tuple[Callable[[], object], Callable[[]
 def processes(
     url: str, name: str, kind: str, count: int, section: float, seconds: float
 ) -> Figures:
-    """Let so many processes take one lock in turns."""
+    """Let so many processes take one lock, or one semaphore of 4, in turns."""
     fork = multiprocessing.get_context("fork")
     ready = fork.Barrier(count + 1)
     turns = fork.RawArray("q", count)
@@ -59,7 +59,8 @@ def processes(
         if kind == LOCK_SERVICE:
             acquire, release = lock_service(url, name)
         else:
-            lock = getattr(fencedlock.connect(url), kind)(name)
+            arguments = (name, 4) if kind == "Semaphore" else (name,)
+            lock = getattr(fencedlock.connect(url), kind)(*arguments)
             acquire, release = lock.acquire, lock.release
         acquire()
         release()

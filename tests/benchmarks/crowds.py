@@ -207,6 +207,10 @@ def _contention(title: str, family: str, function: str, *arguments: Any) -> Work
 
 WORKLOADS = [
     _contention("etcd, 32 processes, FairLock", "etcd", "processes", "FairLock", 32, 0, 4),
+    _contention("etcd, 32 processes, FairLock, 1 s", "etcd", "processes", "FairLock", 32, 1, 8),
+    _contention(
+        "etcd, 32 processes, Semaphore(4), 50 ms", "etcd", "processes", "Semaphore", 32, 0.05, 4
+    ),
     _contention("etcd, 1,000 tasks, RLock", "etcd", "tasks", "RLock", 1000, 0, 6),
     _contention("etcd, 1,000 tasks, FairLock", "etcd", "tasks", "FairLock", 1000, 0, 6),
     _contention(

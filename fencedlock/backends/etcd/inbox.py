@@ -12,6 +12,7 @@ from typing import Any
 from fencedlock.backends.etcd.connections import RANGE, WATCH, Connections
 from fencedlock.backends.etcd.messages import (
     DELETE,
+    MAX_REWRITTEN,
     OLDEST_FIRST,
     LockKeys,
     claim_of_holder,
@@ -20,8 +21,9 @@ from fencedlock.backends.etcd.messages import (
 )
 from fencedlock.backends.etcd.pool import GRACE_SECONDS, SUSPICION_SECONDS, Turns, View
 from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Listener
-from fencedlock.core.claims import client_id_of
+from fencedlock.core.backend import Listener, Waiter
+from fencedlock.core.claims import Claim, client_id_of
+from fencedlock.core.pools import fits, kind_of
 from fencedlock.errors import BackendError, BackendUnavailableError
 from fencedlock.runtime.interrupts import Event, make_mutex, raise_if_handlers
 from fencedlock.runtime.threads import Worker
@@ -36,53 +38,91 @@ MAX_PAUSE_SECONDS = 1.0
 
 
 FAR_CLIENTS = 5
-"""With so many other clients before it, a client watches one of their places, not the holder."""
+"""With so many other clients before it, a client watches some of their places, not the holder."""
 
-FAR_SECONDS = 0.75
-"""The time after which it follows the holder for one turn, because several clients may be dead."""
+POLL_SECONDS = 0.75
+POLL_SECONDS_PER_CLIENT = 0.05
+MAX_POLL_SECONDS = 5.0
+"""The interval at which such a client reads the holders, because those it watches may be dead."""
 
 MAX_IDLE_EVENTS = 5
 """After so many events without a waiter, a watch does not linger any more."""
 
-MAX_REWRITTEN = 64
-"""How many places one transaction rewrites. etcd allows 128 operations."""
+
+class _Marker:
+    """A place of another client that is watched. Its next change means that our turn is near."""
+
+    __slots__ = ("_changed_at", "id", "key", "seen_at")
+
+    def __init__(self, key: bytes) -> None:
+        self.id: int = -1
+        self.key: bytes = key
+        self.seen_at: int = 0
+        """The ``mod_revision`` that the place had when it was chosen."""
+        self._changed_at = 0
+
+    def heard_of(self, revision: int) -> None:
+        """Record that the key was written at this revision, or was missing then."""
+        self._changed_at = max(self._changed_at, revision)
+
+    @property
+    def has_changed(self) -> bool:
+        return self._changed_at > self.seen_at
 
 
 class _Watch:
-    """The queue of one lock, and the id of the server's watcher that follows it."""
+    """The queue of one lock, and the server's watchers that tell of it."""
 
-    __slots__ = ("id", "idle_events", "is_served", "keys", "marker", "places", "queue")
+    __slots__ = (
+        "id",
+        "idle_events",
+        "is_served",
+        "keys",
+        "markers",
+        "places",
+        "poll_seconds",
+        "poller",
+        "queue",
+    )
 
     def __init__(self, keys: LockKeys, queue: LockQueue) -> None:
-        self.id: int = -1
+        self.id: int | None = None
+        """The watcher that follows the holder. Without one, nothing is known of the queue."""
         self.keys: LockKeys = keys
         self.queue: LockQueue = queue
         self.is_served: bool = False
         """True once the present stream has brought something for this lock."""
         self.places: dict[str, Any] = {}
         """The places that were read last, by their claims."""
-        self.marker: Any = None
-        """The place that is watched instead of the holder. Nothing is known of the queue then."""
+        self.markers: list[_Marker] = []
+        """They stay after they have changed, because clients that take turns keep their order."""
+        self.poll_seconds: float = 0.0
+        self.poller: str = ""
+        """The claim that was told to read the holders, and has not begun to do so."""
         self.idle_events: int = 0
 
+    @property
+    def is_far(self) -> bool:
+        """True while claims wait, and only the markers and the polls tell when their turn comes."""
+        return self.id is None and self.queue.is_awaited
 
-def _marker_among(places: Iterable[Any]) -> Any:
-    """Return which of the places before it a client watches. None if they are of too few clients.
 
-    It is the last place of the second client ahead. If that client is dead, the one in between
-    passes it over and rewrites its places, which are no markers after that.
-    """
+def _last_places(places: Iterable[Any]) -> list[Any]:
+    """Return the last place of each client, in the order of the queue."""
     last_of: dict[bytes, Any] = {}
     for kv in places:
-        if kv.version == 1:
-            client = kv.value.partition(b"/")[0]
-            last_of.pop(client, None)
-            last_of[client] = kv
-    return list(last_of.values())[-2] if len(last_of) >= FAR_CLIENTS else None
+        client = kv.value.partition(b"/")[0]
+        last_of.pop(client, None)
+        last_of[client] = kv
+    return list(last_of.values())
 
 
 def _passed_over(places: dict[str, Any]) -> list[str]:
     return [claim_id for claim_id, kv in places.items() if kv.version > 1]
+
+
+def _to_rewrite(places: Iterable[Any]) -> list[Any]:
+    return [kv for kv in places if kv is not None and kv.version == 1][-MAX_REWRITTEN:]
 
 
 def _by_claim(kvs: Iterable[Any], keys: LockKeys) -> dict[str, Any]:
@@ -97,8 +137,9 @@ class Inbox:
     place ends with its lease without such an event. The other waiters then wait for its turn once
     and pass it over, as they do while a dead process still has its place.
 
-    A client that is far back in the queue watches only one place before its own, and follows the
-    holder when that place changes. So a release wakes about two processes, however many wait.
+    A client that is far back in the queue watches only places just before its own, the *markers*,
+    and follows the holder when one of them changes. So a release wakes about two processes, however
+    many wait. The markers of dead clients may never change, so it also polls the holders.
 
     A watcher that begins at a past revision gets its first events up to 100 ms late. Each watcher
     therefore begins at the present revision. When the server has confirmed it, the queue is read.
@@ -153,9 +194,9 @@ class Inbox:
             watch.places.update(places)
             before = [places[each] for each in ahead]
             if not watch.queue.is_awaited:
-                self._aim(watch, _marker_among(before))
-            elif watch.marker is not None and watch.marker not in before:
-                self._aim(watch, None)
+                self._begin(watch, [kv for kv in before if kv.version == 1])
+            else:
+                self._check_markers(watch, before)
             watch.idle_events = 0
             watch.queue.wait(claim_id)
             watch.queue.heard_of_hold(held_since)
@@ -169,15 +210,37 @@ class Inbox:
             next_id, due = self._next(watch)
         self._tell(next_id, due)
 
-    def wait_in_pool(self, keys: LockKeys, claim_id: str) -> None:
-        """Follow all keys of a pool for a claim that waits there."""
+    def wait_in_pool(self, keys: LockKeys, claim_id: str, view: View) -> None:
+        """Follow all keys of a pool for a claim that has its place in this view."""
+        before = self.turns.places_that_block(view, [claim_id])
         with self._mutex:
             watch = self._watch(keys, of_pool=True)
-            self._aim(watch, None)
+            assert isinstance(watch.queue, PoolQueue)
+            watch.queue.note_demand(claim_id, view)
+            if not watch.queue.is_awaited:
+                self._begin(watch, before)
+            else:
+                self._check_markers(watch, before)
             watch.idle_events = 0
             watch.queue.wait(claim_id)
             next_id, due = self._next(watch)
         self._tell(next_id, due)
+
+    def begin_poll(self, keys: LockKeys, claim: Claim) -> bool:
+        """Return True, once, if the claim was woken only to read the holders."""
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            if watch is None or watch.poller != claim.id:
+                return False
+            watch.poller = ""
+            return not watch.queue.has_changed_its_demand(claim)
+
+    def polled(self, keys: LockKeys, holders: View) -> None:
+        """Follow the holder if a poll has found room that those ahead have not taken."""
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            if watch is not None and watch.is_far and watch.queue.has_room_beside(holders):
+                self._follow_holder(watch)
 
     def give_up(self, keys: LockKeys, claim_id: str) -> None:
         """Record that a claim does not wait any more."""
@@ -189,6 +252,8 @@ class Inbox:
             if watch.queue.is_awaited:
                 next_id, due = self._next(watch)
             else:
+                if watch.markers:  # its next claim will probably be far back again
+                    self._leave_holder(watch)
                 next_id, due = None, now_seconds() + LINGER_SECONDS
                 self._due[keys.queue] = due
         self._tell(next_id, due)
@@ -209,23 +274,36 @@ class Inbox:
             if watch is None or not watch.queue.may_pass_over(claim_id):
                 return None
             places = [watch.places.get(each) for each in watch.queue.ahead_of({claim_id})]
-        return [kv for kv in places if kv is not None and kv.version == 1][-MAX_REWRITTEN:]
+        return _to_rewrite(places)
+
+    def suspected_places(self, keys: LockKeys, claim_id: str) -> list[Any]:
+        """Return the places before this claim that have let a turn pass, and do not show it yet."""
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            if watch is None:
+                return []
+            places = [watch.places.get(each) for each in watch.queue.suspects_ahead_of(claim_id)]
+        return _to_rewrite(places)
 
     def maintain(self, now: float) -> float | None:
         """Call the claims whose time to ask has come, and end the watches that nobody needs.
 
         Return the local time of the next call, or None.
         """
-        claim_ids = []
+        claim_ids: list[str | None] = []
         with self._mutex:
             for key in [key for key, due in self._due.items() if due <= now]:
                 del self._due[key]
                 watch = self._watches[key]
-                if watch.queue.is_awaited:
-                    self._aim(watch, None)
-                    claim_ids.append(self._next(watch)[0])
-                else:
+                if not watch.queue.is_awaited:
                     self._end(watch)
+                elif watch.is_far and not watch.poller:
+                    watch.poller = min(watch.queue.ours)
+                    self._due[key] = now + watch.poll_seconds
+                    claim_ids.append(watch.poller)
+                else:  # a claim that does not poll may be blocked, unlike our other claims
+                    self._follow_holder(watch)
+                    claim_ids.append(self._next(watch)[0])
             next_at = min(self._due.values(), default=None)
         for claim_id in claim_ids:
             self._tell(claim_id, None)
@@ -261,16 +339,62 @@ class Inbox:
             watch = self._watches[keys.queue] = _Watch(keys, queue)
         return watch
 
-    def _aim(self, watch: _Watch, marker: Any) -> None:
-        """Have the server send the events of a marker, or without one those of the holder."""
-        if marker is None and watch.marker is None and self._by_id.get(watch.id) is watch:
-            return
-        self._cancel(watch)
-        watch.marker = marker
+    def _begin(self, watch: _Watch, before: list[Any]) -> None:
+        """Choose what to watch for the client's first claim, which is behind these places."""
+        if not self._step_back(watch, before):
+            self._set_markers(watch, [])
+            self._follow_holder(watch)
+
+    def _step_back(self, watch: _Watch, before: list[Any]) -> bool:
+        """Watch markers instead of the holder, if many clients have these places before ours.
+
+        For a lock, the marker is the last place of the second client ahead. If that client is dead,
+        the one in between passes it over and rewrites its places. A pool may have room for both, so
+        that nobody is passed over. There, both clients are watched.
+        """
+        last = _last_places(before)
+        if len(last) < FAR_CLIENTS:
+            return False
+        self._set_markers(watch, last[-2:] if isinstance(watch.queue, PoolQueue) else last[-2:-1])
+        if [marker for marker in watch.markers if marker.has_changed]:
+            return False
+        self._leave_holder(watch)
+        for_distance = min(POLL_SECONDS_PER_CLIENT * len(last), MAX_POLL_SECONDS)
+        watch.poll_seconds = max(POLL_SECONDS, for_distance)
+        self._due[watch.keys.queue] = now_seconds() + watch.poll_seconds
+        return True
+
+    def _check_markers(self, watch: _Watch, before: list[Any]) -> None:
+        """Follow the holder unless the markers are still among the places before our first one."""
+        if watch.is_far:
+            revisions = {kv.key: kv.mod_revision for kv in before}
+            if [each for each in watch.markers if revisions.get(each.key) != each.seen_at]:
+                self._follow_holder(watch)
+
+    def _set_markers(self, watch: _Watch, places: list[Any]) -> None:
+        revisions = {kv.key: kv.mod_revision for kv in places}
+        known = {marker.key: marker for marker in watch.markers}
+        watch.markers = [known.get(key) or _Marker(key) for key in revisions]
+        for marker in watch.markers:
+            marker.seen_at = revisions[marker.key]
+            if known.pop(marker.key, None) is None:
+                marker.id = self._create(watch, marker.key)
+        for marker in known.values():
+            self._cancel(marker.id)
+
+    def _follow_holder(self, watch: _Watch) -> None:
+        watch.poller = ""
+        if watch.id is None:
+            keys = watch.keys
+            end = keys.queue_end if isinstance(watch.queue, PoolQueue) else keys.left_end
+            watch.id = self._create(watch, keys.holder, end)
+
+    def _leave_holder(self, watch: _Watch) -> None:
+        watch.poller = ""
         watch.queue.forget()
-        self._send(self._create_request(watch))
-        if marker is not None:
-            self._due[watch.keys.queue] = now_seconds() + FAR_SECONDS
+        if watch.id is not None:
+            watch_id, watch.id = watch.id, None
+            self._cancel(watch_id)
 
     def _forget_places(self, watch: _Watch, latest: dict[str, Any]) -> None:
         """Keep the places that the queue knows, and those that it is about to learn of."""
@@ -280,7 +404,7 @@ class Inbox:
 
     def _next(self, watch: _Watch) -> tuple[str | None, float | None]:
         """Return what to :meth:`_tell` the client about this queue."""
-        if watch.marker is not None:
+        if watch.is_far:
             return None, self._due.get(watch.keys.queue)
         claim_id, due = watch.queue.next(now_seconds())
         if due is not None:
@@ -290,28 +414,26 @@ class Inbox:
     def _end(self, watch: _Watch) -> None:
         del self._watches[watch.keys.queue]
         self._due.pop(watch.keys.queue, None)
-        self._cancel(watch)
+        self._leave_holder(watch)
+        self._set_markers(watch, [])
 
-    def _cancel(self, watch: _Watch) -> None:
-        if self._by_id.get(watch.id) is watch:
-            del self._by_id[watch.id]
-            cancel = messages().WatchCancelRequest(watch_id=watch.id)
+    def _create(self, watch: _Watch, key: bytes, range_end: bytes = b"") -> int:
+        """Ask the server for a watcher, and return its id."""
+        # etcd's grpc-proxy ignores our ids, and counts the watches of each stream from 0. So do we.
+        watch_id = next(self._ids)
+        self._by_id[watch_id] = watch
+        create = messages().WatchCreateRequest(key=key, range_end=range_end, watch_id=watch_id)
+        self._send(messages().WatchRequest(create_request=create))
+        return watch_id
+
+    def _cancel(self, watch_id: int) -> None:
+        if self._by_id.pop(watch_id, None) is not None:
+            cancel = messages().WatchCancelRequest(watch_id=watch_id)
             self._send(messages().WatchRequest(cancel_request=cancel))
 
     def _send(self, request: Any) -> None:
         if self._requests is not None:
             self._requests.put(request)
-
-    def _create_request(self, watch: _Watch) -> Any:
-        # etcd's grpc-proxy ignores our ids, and counts the watches of each stream from 0. So do we.
-        watch.id = next(self._ids)
-        self._by_id[watch.id] = watch
-        known = messages()
-        end = watch.keys.queue_end if isinstance(watch.queue, PoolQueue) else watch.keys.left_end
-        create = known.WatchCreateRequest(key=watch.keys.holder, range_end=end, watch_id=watch.id)
-        if watch.marker is not None:
-            create.key, create.range_end = watch.marker.key, b""
-        return known.WatchRequest(create_request=create)
 
     # --- the thread
 
@@ -343,9 +465,13 @@ class Inbox:
         requests: SimpleQueue[Any] = SimpleQueue()
         with self._mutex:
             self._by_id, self._ids = {}, itertools.count()
-            for watch in self._watches.values():
-                requests.put(self._create_request(watch))
             self._requests = requests
+            for watch in self._watches.values():
+                for marker in watch.markers:
+                    marker.id = self._create(watch, marker.key)
+                if watch.id is not None:
+                    watch.id = None
+                    self._follow_holder(watch)
         try:
             with self._connections.stream(WATCH, iter(requests.get, None)) as responses:
                 self._responses = responses
@@ -378,28 +504,29 @@ class Inbox:
                 f"etcd ended the watch of {watch.keys.queue!r}: "
                 f"{response.cancel_reason or 'compacted'}"
             )
-        marker = watch.marker
-        if marker is not None:
-            self._look_at_marker(watch, marker, response)
+        with self._mutex:  # a marker gets its id after the request was sent
+            markers = [marker for marker in watch.markers if marker.id == response.watch_id]
+        if markers:
+            self._hear_of_marker(watch, markers[0], response)
         elif response.created:
             self._read_queue(watch, response.watch_id)
         elif response.events:
             self._follow(watch, response)
 
-    def _look_at_marker(self, watch: _Watch, marker: Any, response: Any) -> None:
-        has_changed = bool(response.events)
+    def _hear_of_marker(self, watch: _Watch, marker: _Marker, response: Any) -> None:
+        revisions = [event.kv.mod_revision for event in response.events]
         if response.created:
             request = messages().RangeRequest(key=marker.key)
-            kvs = self._connections.call(RANGE, request, self._timeout_seconds).kvs
-            has_changed = not kvs or kvs[0].mod_revision != marker.mod_revision
+            answer = self._connections.call(RANGE, request, self._timeout_seconds)
+            revisions.append(answer.kvs[0].mod_revision if answer.kvs else answer.header.revision)
         with self._mutex:
             if self._by_id.get(response.watch_id) is not watch:
                 return
             watch.is_served = True
-            if has_changed and watch.queue.is_awaited:
-                self._aim(watch, None)
-            elif has_changed:
-                self._end(watch)
+            marker.heard_of(max(revisions, default=0))
+            if watch.is_far and marker.has_changed:
+                self._follow_holder(watch)
+            self._end_if_idle(watch, len(response.events))
 
     def _read_queue(self, watch: _Watch, watch_id: int) -> None:
         request = messages().RangeRequest(
@@ -433,9 +560,8 @@ class Inbox:
                 if kv.mod_revision <= queue.revision:
                     continue
                 if isinstance(queue, PoolQueue):
-                    queue.kvs[kv.key] = kv
-                    if ended:
-                        del queue.kvs[kv.key]
+                    queue.changed(kv, is_deleted=ended)
+                    has_new_holder |= kv.version == 1 and kv.key.startswith(watch.keys.permits)
                 elif kv.key == holder:
                     if ended:
                         queue.freed(now_seconds())
@@ -447,21 +573,25 @@ class Inbox:
             # The header's revision would be wrong here: it is the server's newest, and events up to
             # it may still be under way.
             queue.revision = max(queue.revision, response.events[-1].kv.mod_revision)
-            self._step_back(watch, len(response.events), has_new_holder=has_new_holder)
+            if has_new_holder and queue.is_awaited:
+                self._step_back(watch, self._living_ahead(watch))
+            self._end_if_idle(watch, len(response.events))
             claim_id, due = self._next(watch)
         self._tell(claim_id, due)
 
-    def _step_back(self, watch: _Watch, events: int, *, has_new_holder: bool) -> None:
-        """Stop following a busy lock while no claim waits for it, or none is near its turn."""
+    def _living_ahead(self, watch: _Watch) -> list[Any]:
+        """Return the places before our first one that have not let a turn pass."""
+        if isinstance(watch.queue, PoolQueue):
+            return self.turns.places_that_block(watch.queue.view(), watch.queue.ours)
+        places = [watch.places.get(each) for each in watch.queue.living_ahead()]
+        return [kv for kv in places if kv is not None and kv.version == 1]
+
+    def _end_if_idle(self, watch: _Watch, events: int) -> None:
+        """Stop watching a busy lock for which no claim waits."""
         if not watch.queue.is_awaited:
             watch.idle_events += events
-            if watch.idle_events > MAX_IDLE_EVENTS and not isinstance(watch.queue, PoolQueue):
+            if watch.idle_events > MAX_IDLE_EVENTS:
                 self._end(watch)
-        elif has_new_holder:
-            places = [watch.places.get(each) for each in watch.queue.living_ahead()]
-            marker = _marker_among(filter(None, places))
-            if marker is not None:
-                self._aim(watch, marker)
 
 
 _MAX_LOGGED = 64
@@ -567,6 +697,8 @@ class LockQueue:
         """Suspect the claims that another client has passed over, each of them once."""
         if self.revision:
             for claim_id in set(claim_ids) - self._heard_of - self._ours:
+                if self._free_since is not None and not self._is_suspect(claim_id):
+                    self._free_since = now  # the turn of the next one begins now
                 self._suspects.setdefault(claim_id, now + SUSPICION_SECONDS)
             self._heard_of = set(claim_ids)
 
@@ -578,6 +710,12 @@ class LockQueue:
         """Return the claims before the first of these, or all claims if none has a place."""
         return list(itertools.takewhile(lambda each: each not in claim_ids, self._places))
 
+    def suspects_ahead_of(self, claim_id: str) -> list[str]:
+        """Return the claims before this one that have let a turn pass, while the lock is free."""
+        if not self.revision or self._free_since is None:
+            return []
+        return [each for each in self.ahead_of({claim_id}) if self._is_suspect(each)]
+
     def living_ahead(self) -> list[str]:
         """Return the claims that are not suspected before our first one, if its place is known."""
         ahead = self.ahead_of(self._ours)
@@ -588,6 +726,7 @@ class LockQueue:
     def forget(self) -> None:
         """Know nothing until the next :meth:`read`, because events may have been missed."""
         self.revision = 0
+        self._silent = {}  # they may show life meanwhile
 
     def held_by(self, claim_id: str, revision: int) -> None:
         """Record a grant to this claim. The claims before it in the queue were passed over."""
@@ -619,6 +758,19 @@ class LockQueue:
     def is_awaited(self) -> bool:
         """True while at least one claim of this client waits."""
         return bool(self._ours)
+
+    @property
+    def ours(self) -> frozenset[str]:
+        """The claims of this client that wait."""
+        return frozenset(self._ours)
+
+    def has_room_beside(self, holders: View) -> bool:
+        """Return True unless these holders keep all of our claims waiting."""
+        return holders.kind != "lock"
+
+    def has_changed_its_demand(self, claim: Claim) -> bool:  # noqa: ARG002 - only in a pool
+        """Return True if the claim asks for something else than its place says."""
+        return False
 
     def wait(self, claim_id: str) -> None:
         """Record that a claim of this client waits."""
@@ -658,6 +810,8 @@ class LockQueue:
         """The clients whose turn it may be. One that has died has lost all of its claims."""
         for claim_id in self._places:
             if claim_id in self._ours:
+                if len(clients) > 2:
+                    return self._give_up_on_first(passed, claim_id, now)
                 due = self._free_since + GRACE_SECONDS * len(clients)
                 if now < due:
                     return None, due
@@ -673,6 +827,22 @@ class LockQueue:
                 clients.add(client_id_of(claim_id))
         return None, None
 
+    def _give_up_on_first(
+        self, ahead: list[str], ours: str, now: float
+    ) -> tuple[str | None, float]:
+        """Suspect the clients ahead one at a time, and have our claim rewrite their places.
+
+        One of them may be far back and alive, behind dead ones. It hears of its turn that way.
+        """
+        assert self._free_since is not None
+        if now < self._free_since + GRACE_SECONDS:
+            return None, self._free_since + GRACE_SECONDS
+        waited_for = [each for each in ahead if not self._is_suspect(each)]
+        first = client_id_of(waited_for[0])
+        self._suspect([each for each in waited_for if client_id_of(each) == first])
+        self._free_since = now
+        return ours, now + GRACE_SECONDS
+
 
 class PoolQueue(LockQueue):
     """The same for a pool, all of whose keys are followed."""
@@ -683,6 +853,37 @@ class PoolQueue(LockQueue):
         self._keys, self._turns = keys, turns
         self._calls: dict[str, float] = {}
         """The claims that were told to ask, with the local time at which they are told again."""
+        self._demands: dict[str, Waiter] = {}
+        """What the places of our claims say."""
+
+    def note_demand(self, claim_id: str, view: View) -> None:
+        """Remember what one of our claims asks for, by its place in this view."""
+        for place in view.places:
+            if place.waiter.owner == claim_id:
+                self._demands[claim_id] = place.waiter
+
+    def has_room_beside(self, holders: View) -> bool:
+        held = [each.permits for each in holders.holders]
+        for waiter in self._demands.values():
+            # A claim of another kind has to ask, to be refused.
+            if holders.kind != kind_of(waiter.permits) or fits(waiter.permits, held, waiter.limit):
+                return True
+        return False
+
+    def has_changed_its_demand(self, claim: Claim) -> bool:
+        placed = self._demands.get(claim.id)
+        return placed is None or claim.demand is None or placed.limit != claim.demand.limit.value
+
+    def changed(self, kv: Any, *, is_deleted: bool) -> None:
+        """Apply an event."""
+        if is_deleted:
+            self.kvs.pop(kv.key, None)
+        else:
+            self.kvs[kv.key] = kv
+
+    def view(self) -> View:
+        """Return the state of the pool, as far as events have told it."""
+        return View(self._keys, self.kvs.values(), self.revision)
 
     def wait(self, claim_id: str) -> None:
         super().wait(claim_id)
@@ -692,16 +893,18 @@ class PoolQueue(LockQueue):
     def give_up(self, claim_id: str) -> None:
         super().give_up(claim_id)
         self._calls.pop(claim_id, None)
+        self._demands.pop(claim_id, None)
 
     def next(self, now: float) -> tuple[str | None, float | None]:
         if not (self.revision and self._ours):
             return None, None
-        view, again_at = View(self._keys, self.kvs.values(), self.revision), None
+        view, again_at = self.view(), None
         blocked_limit = -1
         for place in view.places:
             waiter = place.waiter
-            if waiter.owner in self._ours and waiter.limit > blocked_limit:
+            if waiter.owner in self._ours and (place.is_passed or waiter.limit > blocked_limit):
                 may_go, is_pending = self._turns.may_go(view, waiter)
+                may_go = may_go or place.is_passed  # then it asks to show that it lives
                 again_at = now + GRACE_SECONDS / 4 if may_go or is_pending else again_at
                 if not may_go and place.kind == view.kind:  # another kind has to be refused
                     blocked_limit = waiter.limit

@@ -39,6 +39,7 @@ from fencedlock.backends.etcd.messages import (
     put,
     read_holder,
     read_place,
+    rewrite,
 )
 from fencedlock.backends.etcd.pool import GRACE_SECONDS
 from fencedlock.clock import now_seconds
@@ -122,6 +123,10 @@ class EtcdLock:
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
         give_up_at = now_seconds() + timeout_seconds
+        inbox = self.cluster.inbox
+        if claim.issued is not None and inbox.begin_poll(self.keys, claim):
+            inbox.polled(self.keys, self.holders(timeout_seconds))
+            return self.waiting(claim.recheck_at)
         for _ in range(_MAX_LEASES):
             try:
                 if claim.detached:
@@ -145,10 +150,7 @@ class EtcdLock:
         ticket = self._ticket_with_lease(claim, give_up_at)
         if join and not ticket.number:
             ticket.number = cluster.places.take()
-        passed = cluster.inbox.places_to_pass(self.keys, claim.id) if ticket.place else None
-        pass_over = passed is not None
-        request = self._acquire_request(claim, ticket, shared_id, join=join, pass_over=pass_over)
-        request.success.extend(map(_rewrite, passed or ()))
+        request = self._request_in_turn(claim, ticket, shared_id, join=join)
         answer = self._ask_for(claim, request, give_up_at)
         if not answer.succeeded:
             self._raise_if_pool(claim, answer)
@@ -194,6 +196,24 @@ class EtcdLock:
             # No event tells whose turn it is, so this claim looks as a single try does.
             answer = self._try_again_if_free(claim, ticket, shared_id, answer)
         return self._granted_or_waiting(answer, claim, ticket)
+
+    def _request_in_turn(
+        self, claim: Claim, ticket: EtcdTicket, shared_id: int, *, join: bool
+    ) -> Any:
+        """Return the claim's transaction, which also deals with claims that have let a turn pass.
+
+        It rewrites their places. That wakes whoever watches them, and tells others not to wait.
+        """
+        inbox = self.cluster.inbox
+        passed = inbox.places_to_pass(self.keys, claim.id) if ticket.place else None
+        pass_over = passed is not None
+        request = self._acquire_request(claim, ticket, shared_id, join=join, pass_over=pass_over)
+        if passed is not None:
+            request.success.extend([rewrite(kv, kv.value) for kv in passed])
+        elif join and ticket.place:
+            suspected = inbox.suspected_places(self.keys, claim.id)
+            request.failure.extend([rewrite(kv, kv.value) for kv in suspected])
+        return request
 
     def try_request(self, claim: Claim, give_up_at: float) -> Any:
         """Return the transaction of a single try, for a caller that sends several together."""
@@ -698,13 +718,3 @@ def release_answer(hold: Hold, answer: Any, sent: int) -> ReleaseAnswer:
     kvs = answer.responses[0].response_range.kvs
     ended = 0 if kvs and kvs[0].mod_revision == ticket_of(hold).revision else hold.token
     return NotOurs(ended=ended, replayed=sent > 1)
-
-
-def _rewrite(place: Any) -> Any:
-    """Return the operation that wakes whoever watches a place that is passed over. It stays."""
-    known = messages()
-    request = known.TxnRequest(
-        compare=[modified_at(place.mod_revision, place.key)],
-        success=[put(place.key, place.value, place.lease)],
-    )
-    return known.RequestOp(request_txn=request)

@@ -378,6 +378,9 @@ def _file(descriptor_pb2: Any) -> Any:
     return file
 
 
+MAX_REWRITTEN = 64
+"""How many places one transaction rewrites. etcd allows 128 operations."""
+
 MAX_IN_LINE = 1000
 """The most claims before it that a claim is told of when it takes a place.
 
@@ -446,6 +449,15 @@ def put(key: bytes, value: bytes = b"", lease_id: int = 0) -> Any:
     """Return the operation that writes a key, and ties it to this lease."""
     known = messages()
     return known.RequestOp(request_put=known.PutRequest(key=key, value=value, lease=lease_id))
+
+
+def rewrite(kv: Any, value: bytes) -> Any:
+    """Return the operation that writes a key that was read, unless it has changed or is gone."""
+    known = messages()
+    request = known.TxnRequest(
+        compare=[modified_at(kv.mod_revision, kv.key)], success=[put(kv.key, value, kv.lease)]
+    )
+    return known.RequestOp(request_txn=request)
 
 
 def get(key: bytes, range_end: bytes = b"") -> Any:

@@ -14,12 +14,13 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fencedlock.backends.etcd.connections import RANGE, alone
+from fencedlock.backends.etcd.connections import RANGE, TXN, alone
 from fencedlock.backends.etcd.leases import MARK_SECONDS, ticket_of
 from fencedlock.backends.etcd.messages import (
     CREATE,
     EQUAL,
     LESS,
+    MAX_REWRITTEN,
     VALUE,
     VERSION,
     LockKeys,
@@ -36,6 +37,7 @@ from fencedlock.backends.etcd.messages import (
     put,
     read_holder,
     read_place,
+    rewrite,
 )
 from fencedlock.clock import now_seconds
 from fencedlock.core.backend import Busy, ClaimAnswer, Gone, Grant, Holder, LockInfo, Waiter
@@ -87,6 +89,11 @@ _OF_RWLOCK = b"rwlock/"
 _GROUP = 32
 """How many operations go into one nested transaction. etcd allows 128 on all levels together."""
 
+_PASSED = b" passed-over"
+"""Others append this to the place of a client that seems dead, so that nobody waits for it again.
+If the client lives, it writes its place anew.
+"""
+
 _DEMAND = re.compile(r"(-?\d+,\d+,\S*) (.*)")
 
 
@@ -99,6 +106,9 @@ class Place(NamedTuple):
     """The number that a grant would have had when the claim arrived."""
     version: int
     """How often the claim has written its place."""
+    key: bytes
+    is_passed: bool
+    """True if another client has passed it over."""
 
 
 class View:
@@ -126,8 +136,9 @@ class View:
         return _read_share(kv.value, self.state.floors.token_of(kv.create_revision), remaining)
 
     def _place(self, kv: Any, remaining: float) -> Place:
-        waiter, kind = _read_waiter(kv.value, remaining)
-        return Place(waiter, kind, self.state.floors.token_of(kv.create_revision), kv.version)
+        waiter, kind = _read_waiter(kv.value.removesuffix(_PASSED), remaining)
+        arrival = self.state.floors.token_of(kv.create_revision)
+        return Place(waiter, kind, arrival, kv.version, kv.key, kv.value.endswith(_PASSED))
 
     def _kind(self) -> str | None:
         if self.state.holder is not None:
@@ -139,7 +150,8 @@ class View:
     def last_write_of(self, client: str) -> int:
         """Return the last revision at which a client has written a key that still exists."""
         tail = f"/{client}/".encode()
-        return max([kv.mod_revision for key, kv in self.kvs.items() if tail in key], default=0)
+        own = [kv for key, kv in self.kvs.items() if tail in key and not kv.value.endswith(_PASSED)]
+        return max([kv.mod_revision for kv in own], default=0)
 
     def permits_older_than(self, arrival: int) -> list[int]:
         """Return the permits of the holds that began before a waiter arrived, or long ago."""
@@ -216,19 +228,18 @@ class Turns:
         held = [each.permits for each in view.holders]
         is_pending = False
         dead: set[str] = set()
-        for waiter, kind, arrival, version in view.places:
+        for place in view.places:
+            waiter, kind, arrival, version, _, is_passed = place
             if waiter.owner == claim.owner:
                 break
             client = client_id_of(waiter.owner)
-            if client in dead or kind != view.kind:
+            if is_passed or client in dead or kind != view.kind:
                 continue
-            noted = self._since.get((waiter.owner, version), _NEVER)
-            age = now - noted.at
-            if GRACE_SECONDS * min(version, MAX_GRACES) <= age < SUSPICION_SECONDS:
-                is_ours = client == client_id_of(claim.owner)
-                if not is_ours and view.last_write_of(client) <= noted.revision:
+            if self._has_missed_turn(place, now):
+                if self._seems_dead(view, place, claim):
                     dead.add(client)  # so that its other claims are not waited for one by one
                 continue
+            age = now - self._noted(place).at
             if not fits(waiter.permits, held, waiter.limit):
                 if may_overtake(waiter, view.permits_older_than(arrival), claim.limit):
                     continue
@@ -243,6 +254,54 @@ class Turns:
             held.append(waiter.permits)
             is_pending = True
         return fits(claim.permits, held, claim.limit), is_pending
+
+    def _noted(self, place: Place) -> _Noted:
+        return self._since.get((place.waiter.owner, place.version), _NEVER)
+
+    def _has_missed_turn(self, place: Place, now: float) -> bool:
+        age = now - self._noted(place).at
+        return GRACE_SECONDS * min(place.version, MAX_GRACES) <= age < SUSPICION_SECONDS
+
+    def _seems_dead(self, view: View, place: Place, claim: Waiter) -> bool:
+        """Return True if the client of a missed turn is another, and has shown no life since."""
+        client = client_id_of(place.waiter.owner)
+        is_ours = client == client_id_of(claim.owner)
+        return not is_ours and view.last_write_of(client) <= self._noted(place).revision
+
+    def places_of_the_dead(self, view: View, claim: Waiter) -> list[Any]:
+        """Return the keys of the places of clients that seem dead, unless they show that."""
+        now = now_seconds()
+        places = [each for each in view.places if not each.is_passed]
+        dead = {
+            client_id_of(each.waiter.owner)
+            for each in places
+            if self._has_missed_turn(each, now) and self._seems_dead(view, each, claim)
+        }
+        return [view.kvs[each.key] for each in places if client_id_of(each.waiter.owner) in dead]
+
+    def places_that_block(self, view: View, claim_ids: Iterable[str]) -> list[Any]:
+        """Return the keys of the places that all claims of these claims' clients stay behind.
+
+        Those of waiters that were seen to have room are left out, because they may be dead.
+        """
+        clients = set(map(client_id_of, claim_ids))  # each event loop has an id of its own
+        ours = [each for each in view.places if client_id_of(each.waiter.owner) in clients]
+        if not ours or {each.kind for each in ours} != {view.kind}:
+            return []
+        limit = max([each.waiter.limit for each in ours])
+        ahead = view.places[: view.places.index(ours[0])]
+        suspects = {
+            client_id_of(each.waiter.owner)
+            for each in ahead
+            if each.is_passed or self._noted(each) is not _NEVER
+        }
+        return [
+            view.kvs[each.key]
+            for each in ahead
+            if each.kind == view.kind
+            and each.waiter.limit >= limit
+            and client_id_of(each.waiter.owner) not in suspects
+        ]
 
     def _note(self, place: tuple[str, int], noted: _Noted) -> None:
         self._since[place] = noted
@@ -262,17 +321,18 @@ def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> C
     while True:
         # The claims of one client would only spoil each other's compares.
         answer = alone(lock.asking, give_up_at - now_seconds(), "an earlier question", ask)
-        if answer is None and join:
-            lock.cluster.inbox.wait_in_pool(lock.keys, claim.id)
-        if answer is not None or join:
+        if not isinstance(answer, View):
             return answer
+        if join:
+            lock.cluster.inbox.wait_in_pool(lock.keys, claim.id, answer)
+            return None
         if claim.patient or now_seconds() >= patience_until:
             return Busy(claim.rival)
         time.sleep(GRACE_SECONDS / 10)  # those before a try take their shares, or are dead
 
 
-def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAnswer | None:
-    """Take a share or a place. Return None if there is a place, or if a try should look again."""
+def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAnswer | View:
+    """Take a share or a place. Return the view if there is a place, or a try should look again."""
     assert claim.demand is not None
     keys = lock.keys
     ticket = ticket_of(claim)
@@ -295,6 +355,7 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAn
         if is_sponsored(claim.demand, view.holders):
             compare, writes = _taking(lock, claim, waiter, view, give_up_at)
         elif may_go and not needs_place:
+            _pass_over_the_dead(lock, waiter, view, give_up_at)
             if _may_choose(waiter, view):
                 shares = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
                 compare, writes = _taking_one_of(shares, lock, claim, view, give_up_at)
@@ -304,11 +365,11 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAn
             was_called = view.revision > 0
             conflicts += 1 if was_called else 0  # a wrong first guess is no conflict
         elif not join:
-            return None if is_pending else Busy(claim.rival)
+            return view if is_pending else Busy(claim.rival)
         elif is_placed and not was_called:
             ticket.place = view.kvs[place].create_revision
             ticket.since = now_seconds()
-            return None
+            return view
         else:  # a claim that has missed its turn writes its place again, to show that it lives
             compare = []
             writes = [put(place, value, ticket.lease.id)]
@@ -323,6 +384,17 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAn
         if answer.responses[-2].response_range.kvs:
             return Gone()
         view = View(keys, answer.responses[-1].response_range.kvs, answer.header.revision)
+
+
+def _pass_over_the_dead(lock: EtcdLock, waiter: Waiter, view: View, give_up_at: float) -> None:
+    """Tell the clients further back, which have not watched, whom they need not wait for."""
+    places = lock.cluster.inbox.turns.places_of_the_dead(view, waiter)[:MAX_REWRITTEN]
+    if places:
+        request = messages().TxnRequest(
+            compare=[created_at(0, lock.keys.holder)],
+            success=[rewrite(kv, kv.value + _PASSED) for kv in places],
+        )
+        lock.cluster.connections.call(TXN, request, give_up_at - now_seconds())
 
 
 def _choose_keys(lock: EtcdLock, claim: Claim, view: View) -> bytes:

@@ -2,63 +2,265 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import subprocess
 import sys
 import threading
+from collections import Counter
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
-from fencedlock.backends.etcd import inbox
+import fencedlock.asyncio
+from fencedlock.backends.etcd import inbox, pool
+from fencedlock.backends.etcd.connections import TXN
 from fencedlock.backends.etcd.inbox import LockQueue
-from fencedlock.backends.etcd.pool import GRACE_SECONDS
+from fencedlock.backends.etcd.messages import messages, place_value, rewrite
+from fencedlock.backends.etcd.pool import GRACE_SECONDS, Turns
+from fencedlock.clock import now_seconds
+from fencedlock.core.pools import Demand, Limit
 from tests.conftest import Connect, eventually
 from tests.etcd_servers import EtcdServer
 
 CLIENTS = 16
 
-WAITER = "import sys, fencedlock; fencedlock.connect(sys.argv[1]).FairLock(sys.argv[2]).acquire()"
+WAITER = """
+import sys, fencedlock
+url, kind, name = sys.argv[1:]
+lock = getattr(fencedlock.connect(url, ttl=600), kind)(name)
+getattr(lock, "write", lock).acquire()
+"""
+
+KINDS = pytest.mark.parametrize("kind", ["FairLock", "Semaphore", "RWLock"])
 
 
-@pytest.mark.parametrize("dead", [(), (8,), (8, 9), (0, 1, 2, 3, 4, 5)], ids=str)
-def test_a_release_wakes_few_clients(
-    dead: tuple[int, ...],
-    etcd_server: EtcdServer,
-    connect: Connect,
-    name: str,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    events: list[Any] = []
+class Crowd:
+    """Clients that wait for one name in a known order. Some are processes that were killed."""
+
+    def __init__(self, url: str, kind: str, name: str, connect: Connect) -> None:
+        self._arguments = url, kind, name
+        self._connect = connect
+        self.served: list[int] = []
+
+    def lock(self) -> Any:
+        url, kind, name = self._arguments
+        lock = getattr(self._connect(url, ttl=600), kind)(name)
+        return getattr(lock, "write", lock)
+
+    def _work(self, number: int) -> None:
+        with self.lock():
+            self.served.append(number)
+
+    @contextmanager
+    def waiting(self, dead: Collection[int] = ()) -> Iterator[None]:
+        """Hold the name while the body runs, and then wait until all living clients were served."""
+        url, _, name = self._arguments
+        observer = self._connect(url)
+        with ThreadPoolExecutor(CLIENTS) as threads, self.lock():
+            for number in range(CLIENTS):
+                if number in dead:
+                    process = subprocess.Popen([sys.executable, "-c", WAITER, *self._arguments])
+                else:
+                    threads.submit(self._work, number)
+                eventually(lambda number=number: len(observer.inspect(name).waiters) > number)  # type: ignore[misc]
+                if number in dead:
+                    process.kill()
+                    process.wait()
+            yield
+
+
+@pytest.fixture
+def crowd(kind: str, etcd_server: EtcdServer, connect: Connect, name: str) -> Crowd:
+    return Crowd(etcd_server.url, kind, name, connect)
+
+
+@pytest.fixture
+def woken(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Gets an entry whenever a waiting client hears of a holder."""
+    responses: list[object] = []
     follow = inbox.Inbox._follow
 
     def count(self: Any, watch: Any, response: Any) -> None:
-        events.extend(response.events if watch.queue.is_awaited else ())
+        if watch.queue.is_awaited:
+            responses.append(response)
         follow(self, watch, response)
 
     monkeypatch.setattr(inbox.Inbox, "_follow", count)
-    if len(dead) < 2:  # these cases need no timer, which would also wake clients on a slow machine
-        monkeypatch.setattr(inbox, "FAR_SECONDS", 600)
-    first = connect(etcd_server.url)
-    served = []
+    return responses
 
-    def work(number: int) -> None:
-        with connect(etcd_server.url).FairLock(name):
-            served.append(number)
 
-    with ThreadPoolExecutor(CLIENTS) as pool, first.FairLock(name):
-        for number in range(CLIENTS):
-            if number in dead:
-                process = subprocess.Popen([sys.executable, "-c", WAITER, etcd_server.url, name])
-            else:
-                pool.submit(work, number)
-            eventually(lambda number=number: len(first.inspect(name).waiters) > number)  # type: ignore[misc]
-            if number in dead:
-                process.kill()
-                process.wait()
-    assert sorted(served) == [number for number in range(CLIENTS) if number not in dead]
-    if len(dead) < 2:
-        assert len(events) < 8 * CLIENTS  # if all followed the holder, there would be 16 for each
+@KINDS
+@pytest.mark.parametrize("dead", [(), (8,)], ids=str)
+def test_a_release_wakes_few_clients(
+    dead: tuple[int, ...], crowd: Crowd, woken: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inbox, "POLL_SECONDS", 600)  # these cases must not need a poll
+    with crowd.waiting(dead):
+        woken.clear()
+    assert sorted(crowd.served) == [number for number in range(CLIENTS) if number not in dead]
+    assert len(woken) < 8 * CLIENTS  # if all followed the holder, there would be 16 for each
+
+
+@KINDS
+def test_far_clients_do_not_follow_a_long_hold(
+    crowd: Crowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    polls: Counter[inbox.Inbox] = Counter()
+    begin_poll = inbox.Inbox.begin_poll
+
+    def count(self: inbox.Inbox, *arguments: Any) -> bool:
+        is_poll = begin_poll(self, *arguments)
+        polls[self] += is_poll
+        return is_poll
+
+    monkeypatch.setattr(inbox.Inbox, "begin_poll", count)
+    with crowd.waiting():
+        # A client that follows the holder does not poll.
+        far = CLIENTS - inbox.FAR_CLIENTS
+        eventually(lambda: sum(times >= 2 for times in list(polls.values())) == far)
+
+
+@KINDS
+@pytest.mark.parametrize("dead", [(8, 9), (0, 1, 2, 3, 4, 5), (13, 14)], ids=str)
+def test_a_client_behind_several_dead_ones_is_served(dead: tuple[int, ...], crowd: Crowd) -> None:
+    with crowd.waiting(dead):
+        pass
+    assert sorted(crowd.served) == [number for number in range(CLIENTS) if number not in dead]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["FairLock"])
+def test_a_later_client_wakes_those_behind_dead_ones_and_does_not_overtake_them(
+    crowd: Crowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def only_the_last_polls(number: int) -> None:
+        monkeypatch.setattr(inbox, "POLL_SECONDS", 0.1 if number == CLIENTS - 1 else 600)
+        work(number)
+
+    work = crowd._work
+    monkeypatch.setattr(crowd, "_work", only_the_last_polls)
+    monkeypatch.setattr(inbox, "GRACE_SECONDS", 2)  # a living client may be slow here
+    dead = (11, 12, 13)
+    with crowd.waiting(dead):
+        pass
+    assert crowd.served == [number for number in range(CLIENTS) if number not in dead]
+
+
+@pytest.mark.parametrize("kind", ["Semaphore"])
+def test_a_larger_limit_overtakes_from_far_back(
+    crowd: Crowd, etcd_server: EtcdServer, connect: Connect, name: str
+) -> None:
+    client = connect(etcd_server.url)
+    semaphore = client.Semaphore(name)
+    with ThreadPoolExecutor() as threads, crowd.waiting():
+        acquired = threads.submit(semaphore.acquire)
+        eventually(lambda: len(client.inspect(name).waiters) > CLIENTS)
+        semaphore.set_limit(2)
+        assert acquired.result(20)
+        semaphore.release()
+
+
+@pytest.mark.parametrize("kind", ["Semaphore", "RWLock"])
+def test_only_one_client_of_a_pool_waits_for_a_dead_one(
+    crowd: Crowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    have_waited: set[Turns] = set()
+    seems_dead = Turns._seems_dead
+
+    def count(self: Turns, view: Any, place: Any, claim: Any) -> bool:
+        if f"/{os.getpid()}/" not in place.waiter.holder:
+            have_waited.add(self)
+        return seems_dead(self, view, place, claim)
+
+    monkeypatch.setattr(Turns, "_seems_dead", count)
+    with crowd.waiting(dead=[0]):
+        pass
+    assert 0 < len(have_waited) < CLIENTS // 2  # those near it wait at the same time
+
+
+def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
+    etcd_server: EtcdServer, connect: Connect, name: str
+) -> None:
+    client = connect(etcd_server.url)
+    backend: Any = client._table.backend
+    bound = backend.bind_lock(name)
+
+    def places() -> list[pool.Place]:
+        return pool.read(bound, now_seconds() + 60).places
+
+    def write() -> None:
+        with connect(etcd_server.url).RWLock(name).write:
+            pass
+
+    with ThreadPoolExecutor() as threads, client.RWLock(name).read:
+        threads.submit(write)
+        (place,) = eventually(places)
+        kv = pool.read(bound, now_seconds() + 60).kvs[place.key]
+        request = messages().TxnRequest(success=[rewrite(kv, kv.value + pool._PASSED)])
+        backend.connections.call(TXN, request, 60)
+        eventually(lambda: not places()[0].is_passed)
+        assert places()[0].version > place.version
+        reader = connect(etcd_server.url).RWLock(name).read
+        assert not threads.submit(reader.acquire, blocking=False).result()
+
+
+def test_a_poll_looks_for_room_for_each_claim_of_its_client(
+    etcd_server: EtcdServer, connect: Connect, name: str
+) -> None:
+    client = connect(etcd_server.url)
+    backend: Any = client._table.backend
+    bound = backend.bind_lock(name)
+    queue = inbox.PoolQueue(bound.keys, Turns())
+    with client.Semaphore(name, 2):
+        holders = bound.holders(60)
+    for claim_id, permits, has_room in (("ours/1", 2, False), ("ours/2", 1, True)):
+        value = place_value(claim_id, f"{Demand(permits, Limit(2))} somebody")
+        place = messages().KeyValue(key=bound.keys.place_of(claim_id, permits), value=value)
+        queue.note_demand(claim_id, pool.View(bound.keys, [place], 1))
+        assert queue.has_room_beside(holders) == has_room
+
+
+@pytest.mark.parametrize("kind", ["Semaphore"])
+def test_a_thread_keeps_its_turn_while_a_task_of_its_client_is_far_back(
+    crowd: Crowd, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    async def work_in_task() -> None:
+        async with fencedlock.asyncio.Semaphore(name, client=shared._handle._client):
+            crowd.served.append(CLIENTS - 1)
+
+    def share_a_client(number: int) -> None:
+        if number == 1:
+            with shared:
+                crowd.served.append(number)
+        elif number == CLIENTS - 1:
+            asyncio.run(work_in_task())
+        else:
+            work(number)
+
+    work = crowd._work
+    shared = crowd.lock()
+    monkeypatch.setattr(crowd, "_work", share_a_client)
+    monkeypatch.setattr(inbox, "POLL_SECONDS", 600)
+    monkeypatch.setattr(pool, "GRACE_SECONDS", 2)  # a living client may be slow here
+    with crowd.waiting():
+        pass
+    assert crowd.served == list(range(CLIENTS))
+
+
+def test_the_clients_ahead_are_suspected_one_at_a_time() -> None:
+    queue = LockQueue()
+    queue.wait("ours/1")
+    queue.read(1, held=False, claim_ids=["a/1", "b/1", "a/2", "c/1", "d/1", "ours/1"], now=0.0)
+    assert queue.next(0.0) == (None, GRACE_SECONDS)
+    assert queue.next(GRACE_SECONDS)[0] == "ours/1"
+    assert queue.suspects_ahead_of("ours/1") == ["a/1", "a/2"]
+    assert not queue.may_pass_over("ours/1")
+    queue.were_passed_over(["a/1", "a/2", "b/1"], 1.5 * GRACE_SECONDS)
+    assert queue.next(2 * GRACE_SECONDS) == (None, 3.5 * GRACE_SECONDS)
 
 
 def test_a_dead_client_is_waited_for_once() -> None:
@@ -102,7 +304,7 @@ def test_concurrent_tries_get_every_free_permit_once(
             permit.release()
         return slot
 
-    with ThreadPoolExecutor(len(semaphores)) as pool:
+    with ThreadPoolExecutor(len(semaphores)) as threads:
         for _ in range(10):
-            slots = [each for each in pool.map(take, semaphores) if each is not None]
+            slots = [each for each in threads.map(take, semaphores) if each is not None]
             assert sorted(slots) == list(range(min(limit, len(semaphores))))
