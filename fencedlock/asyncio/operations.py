@@ -105,7 +105,7 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
         try:
             if detached:
                 claim.detached = detached
-            elif patient and settings.has_batches:
+            elif patient and not settings.fair:
                 claim.lines, claim.batch_until = session.lines, now_seconds() + QUESTION_SECONDS
                 if session.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
                     answer = await _wait_in_line(session, claim, deadline)

@@ -46,7 +46,7 @@ class Session:
         self.client_id: str = f"{state.client_id}-{next(_numbers)}"
         """The ids of the claims of the loop's tasks begin with it."""
         self.closed: bool = False
-        self.lines: Lines = Lines()
+        self.lines: Lines = Lines(has_batches=state.backend.has_batches)
         self.windows: Windows = Windows()
         self._look_timer: asyncio.TimerHandle | None = None
         self._thread = this_thread.owner

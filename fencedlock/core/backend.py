@@ -307,7 +307,7 @@ class Backend(Protocol):
     needs_beats: bool = True
     """False if leases have no end. The heartbeat's thread starts only for unusual work then."""
     window_size: int = 64
-    """How many fair claims with one wish may ask the server: see :mod:`~.runtime.windows`."""
+    """How many claims with one wish may ask the server: see :mod:`~.runtime.windows`."""
     has_batches: bool = False
     """True if the tokens of two grants leave room for a batch: see :mod:`~.runtime.lines`."""
     quarantine_seconds: float | None = None

@@ -134,7 +134,7 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
         try:
             if detached:
                 claim.detached = detached
-            elif patient and settings.has_batches:
+            elif patient and not settings.fair:
                 claim.lines, claim.batch_until = state.lines, now_seconds() + QUESTION_SECONDS
                 if state.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
                     answer = ThreadWait(settings.resource, claim, deadline, cancel).in_line()
@@ -195,8 +195,12 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
 
 
 def needs_window(claim: Claim) -> bool:
-    """Return True for a claim that may wait at the server, and has no line of an RLock."""
-    return claim.patient and claim.lines is None and not claim.detached
+    """Return True for a claim that may wait at the server, unless it leads the line of an RLock.
+
+    The other claims of such a line get here when they all leave it, as they do in an outage.
+    """
+    is_leader = claim.lines is not None and claim.lines.leaders.get(claim.bound.name) is claim
+    return claim.patient and not (is_leader or claim.detached)
 
 
 def ask(

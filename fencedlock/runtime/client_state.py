@@ -118,7 +118,7 @@ class ClientState:
         """The claims by their ids that a message may come for."""
         self.leaving: set[Claim] = set()
         """The claims that are being withdrawn. Closing the client must not cut that short."""
-        self.lines: Lines = Lines()
+        self.lines: Lines = Lines(has_batches=self.backend.has_batches)
         self.windows: Windows = Windows()
         self.calls: Calls = Calls()
         self.sessions: dict[Any, Session] = {}
@@ -419,7 +419,6 @@ class HandleSettings:
         "demand",
         "fair",
         "handle",
-        "has_batches",
         "latest",
         "lease_seconds",
         "max_hold_seconds",
@@ -446,7 +445,6 @@ class HandleSettings:
         self.request_seconds: float = resource.state.request_seconds(lease_seconds)
         self.fair: bool = fair
         self.demand: Demand | None = demand
-        self.has_batches: bool = not fair and resource.state.backend.has_batches
         self.latest: Hold | None = None
         """The latest hold that was acquired by this handle."""
         self.superseded: dict[int, Hold] = {}

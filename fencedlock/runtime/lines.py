@@ -2,7 +2,8 @@
 
 One of their claims, the *leader*, deals with the server. The others wait in a *line*, of which the
 server knows nothing. A release passes the hold to the next claim there, with a token that is one
-higher. The holds that share one grant of the server are a *batch*.
+higher. The holds that share one grant of the server are a *batch*. Where tokens leave no room for
+that, as on etcd, the next claim becomes the leader and asks the server.
 
 The line only saves requests, and the server still excludes. So a claim that has any doubt leaves
 the line and asks for itself. The idea is lock cohorting (Dice, Marathe, Shavit, 2012). Decision 19
@@ -39,7 +40,8 @@ _RELEASED = LeaseState.RELEASED
 class Lines:
     """The leaders and the lines of all locks, by their names."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_batches: bool) -> None:
+        self._has_batches = has_batches
         self.leaders: dict[str, Claim] = {}
         """A free lock changes this without a mutex, by single operations."""
         self.waiting: dict[str, OrderedDict[Claim, None]] = {}
@@ -82,7 +84,8 @@ class Lines:
         if grant is not None and not claim.closed:
             return grant
         # Only the server can say whether the lock is free, unless it has told the leader.
-        if now >= deadline and leader is not None and (leader.has_entered or leader.issued):
+        is_busy = leader is not None and (leader.has_entered or leader.issued is not None)
+        if now >= deadline and is_busy:
             claim.closed = True
         return Gone() if claim.closed else None
 
@@ -90,7 +93,7 @@ class Lines:
         """Hand a released hold to the next claim. Return False if the server has to release it."""
         claim = hold.claim
         name = claim.bound.name
-        if name in self.waiting and may_pass(hold):
+        if name in self.waiting and self._has_batches and may_pass(hold):
             with Hold.changing:
                 following = next(iter(self.waiting.get(name, ())), None)
                 if (

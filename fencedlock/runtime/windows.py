@@ -21,9 +21,6 @@ from fencedlock.core.pools import READ
 from fencedlock.core.waiting import Sleep, Stalled
 from fencedlock.errors import BackendUnavailableError
 
-UNFAIR_SIZE = 2
-"""The members of an RLock's window. There are two, because a signal handler may block one."""
-
 LOOK_SECONDS = 5.0
 """The time after which a claim in a line looks whether the line still moves."""
 
@@ -74,7 +71,7 @@ class Windows:
         with Hold.changing:
             window = self._by_wish.get(wish)
             if window is None:
-                window = Window(self._by_wish, wish, size if claim.fair else UNFAIR_SIZE)
+                window = Window(self._by_wish, wish, size)
                 self._by_wish[wish] = window
             claim.window = window
             return window.admits(claim, has_waited=has_waited)

@@ -155,13 +155,14 @@ def test_a_holder_that_waits_for_a_crowd_of_its_own_is_told(
     assert all(isinstance(each, WouldDeadlockError) for each in asyncio.run(main()))
 
 
+@pytest.mark.parametrize("cls", ["FairLock", "RLock"])
 @pytest.mark.parametrize("event", ["outage", "empty restart"])
 def test_a_thousand_waiters_meet_a_server_that_fails(
-    event: str, new_server: NewServer, family: str, connect: Connect, name: str
+    cls: str, event: str, new_server: NewServer, family: str, connect: Connect, name: str
 ) -> None:
     server = new_server()
     client = connect(server.url, outage_timeout=1 if event == "outage" else 60, ttl=6)
-    lock, holder = make("FairLock", name, client), connect(server.url).Lock(name)
+    lock, holder = make(cls, name, client), connect(server.url).Lock(name)
 
     async def work() -> None:
         async with lock:
@@ -180,6 +181,39 @@ def test_a_thousand_waiters_meet_a_server_that_fails(
     expected = BackendUnavailableError if event == "outage" else type(None)
     assert all(isinstance(each, expected) for each in asyncio.run(main()))
     holder._client.close()
+
+
+def test_the_line_of_an_rlock_does_not_flood_the_server_after_an_outage(
+    new_server: NewServer, connect: Connect, name: str
+) -> None:
+    server = new_server()
+    client = connect(server.url, socket_timeout=0.5, outage_timeout=100, ttl=600)
+    other, state = connect(server.url, ttl=600), client._table
+    lock, holder = make("RLock", name, client), other.Lock(name)
+    count = 5 * window_of(client)
+
+    async def work() -> None:
+        async with lock:
+            pass
+
+    def have_settled() -> bool:
+        claims = list(state.claims.values())
+        return all(each.issued is not None or each.lined_at for each in claims)
+
+    async def main() -> None:
+        server.freeze()
+        tasks = [asyncio.create_task(work())]
+        await until(lambda: state.outage.since)
+        tasks += [asyncio.create_task(work()) for _ in range(count)]
+        await until(lambda: len(state.claims) > count)
+        server.thaw()
+        await until(have_settled)
+        assert len(other.inspect(name).waiters) <= window_of(client) + 1
+        holder.release()
+        await asyncio.gather(*tasks)
+
+    holder.acquire()
+    asyncio.run(main())
 
 
 def test_many_holders_have_the_lowest_free_slots(client: Client, name: str) -> None:

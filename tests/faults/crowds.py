@@ -5,7 +5,6 @@ from __future__ import annotations
 from fencedlock.backends.etcd import inbox
 from fencedlock.backends.etcd.backend import EtcdBackend
 from fencedlock.core.backend import Backend
-from fencedlock.runtime import windows
 
 VARIABLE = "FENCEDLOCK_FAULTS_CROWDED"
 """Tells the processes of a fault run."""
@@ -14,5 +13,4 @@ VARIABLE = "FENCEDLOCK_FAULTS_CROWDED"
 def lower_thresholds() -> None:
     """Let one claim fill a window, and two clients make the third one watch a marker on etcd."""
     Backend.window_size = EtcdBackend.window_size = 1
-    windows.UNFAIR_SIZE = 1
     inbox.FAR_CLIENTS = 2

@@ -152,14 +152,20 @@ def test_a_child_of_multiprocessing_releases_everything_when_it_ends(
 
 
 def test_a_forked_child_holds_nothing_and_can_lock(
-    server: LockServer, client: fencedlock.Client, name: str
+    server: LockServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
+    observer, cancellation = connect(server.url), fencedlock.Cancellation()
+
+    def wait() -> None:
+        with pytest.raises(fencedlock.AcquireCancelledError):
+            held.acquire(cancel=cancellation)
+
     held, free = client.RLock(name), client.FairLock(f"{name}/free")
     with held as token, free:
         free.release()
-        waiting = threading.Thread(target=held.acquire, kwargs={"timeout": 1})
+        waiting = threading.Thread(target=wait)
         waiting.start()
-        eventually(lambda: client.inspect(name).waiters)
+        eventually(lambda: observer.inspect(name).waiters)  # at the server, not only in the line
         pid = os.fork()
         if pid == 0:
             status = 1
@@ -167,6 +173,7 @@ def test_a_forked_child_holds_nothing_and_can_lock(
                 status = _in_child(held, free)
             finally:
                 os._exit(status)
+        cancellation.cancel()
         waiting.join()
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
         assert held.token == token
