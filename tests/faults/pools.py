@@ -1,4 +1,4 @@
-"""What a contender does with a semaphore, a read-write lock and an election, in runs with --pools.
+"""What a contender does with semaphores, read-write locks, elections and MultiLocks: --pools.
 
 ``Contender.visit_pool`` takes and releases them, and ``rules.pools`` judges the notes.
 """
@@ -25,7 +25,9 @@ from tests.faults.history import NOTE, Recorder
 SEMAPHORE = "permits"
 RWLOCK = "rw"
 ELECTION = "leader"
-NAMES = (SEMAPHORE, RWLOCK, ELECTION)
+MULTI = "multi"
+PARTS = tuple(f"{MULTI}/{number}" for number in range(5))
+NAMES = (SEMAPHORE, RWLOCK, ELECTION, *PARTS)
 
 LIMITS = (3, 3, 3, 5)
 """The contenders disagree about the limit, as they do during a deploy."""
@@ -52,6 +54,27 @@ def choose(client: fencedlock.Client, rng: random.Random, *, for_task: bool) -> 
     )
     downgrades = handle is rw.write and rng.random() < 0.5
     return Choice(handle, limit, rw if downgrades else None)
+
+
+class Together:
+    """A MultiLock of some of the PARTS, with the name by which the history knows all of them."""
+
+    name = MULTI
+
+    def __init__(self, client: fencedlock.Client, rng: random.Random, *, for_task: bool) -> None:
+        package: Any = fencedlock.asyncio if for_task else fencedlock
+        classes = [package.RLock, package.FairLock, package.Lock]
+        names = rng.sample(PARTS, rng.choice([2, 3, 3, 4, 5]))
+        self.locks = [rng.choice(classes)(name, client=client) for name in names]
+        multi = package.MultiLock(self.locks)
+        self.acquire = multi.acquire
+        self.release = multi.release
+
+    def owned(self) -> bool:
+        return all(lock.owned() for lock in self.locks)
+
+    def holds(self) -> list[Hold]:
+        return [lock._owned() for lock in self.locks if lock.owned()]
 
 
 def probe(client: fencedlock.Client, name: str) -> fencedlock.Lock | fencedlock.FairLock:

@@ -507,16 +507,19 @@ def stalls(history: History) -> Iterator[tuple[float, float, str]]:
 
 
 def _shares(history: History) -> Iterator[tuple[str, float, float]]:
-    """Yield the name, the begin and the end of the work under each hold of a pool."""
+    """Yield the name, the begin and the end of the work under each hold of a pool.
+
+    The locks of MultiLocks count as one, by the part of their names before the slash.
+    """
     working: dict[str, Event] = {}
     for event in history.notes:
         if event.what == "share":
             working[event.who] = event
         elif event.what == "share ends" and event.who in working:
-            yield event.lock, working.pop(event.who).at, event.at
+            yield event.lock.partition("/")[0], working.pop(event.who).at, event.at
     for who, event in working.items():
         died_at = history.dead_at.get(process_of(who), history.ended_at)
-        yield event.lock, event.at, max(event.at, died_at)
+        yield event.lock.partition("/")[0], event.at, max(event.at, died_at)
 
 
 def progress(history: History, bounds: Bounds) -> Found:

@@ -410,7 +410,8 @@ class Contender:
         """Try to take a lock, live with it for a while, and give it back."""
         self.think(0.002)
         if self.worker.settings.pools:
-            self.visit_pool()
+            visit = self.visit_multilock if self.random.random() < 0.2 else self.visit_pool
+            visit()
             return
         lock = self.attached()
         if lock is None:
@@ -622,6 +623,22 @@ class Contender:
                 pools.record(self.call(rw.read._owned), limit, note, think)
             self.give_back(rw.read)
         self.give_back(handle)
+
+    def visit_multilock(self) -> None:
+        """Try to take several locks as one, keep them for a moment, and give them back."""
+        together = pools.Together(self.worker.client, self.random, for_task=self._task is not None)
+        note = partial(self.worker.recorder.write, self.who)
+        if self.take(together):
+            work = partial(self.think, 0.003)
+            for hold in self.call(together.holds):
+                work = partial(pools.record, hold, 1, note, work)
+            work()
+            with suppress(fencedlock.LockLostError, TimeLimit, TimeLimitError):
+                self.interruptible(partial(self.call, together.release))
+        # A second interrupt may end the cleanup after the first one.
+        assert self._alarm is not None or not self.call(together.holds), "some locks stay held"
+        for lock in together.locks:
+            self.give_back(lock)
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Call a function in this contender's task, or in its thread if it has no task."""
