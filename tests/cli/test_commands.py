@@ -19,6 +19,8 @@ import pytest
 
 import fencedlock
 from fencedlock.cli import COMMANDS, EXAMPLES, main
+from fencedlock.cli.locks import _pause_after
+from fencedlock.clock import now_seconds
 from tests.conftest import Connect, NewRedis, eventually
 from tests.servers import LockServer, RedisServer
 
@@ -320,6 +322,22 @@ def test_a_user_at_a_terminal_is_told_of_a_wait(
         assert f"waiting for 'x', which {lock.info().holder!r}" in terminal.readline().decode()
         lock.release()
         assert run.wait() == 0
+
+
+def test_a_long_search_shows_its_progress(server: RedisServer) -> None:
+    with server.client() as raw:
+        raw.client_pause(60_000, all=False)  # scripts wait, but a client can connect
+        with on_a_terminal("ls", "--url", f"{server.url}?socket_timeout=60") as (command, terminal):
+            said = b""
+            while b"in use so far" not in said:
+                said += terminal.read(100)
+            raw.client_unpause()
+            assert command.wait() == 0
+
+
+def test_top_pauses_longer_after_a_long_search() -> None:
+    assert _pause_after(now_seconds(), 600) == 600
+    assert _pause_after(now_seconds() - 8, 1) >= 80
 
 
 def test_q_quits_top(server: RedisServer) -> None:

@@ -16,6 +16,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock.core.claims import LeaseState
 from fencedlock.runtime.owners import current_owner
 from tests.conftest import eventually
 from tests.contenders import Contender
@@ -102,6 +103,26 @@ def test_it_ends_with_its_handle(
     other.ask("release", name)
     del kept
     assert backend.leftovers(name) == set()
+
+
+def test_a_lost_hold_may_be_removed_while_its_handle_is_collected(
+    client: fencedlock.Client, name: str
+) -> None:
+    lock = client.Lock(name)
+    holds: dict[int, Any] = lock._settings.resource.holds
+
+    class RemovedWhenRead:
+        """Does at the worst moment what the heartbeat does at any moment."""
+
+        @property
+        def state(self) -> LeaseState:
+            holds.popitem()
+            return LeaseState.LOST
+
+    holds.update({1: RemovedWhenRead(), 2: RemovedWhenRead()})
+    del lock
+    gc.collect()
+    assert not holds
 
 
 def test_a_copy_is_the_same_handle_and_a_pickle_is_another(
