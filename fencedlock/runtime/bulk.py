@@ -148,7 +148,8 @@ class Attempt:
                     unused.append(Hold(claim, token, deadline, False, settings.handle, {}))
         is_reachable = True
         if unused:
-            seconds = self._state.seconds_to_ask(unused[0].claim, self._deadline)
+            shortest = min(unused, key=lambda hold: hold.lease_seconds)
+            seconds = self._state.seconds_to_ask(shortest.claim, self._deadline)
             for hold, end in zip(unused, self._backend.release_each(unused, seconds), strict=True):
                 hold.claim.may_exist = isinstance(end, Exception)
                 is_reachable = is_reachable and not isinstance(end, BackendUnavailableError)
