@@ -37,7 +37,7 @@ from fencedlock.errors import (
 from fencedlock.handle import SelfOwned, hurry_releases, seconds_to_wait
 from fencedlock.locks import Lock
 from fencedlock.runtime.acquiring import Cancellation, raise_if_client_closed
-from fencedlock.runtime.holding import lost_error, lost_event, renew
+from fencedlock.runtime.holding import lost_error, lost_event
 from fencedlock.runtime.interrupts import Event
 from fencedlock.runtime.notice import NoticeTimer
 from fencedlock.runtime.owners import CandidateOwner, Owner, current_owner
@@ -128,11 +128,6 @@ class TermBase(SelfOwned):
     def _has_short_lease(self) -> bool:
         """Return True if the lease leaves too little time for a notice, as after a wait."""
         return self.remaining() < FULL_LEASE_SHARE * self._settings.lease_seconds
-
-    def _fill_lease(self, deadline: Deadline) -> None:
-        """Renew the lease of a new term, within the time of its campaign. This blocks."""
-        hold = self._held()
-        renew(self._settings.state, hold, hold.lease_seconds, deadline.at)
 
     def _start_timer(self) -> None:
         self._timer = NoticeTimer(self._settings.state, self._owned())
@@ -376,7 +371,7 @@ class Term(TermBase, Lock):
         while super().acquire(timeout=lock_timeout(deadline.left()), cancel=cancel):
             try:
                 if self._has_short_lease():
-                    self._fill_lease(deadline)
+                    self._fill_lease(deadline.at)
                 self._start_timer()
                 return True
             except BaseException as error:

@@ -24,7 +24,7 @@ from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent, LeaseState
 from fencedlock.core.pools import Demand
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
 from fencedlock.runtime.client_state import CROWD, HandleSettings
-from fencedlock.runtime.holding import raise_if_lost, report_lost
+from fencedlock.runtime.holding import raise_if_lost, renew, report_lost
 from fencedlock.runtime.owners import HandleOwner, Owner, current_owner
 from fencedlock.runtime.process import become_own, own
 from fencedlock.runtime.reporting import (
@@ -192,6 +192,11 @@ class Handle:
         error.holder, error.held_since = info.holder, info.held_since
         error.waiters = len(info.waiters)
         return error
+
+    def _fill_lease(self, deadline: float) -> None:
+        """Renew the short lease of a new hold whose caller waits until ``deadline``. Blocks."""
+        hold = self._held()
+        renew(self._settings.state, hold, hold.lease_seconds, deadline)
 
     def _refuse_unless_plain(self, feature: str) -> None:
         """Raise ConfigurationError on a quorum and for a pool, which do not have this."""

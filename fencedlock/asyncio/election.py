@@ -39,7 +39,7 @@ class Term(TermBase, Lock, Coroutine[Any, Any, "Term"]):
         while await super()._acquire(deadline.left()):
             try:
                 if self._has_short_lease():
-                    await self._in_thread(self._fill_lease, deadline)
+                    await self._in_thread(self._fill_lease, deadline.at)
                 self._start_timer()
                 return True
             except BaseException as error:

@@ -35,7 +35,6 @@ from fencedlock.errors import (
 from fencedlock.handle import hurry_releases, seconds_to_wait
 from fencedlock.multi import MultiLock
 from fencedlock.runtime import takeover
-from fencedlock.runtime.holding import renew
 
 LOST = 74
 """The exit status after a loss of the lock, from sysexits.h."""
@@ -207,7 +206,7 @@ def _acquire(together: MultiLock, locks: list[Any], timeout: float, ttl: float) 
     try:
         for lock in locks:
             if lock.remaining() < 0.9 * ttl:  # the first lease of a waiter is short
-                renew(lock._settings.state, lock._held(), ttl, deadline)
+                lock._fill_lease(deadline)
     except FencedLockError:
         hurry_releases(locks, deadline)
         with suppress(FencedLockError):

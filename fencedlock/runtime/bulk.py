@@ -152,7 +152,8 @@ class Attempt:
             seconds = self._state.seconds_to_ask(shortest.claim, self._deadline)
             for hold, end in zip(unused, self._backend.release_each(unused, seconds), strict=True):
                 hold.claim.may_exist = isinstance(end, Exception)
-                is_reachable = is_reachable and not isinstance(end, BackendUnavailableError)
+                if isinstance(end, BackendUnavailableError):
+                    is_reachable = False
         for claim in list(self._open):
             is_reachable = give_up(self._state, claim, reachable=is_reachable)
             self._open.pop(claim, None)
@@ -195,7 +196,9 @@ class Releases:
             return []
         seconds = state.request_seconds(min(hold.lease_seconds for hold in holds))
         patience = holds[0].patience
-        if patience is not None and not (seconds := patience.left()):
+        if patience is not None:
+            seconds = patience.left()
+        if not seconds:
             return []  # abandon() passes them to the background
         answers = cast("BulkBackend", state.backend).release_each(holds, seconds)
         if patience is not None and not isinstance(answers[-1], Exception):

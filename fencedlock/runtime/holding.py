@@ -533,7 +533,7 @@ def tell_depth(state: ClientState, hold: Hold) -> None:
 def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float = _NEVER) -> None:
     """Extend the lease now, and give it this length from now on.
 
-    ``deadline`` is the local time at which the acquisition ends of which this renewal is a part.
+    If the renewal is part of an acquisition, ``deadline`` is the local time of its timeout.
     Raises LockLostError, and BackendError if the server refuses or does not answer.
     """
     state.raise_if_past_quarantine(lease_seconds)

@@ -301,7 +301,8 @@ class Inbox:
                     watch.poller = min(watch.queue.ours)
                     self._due[key] = now + watch.poll_seconds
                     claim_ids.append(watch.poller)
-                else:  # a claim that does not poll may be blocked, unlike our other claims
+                else:
+                    # If the last poll has not begun, its claim may be blocked while others are not.
                     self._follow_holder(watch)
                     claim_ids.append(self._next(watch)[0])
             next_at = min(self._due.values(), default=None)
@@ -355,7 +356,11 @@ class Inbox:
         last = _last_places(before)
         if len(last) < FAR_CLIENTS:
             return False
-        self._set_markers(watch, last[-2:] if isinstance(watch.queue, PoolQueue) else last[-2:-1])
+        second_ahead, directly_ahead = last[-2:]
+        if isinstance(watch.queue, PoolQueue):
+            self._set_markers(watch, [second_ahead, directly_ahead])
+        else:
+            self._set_markers(watch, [second_ahead])
         if [marker for marker in watch.markers if marker.has_changed]:
             return False
         self._leave_holder(watch)
@@ -377,10 +382,11 @@ class Inbox:
         watch.markers = [known.get(key) or _Marker(key) for key in revisions]
         for marker in watch.markers:
             marker.seen_at = revisions[marker.key]
-            if known.pop(marker.key, None) is None:
+            if marker.key not in known:
                 marker.id = self._create(watch, marker.key)
         for marker in known.values():
-            self._cancel(marker.id)
+            if marker.key not in revisions:
+                self._cancel(marker.id)
 
     def _follow_holder(self, watch: _Watch) -> None:
         watch.poller = ""
@@ -904,9 +910,11 @@ class PoolQueue(LockQueue):
             waiter = place.waiter
             if waiter.owner in self._ours and (place.is_passed or waiter.limit > blocked_limit):
                 may_go, is_pending = self._turns.may_go(view, waiter)
-                may_go = may_go or place.is_passed  # then it asks to show that it lives
-                again_at = now + GRACE_SECONDS / 4 if may_go or is_pending else again_at
-                if not may_go and place.kind == view.kind:  # another kind has to be refused
+                # A claim that was passed over asks too, to show that it is alive.
+                should_ask = may_go or place.is_passed
+                if should_ask or is_pending:
+                    again_at = now + GRACE_SECONDS / 4
+                if not should_ask and place.kind == view.kind:  # another kind has to be refused
                     blocked_limit = waiter.limit
                     continue
                 if self._calls.get(waiter.owner, 0.0) <= now:

@@ -263,13 +263,13 @@ class Turns:
         return GRACE_SECONDS * min(place.version, MAX_GRACES) <= age < SUSPICION_SECONDS
 
     def _seems_dead(self, view: View, place: Place, claim: Waiter) -> bool:
-        """Return True if the client of a missed turn is another, and has shown no life since."""
+        """Return True if the place belongs to another client, which has written nothing since."""
         client = client_id_of(place.waiter.owner)
         is_ours = client == client_id_of(claim.owner)
         return not is_ours and view.last_write_of(client) <= self._noted(place).revision
 
     def places_of_the_dead(self, view: View, claim: Waiter) -> list[Any]:
-        """Return the keys of the places of clients that seem dead, unless they show that."""
+        """Return the places of the clients that seem dead, except those already passed over."""
         now = now_seconds()
         places = [each for each in view.places if not each.is_passed]
         dead = {
@@ -280,9 +280,9 @@ class Turns:
         return [view.kvs[each.key] for each in places if client_id_of(each.waiter.owner) in dead]
 
     def places_that_block(self, view: View, claim_ids: Iterable[str]) -> list[Any]:
-        """Return the keys of the places that all claims of these claims' clients stay behind.
+        """Return the places ahead of our claims that none of our claims may overtake.
 
-        Those of waiters that were seen to have room are left out, because they may be dead.
+        Clients that were seen to have room and are still waiting are left out: they may be dead.
         """
         clients = set(map(client_id_of, claim_ids))  # each event loop has an id of its own
         ours = [each for each in view.places if client_id_of(each.waiter.owner) in clients]
@@ -387,7 +387,7 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAn
 
 
 def _pass_over_the_dead(lock: EtcdLock, waiter: Waiter, view: View, give_up_at: float) -> None:
-    """Tell the clients further back, which have not watched, whom they need not wait for."""
+    """Mark the places of dead clients, so that the clients further back do not wait for them."""
     places = lock.cluster.inbox.turns.places_of_the_dead(view, waiter)[:MAX_REWRITTEN]
     if places:
         request = messages().TxnRequest(

@@ -19,6 +19,7 @@ import fencedlock.asyncio
 from fencedlock.backends.etcd import inbox, pool
 from fencedlock.backends.etcd.connections import TXN
 from fencedlock.backends.etcd.inbox import LockQueue
+from fencedlock.backends.etcd.lock import EtcdLock
 from fencedlock.backends.etcd.messages import messages, place_value, rewrite
 from fencedlock.backends.etcd.pool import GRACE_SECONDS, Turns
 from fencedlock.clock import now_seconds
@@ -76,6 +77,14 @@ class Crowd:
 @pytest.fixture
 def crowd(kind: str, etcd_server: EtcdServer, connect: Connect, name: str) -> Crowd:
     return Crowd(etcd_server.url, kind, name, connect)
+
+
+@pytest.fixture
+def bound(etcd_server: EtcdServer, connect: Connect, name: str) -> EtcdLock:
+    """The backend's lock of the test's name, for direct access to its keys."""
+    lock = connect(etcd_server.url)._table.backend.bind_lock(name)
+    assert isinstance(lock, EtcdLock)
+    return lock
 
 
 @pytest.fixture
@@ -183,12 +192,8 @@ def test_only_one_client_of_a_pool_waits_for_a_dead_one(
 
 
 def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
-    etcd_server: EtcdServer, connect: Connect, name: str
+    bound: EtcdLock, etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
-    client = connect(etcd_server.url)
-    backend: Any = client._table.backend
-    bound = backend.bind_lock(name)
-
     def places() -> list[pool.Place]:
         return pool.read(bound, now_seconds() + 60).places
 
@@ -196,12 +201,12 @@ def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
         with connect(etcd_server.url).RWLock(name).write:
             pass
 
-    with ThreadPoolExecutor() as threads, client.RWLock(name).read:
+    with ThreadPoolExecutor() as threads, connect(etcd_server.url).RWLock(name).read:
         threads.submit(write)
         (place,) = eventually(places)
         kv = pool.read(bound, now_seconds() + 60).kvs[place.key]
         request = messages().TxnRequest(success=[rewrite(kv, kv.value + pool._PASSED)])
-        backend.connections.call(TXN, request, 60)
+        bound.cluster.connections.call(TXN, request, 60)
         eventually(lambda: not places()[0].is_passed)
         assert places()[0].version > place.version
         reader = connect(etcd_server.url).RWLock(name).read
@@ -209,13 +214,10 @@ def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
 
 
 def test_a_poll_looks_for_room_for_each_claim_of_its_client(
-    etcd_server: EtcdServer, connect: Connect, name: str
+    bound: EtcdLock, etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
-    client = connect(etcd_server.url)
-    backend: Any = client._table.backend
-    bound = backend.bind_lock(name)
     queue = inbox.PoolQueue(bound.keys, Turns())
-    with client.Semaphore(name, 2):
+    with connect(etcd_server.url).Semaphore(name, 2):
         holders = bound.holders(60)
     for claim_id, permits, has_room in (("ours/1", 2, False), ("ours/2", 1, True)):
         value = place_value(claim_id, f"{Demand(permits, Limit(2))} somebody")
