@@ -1,0 +1,31 @@
+"""Strings that look like names in our code, but that servers and other programs depend on.
+
+A search and replace that renames a module or a term must not change them, so each is spelled out.
+"""
+
+from __future__ import annotations
+
+import redis
+
+import fencedlock
+from fencedlock.backends.etcd.messages import locks_prefix
+from fencedlock.fencing import http
+from tests.conftest import NewContender, eventually, queue_up
+
+
+def test_the_names_in_http_requests() -> None:
+    assert http.HEADER == "Fencing-Token"
+    assert http.ENVIRON_KEY.split(".") == ["fencedlock", "token"]
+
+
+def test_the_prefix_of_a_lock_in_etcd() -> None:
+    assert locks_prefix("fencedlock", "x").split(b"/") == [b"fencedlock", b"locks", b"x"]
+
+
+def test_the_channel_of_a_waiting_client_in_redis(
+    client: fencedlock.Client, raw: redis.Redis, contender: NewContender, name: str
+) -> None:
+    with client.FairLock(name):
+        waiter = contender("thread", client)
+        queue_up(client, name, waiter)
+        assert eventually(lambda: raw.pubsub_channels("fencedlock:" + "in" + "box:*"))
