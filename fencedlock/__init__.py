@@ -6,15 +6,17 @@ They have the semantics of Python's ``threading`` module.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from fencedlock.client import Client
-from fencedlock.connecting import configure, connect, default_client
-from fencedlock.core.backend import Holder, LockInfo, Waiter
-from fencedlock.decorators import assert_held, exclusive, limited, requires
-from fencedlock.election import Election, Leader, Term
-from fencedlock.locks import FairLock, Lock, RLock
-from fencedlock.multi import MultiLock
-from fencedlock.pools import BoundedSemaphore, Permit, RWLock, Semaphore
-from fencedlock.public_errors import (
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import configure, connect, default_client
+from fencedlock._api.election import Election, Leader, Term
+from fencedlock._api.locks import FairLock, Lock, RLock
+from fencedlock._api.multi import MultiLock
+from fencedlock._api.pools import BoundedSemaphore, Permit, RWLock, Semaphore
+from fencedlock._core.backend import Holder, LockInfo, Waiter
+from fencedlock._decorators import assert_held, exclusive, limited, requires
+from fencedlock._runtime.acquiring import Cancellation
+from fencedlock._token import FencingToken
+from fencedlock.errors import (
     AcquireCancelledError,
     AcquireTimeoutError,
     BackendError,
@@ -27,8 +29,6 @@ from fencedlock.public_errors import (
     StaleTokenError,
     WouldDeadlockError,
 )
-from fencedlock.runtime.acquiring import Cancellation
-from fencedlock.token import FencingToken
 
 __version__ = "0.1.0"
 

@@ -2,7 +2,7 @@
 
 import sys
 
-from fencedlock.cli import main
+from fencedlock._cli import main
 
 if __name__ == "__main__":
     sys.exit(main())

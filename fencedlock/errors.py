@@ -1,60 +1,154 @@
-"""The errors as this library raises and catches them.
+"""All errors that this library raises.
 
-Each is a subclass of the error of the same name that users know, which is in ``public_errors.py``.
+::
 
-A signal handler may raise anything in the middle of our code. That exception belongs to the
-program, and has to leave the library unchanged, even if it is a ``fencedlock.LockLostError`` of a
-watchdog. It does, because it is no instance of the classes that the library catches.
+    FencedLockError
+    ├── NotOwnedError            (also RuntimeError)     this thread does not hold the lock
+    ├── LockLostError            (also RuntimeError)     the lease ended before the release
+    ├── StaleTokenError                                  a store has seen a newer token
+    ├── AcquireCancelledError                            a Cancellation ended the acquisition
+    ├── AcquireTimeoutError      (also TimeoutError)     the lock was not free in time
+    ├── WouldDeadlockError       (also RuntimeError)     it would wait for its own thread
+    ├── ConfigurationError       (also ValueError)       a setting is missing or wrong
+    └── BackendError                                     the server refused
+        ├── BackendUnavailableError (also ConnectionError)  the server gave no answer
+        └── BackendMisconfiguredError                    the server's settings or rights are wrong
 
-There is one exception: a handler that calls this library, and lets the error of that call pass. The
-call that it has interrupted may take the error for its own.
+Every error has the attributes ``lock`` (the lock's name), ``token`` and ``owner`` (the claim's id),
+which are None where they do not apply. Every error can be pickled.
 """
 
-from fencedlock import public_errors
+from __future__ import annotations
 
-StaleTokenError = public_errors.StaleTokenError
-"""This is the public class, because a program's own store raises it too."""
+from typing import TYPE_CHECKING, Any
 
-
-class FencedLockError(public_errors.FencedLockError):
-    """The base class of all errors that this library raises."""
+if TYPE_CHECKING:
+    from fencedlock._token import FencingToken
 
 
-class NotOwnedError(FencedLockError, public_errors.NotOwnedError):
-    """The calling thread does not hold the lock."""
+class FencedLockError(Exception):
+    """The base class of all errors that this library raises.
+
+    ``lock`` is the lock's name, ``token`` the :class:`~fencedlock.FencingToken` of the hold, and
+    ``owner`` the id of the claim. Each is None where it does not apply.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        lock: str | None = None,
+        token: FencingToken | None = None,
+        owner: str | None = None,
+    ) -> None:
+        super().__init__(message)
+        self.lock = lock
+        self.token = token
+        self.owner = owner
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _rebuild, (type(self), self.args, self.__dict__)
 
 
-class LockLostError(FencedLockError, public_errors.LockLostError):
-    """The lease ended before the holder released the lock."""
+def _rebuild(
+    cls: type[FencedLockError], args: tuple[Any, ...], state: dict[str, Any]
+) -> FencedLockError:
+    """Make an unpickled error without its ``__init__``: pickle would lose the keyword arguments."""
+    error = cls.__new__(cls, *args)
+    error.args = args
+    error.__dict__.update(state)
+    return error
 
 
-class AcquireCancelledError(FencedLockError, public_errors.AcquireCancelledError):
-    """A Cancellation, or closing the client, ended an acquisition."""
+class NotOwnedError(FencedLockError, RuntimeError):
+    """The calling thread does not hold the lock.
+
+    It is a ``RuntimeError`` because ``threading.RLock`` raises that in this case.
+    """
 
 
-class AcquireTimeoutError(FencedLockError, public_errors.AcquireTimeoutError):
-    """The lock was not free in time."""
+class LockLostError(FencedLockError, RuntimeError):
+    """The lease ended before the holder released the lock.
+
+    Somebody else may have held the lock meanwhile. What the holder has written without checking its
+    token at a fence may conflict with the writes of the other one. What was committed together with
+    such a check is done, and must not be repeated.
+
+    A release logs this, and does not raise it, if a fence of this process has accepted the token.
+
+    The owner has to release a lost lock before it can acquire it anew.
+    """
 
 
-class WouldDeadlockError(FencedLockError, public_errors.WouldDeadlockError):
-    """The caller would wait for a lock that its own thread holds."""
+class StaleTokenError(FencedLockError):
+    """A store refused a token because it has accepted a higher one, or its hold has ended.
+
+    ``presented`` is the value of the refused token. ``stored`` is that of the higher token, or None
+    if it is not known. The end of a hold is the reason only with an ``EtcdFence``: there ``stored``
+    is the value of the token with which the lock is held now, or None if nobody holds it.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        presented: int,
+        stored: int | None,
+        lock: str | None = None,
+        token: FencingToken | None = None,
+        owner: str | None = None,
+    ) -> None:
+        super().__init__(message, lock=lock, token=token, owner=owner)
+        self.presented = presented
+        self.stored = stored
 
 
-class ConfigurationError(FencedLockError, public_errors.ConfigurationError):
-    """A setting is missing or wrong."""
+class AcquireCancelledError(FencedLockError):
+    """A :class:`~fencedlock.Cancellation`, or closing the client, ended this acquisition."""
 
 
-class KindConflictError(ConfigurationError):
-    """The name is in use as another kind: a lock, a semaphore or a read-write lock."""
+class AcquireTimeoutError(FencedLockError, TimeoutError):
+    """The lock was not free in time.
+
+    :meth:`RLock.within` and :func:`exclusive` raise it, where ``acquire`` returns False. Its
+    attributes are None if the lock is free by now, or if the server did not tell them in time.
+    """
+
+    holder: str | None = None
+    """The host, process id and native thread id of the holder."""
+    held_since: float | None = None
+    """When its hold began, in seconds since 1970."""
+    waiters: int | None = None
+    """The number of others that wait."""
 
 
-class BackendError(FencedLockError, public_errors.BackendError):
-    """The server answered with an error."""
+class WouldDeadlockError(FencedLockError, RuntimeError):
+    """The caller would wait for a lock that its own thread holds, so nobody could ever release it.
+
+    The holder is another task of the event loop that runs in this thread, or this thread itself by
+    another client of the same server.
+    """
 
 
-class BackendUnavailableError(BackendError, public_errors.BackendUnavailableError):
-    """The server gave no answer in time, or can't serve requests now."""
+class ConfigurationError(FencedLockError, ValueError):
+    """A setting is missing or wrong; the message says how to correct it."""
 
 
-class BackendMisconfiguredError(BackendError, public_errors.BackendMisconfiguredError):
+class BackendError(FencedLockError):
+    """The server answered with an error; the message quotes it."""
+
+
+class BackendUnavailableError(BackendError, ConnectionError):
+    """The server gave no answer in time, or can't serve requests now.
+
+    ``sent`` is False if nothing was sent to the server, so that the call can't have had any effect.
+    ``asked_at`` is the local time, in seconds of this library's clock, at which the call began, or
+    None if it is not known.
+    """
+
+    sent: bool = True
+    asked_at: float | None = None
+
+
+class BackendMisconfiguredError(BackendError):
     """The server's settings, or the rights of its user, do not permit what a lock needs."""

@@ -15,7 +15,7 @@ from typing import Any
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock.clock import now_seconds
+from fencedlock._platform.clock import now_seconds
 
 _processes = multiprocessing.get_context("forkserver")
 _processes.set_forkserver_preload(["tests.contenders", "redis.asyncio"])

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from fencedlock.backends.etcd.messages import messages
+from fencedlock._backends.etcd.messages import messages
 from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 
 _STREAMS = ("Watch", "LeaseKeepAlive")

@@ -13,11 +13,11 @@ from urllib.parse import quote
 
 import pytest
 
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.messages import after, locks_prefix, messages, put
-from fencedlock.backends.urls import Settings
-from fencedlock.core.backend import Waiter
-from fencedlock.errors import BackendError
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.messages import after, locks_prefix, messages, put
+from fencedlock._backends.urls import Settings
+from fencedlock._core.backend import Waiter
+from fencedlock._errors import BackendError
 from tests.servers import (
     START_SECONDS,
     ServerProcess,

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from fencedlock.backends.etcd.grpc_process import GRPC_THREADS
-from fencedlock.clock import now_seconds
+from fencedlock._backends.etcd.grpc_process import GRPC_THREADS
+from fencedlock._platform.clock import now_seconds
 
 libc = ctypes.PyDLL(None, use_errno=True)
 """The C library. Calls through PyDLL keep the GIL, so the copy holds it, as in uWSGI."""

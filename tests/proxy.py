@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from fencedlock.backends.redis.scripts import Script, scripts_of
+from fencedlock._backends.redis.scripts import Script, scripts_of
 
 LOSE_REPLY = "lose reply"
 LOSE = "lose"

@@ -26,8 +26,8 @@ import redis.cluster
 import redis.retry
 
 import fencedlock
-from fencedlock.backends.redis.scripts import keys_of, lock_key
-from fencedlock.core.backend import Waiter
+from fencedlock._backends.redis.scripts import keys_of, lock_key
+from fencedlock._core.backend import Waiter
 from tests.proxy import Proxy
 
 SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin", "/sbin")

@@ -13,7 +13,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock import connecting
+from fencedlock._api import connecting
 from tests.conftest import Connect
 from tests.servers import RedisServer
 

@@ -17,7 +17,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock import connecting
+from fencedlock._api import connecting
 from tests.conftest import Connect, NewContender
 from tests.servers import RedisServer
 

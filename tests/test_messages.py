@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.clock import now_seconds
-from fencedlock.core import waiting
+from fencedlock._core import waiting
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime import acquiring
 from fencedlock.fencing.memory import MonotonicFence
-from fencedlock.runtime import acquiring
 from tests.conftest import Connect, NewContender, NewServer, eventually, queue_up
 from tests.servers import LockServer
 
@@ -195,7 +195,7 @@ def test_no_line_of_the_log_repeats_the_name_of_its_logger() -> None:
 def test_a_timeout_names_the_holder(
     client: fencedlock.Client, contender: NewContender, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fencedlock.handle.INSPECT_SECONDS", 60)
+    monkeypatch.setattr("fencedlock._api.handle.INSPECT_SECONDS", 60)
     calls: list[Callable[[], object]] = [
         client.Lock(name).within(0).__enter__,
         fencedlock.MultiLock([client.Lock(name), client.Lock(f"a{name}")]).within(0).__enter__,

@@ -35,7 +35,7 @@ def test_the_sdist_makes_a_wheel_with_the_package_and_nothing_else(tmp_path: Pat
         for kind in ("py", "pyi", "lua", "sql", "typed")
         for each in ROOT.glob(f"fencedlock/**/*.{kind}")
     }
-    assert held == sources - {"fencedlock/testing/plugin.py"} | {"pytest_fencedlock.py"}
+    assert held == sources - {"fencedlock/testing/_plugin.py"} | {"pytest_fencedlock.py"}
     needs = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     assert [each["description"] for each in sbom["components"]] == needs
     assert sbom["metadata"]["component"]["version"] == fencedlock.__version__

@@ -8,7 +8,7 @@ from __future__ import annotations
 import redis
 
 import fencedlock
-from fencedlock.backends.etcd.messages import locks_prefix
+from fencedlock._backends.etcd.messages import locks_prefix
 from fencedlock.fencing import http
 from tests.conftest import NewContender, eventually, queue_up
 

@@ -9,7 +9,8 @@ import sys
 import pytest
 
 import fencedlock
-from fencedlock import FencingToken, errors
+from fencedlock import FencingToken
+from fencedlock import _errors as errors
 
 
 class TestToken:

@@ -1,8 +1,8 @@
 """The locks of this library for tasks. They are one lock with the blocking ones of their name."""
 
-from fencedlock.asyncio.election import Election, Term
-from fencedlock.asyncio.locks import FairLock, Lock, MultiLock, RLock
-from fencedlock.asyncio.pools import BoundedSemaphore, Permit, RWLock, Semaphore
+from fencedlock.asyncio._election import Election, Term
+from fencedlock.asyncio._locks import FairLock, Lock, MultiLock, RLock
+from fencedlock.asyncio._pools import BoundedSemaphore, Permit, RWLock, Semaphore
 
 __all__ = [
     "BoundedSemaphore",

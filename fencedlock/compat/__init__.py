@@ -4,6 +4,6 @@ Each drop-in is a subclass of the original lock, and the original's key alone sa
 ``keys.py`` issues the tokens, and ``bridge.py`` holds a native lock for as long as the key is held.
 """
 
-from fencedlock.compat.clients import client_of
+from fencedlock.compat._clients import client_of
 
 __all__ = ["client_of"]

@@ -8,13 +8,14 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
-from fencedlock.client import Client
-from fencedlock.clock import Deadline, now_seconds
-from fencedlock.compat.additions import Additions
-from fencedlock.compat.bridge import Bridge
-from fencedlock.compat.clients import client_of_bridge, refuse_client
-from fencedlock.compat.keys import TOKEN_KEY, Key
-from fencedlock.compat.python_redis_lock import (
+from fencedlock._api.client import Client
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._token import FencingToken
+from fencedlock.compat._additions import Additions
+from fencedlock.compat._bridge import Bridge
+from fencedlock.compat._clients import client_of_bridge, refuse_client
+from fencedlock.compat._keys import TOKEN_KEY, Key
+from fencedlock.compat._python_redis_lock import (
     AlreadyAcquired,
     AlreadyStarted,
     InvalidTimeout,
@@ -24,9 +25,8 @@ from fencedlock.compat.python_redis_lock import (
     TimeoutTooLarge,
     reset_all,
 )
-from fencedlock.compat.python_redis_lock import Lock as OriginalLock
-from fencedlock.compat.steps import finish
-from fencedlock.token import FencingToken
+from fencedlock.compat._python_redis_lock import Lock as OriginalLock
+from fencedlock.compat._steps import finish
 
 __all__ = [
     "AlreadyAcquired",

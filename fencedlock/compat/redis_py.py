@@ -15,14 +15,14 @@ from redis.asyncio.lock import Lock as OriginalAsyncLock
 from redis.exceptions import LockNotOwnedError
 from redis.lock import Lock as OriginalLock
 
-from fencedlock.client import Client
-from fencedlock.clock import Deadline
-from fencedlock.compat.additions import Additions
-from fencedlock.compat.bridge import AsyncBridge, Bridge, Standing
-from fencedlock.compat.clients import client_of_bridge, refuse_client
-from fencedlock.compat.keys import TOKEN_KEY, Key
-from fencedlock.compat.steps import finish, result_of
-from fencedlock.token import FencingToken
+from fencedlock._api.client import Client
+from fencedlock._platform.clock import Deadline
+from fencedlock._token import FencingToken
+from fencedlock.compat._additions import Additions
+from fencedlock.compat._bridge import AsyncBridge, Bridge, Standing
+from fencedlock.compat._clients import client_of_bridge, refuse_client
+from fencedlock.compat._keys import TOKEN_KEY, Key
+from fencedlock.compat._steps import finish, result_of
 
 _deadline: ContextVar[Deadline | None] = ContextVar("fencedlock.deadline", default=None)
 """The end of the present ``acquire`` of a bridge. redis-py does not pass it to ``do_acquire``."""

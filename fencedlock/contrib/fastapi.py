@@ -7,10 +7,10 @@ from typing import Any
 
 from fastapi import Depends, HTTPException
 
+from fencedlock._api.client import Client
+from fencedlock._errors import AcquireTimeoutError, BackendUnavailableError, ConfigurationError
+from fencedlock._token import FencingToken
 from fencedlock.asyncio import Lock
-from fencedlock.client import Client
-from fencedlock.errors import AcquireTimeoutError, BackendUnavailableError, ConfigurationError
-from fencedlock.token import FencingToken
 
 
 def fenced(

@@ -8,9 +8,9 @@ from typing import Any
 
 from opentelemetry import metrics, trace
 
-from fencedlock.client import Client
-from fencedlock.connecting import default_client
-from fencedlock.runtime.statistics import METRICS, Event
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import default_client
+from fencedlock._runtime.statistics import METRICS, Event
 
 
 def instrument(

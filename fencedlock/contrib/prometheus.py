@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 from prometheus_client import Metric, registry, values
 
-from fencedlock.client import Client
-from fencedlock.connecting import default_client
-from fencedlock.runtime import interrupts
-from fencedlock.runtime.process import become_own, in_child
-from fencedlock.runtime.reporting import logger
-from fencedlock.runtime.statistics import BOUNDS, METRICS, Event, Sample, Statistics
-from fencedlock.runtime.threads import Worker
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import default_client
+from fencedlock._platform import interrupts
+from fencedlock._platform.process import become_own, in_child
+from fencedlock._platform.threads import Worker
+from fencedlock._runtime.reporting import logger
+from fencedlock._runtime.statistics import BOUNDS, METRICS, Event, Sample, Statistics
 
 WRITE_SECONDS = 1.0
 """The interval at which a process writes its counts in multiprocess mode."""

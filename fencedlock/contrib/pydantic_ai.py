@@ -6,8 +6,8 @@ from typing import Unpack
 
 from pydantic_ai.concurrency import AbstractConcurrencyLimiter
 
+from fencedlock._api.client import Client, LockOptions
 from fencedlock.asyncio import BoundedSemaphore
-from fencedlock.client import Client, LockOptions
 
 
 class Limiter(AbstractConcurrencyLimiter):

@@ -6,22 +6,22 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from fencedlock.backends.etcd import messages
-from fencedlock.backends.etcd.backend import EtcdBackend
-from fencedlock.backends.etcd.connections import TXN, ReadyConnections, is_ready_client
-from fencedlock.backends.etcd.lock import EtcdLock
-from fencedlock.client import Client
-from fencedlock.core.backend import BackendSettings
-from fencedlock.errors import (
+from fencedlock._api.client import Client
+from fencedlock._backends.etcd import messages
+from fencedlock._backends.etcd.backend import EtcdBackend
+from fencedlock._backends.etcd.connections import TXN, ReadyConnections, is_ready_client
+from fencedlock._backends.etcd.lock import EtcdLock
+from fencedlock._core.backend import BackendSettings
+from fencedlock._errors import (
     BackendError,
     BackendUnavailableError,
     ConfigurationError,
     StaleTokenError,
 )
-from fencedlock.fencing import accepted, checked_resource, count_refusal
-from fencedlock.runtime.client_state import holds_named
-from fencedlock.runtime.nesting import enclosing_holds
-from fencedlock.token import FencingToken, split_slot
+from fencedlock._runtime.client_state import holds_named
+from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._token import FencingToken, split_slot
+from fencedlock.fencing._checks import accepted, checked_resource, count_refusal
 
 
 class EtcdFence:

@@ -17,10 +17,10 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from http import HTTPStatus
 from typing import Any, Generic, Protocol, TypeVar
 
-from fencedlock.errors import ConfigurationError, StaleTokenError
-from fencedlock.fencing import checked_resource
-from fencedlock.handle import Handle
-from fencedlock.token import FencingToken
+from fencedlock._api.handle import Handle
+from fencedlock._errors import ConfigurationError, StaleTokenError
+from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import checked_resource
 
 # --- the header
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from fencedlock.errors import WouldDeadlockError
-from fencedlock.fencing import accepted, checked_resource, other_lock, stale_token
-from fencedlock.runtime.interrupts import make_mutex
-from fencedlock.runtime.owners import Owner, current_owner
-from fencedlock.token import FencingToken
+from fencedlock._errors import WouldDeadlockError
+from fencedlock._platform.interrupts import make_mutex
+from fencedlock._runtime.owners import Owner, current_owner
+from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
 
 _entered: ContextVar[tuple[object, ...]] = ContextVar("fencedlock_guards", default=())
 """The entries of guards by the calling work. A thread may run several requests in turns."""

@@ -9,8 +9,9 @@ from typing import Any
 from bson import Int64
 from pymongo import ReturnDocument
 
-from fencedlock.errors import ConfigurationError
-from fencedlock.fencing import (
+from fencedlock._errors import ConfigurationError
+from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import (
     NO_TRANSACTION,
     accepted,
     checked_resource,
@@ -18,7 +19,6 @@ from fencedlock.fencing import (
     refuse_shared_by_slots,
     stale_token,
 )
-from fencedlock.token import FencingToken
 
 
 class MongoFence:

@@ -10,9 +10,9 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, ClassVar
 
-from fencedlock.errors import ConfigurationError
+from fencedlock._errors import ConfigurationError
+from fencedlock._token import FencingToken
 from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps, parts_of
-from fencedlock.token import FencingToken
 
 IN_TRANSACTION = 1
 """The bit SERVER_STATUS_IN_TRANS of the protocol: a transaction is open."""

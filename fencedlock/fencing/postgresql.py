@@ -9,6 +9,7 @@ from collections.abc import Coroutine, Generator, Mapping
 from importlib import resources
 from typing import Any, ClassVar, overload
 
+from fencedlock._token import FencingToken
 from fencedlock.fencing.sql import (
     AsyncConnection,
     Driver,
@@ -19,7 +20,6 @@ from fencedlock.fencing.sql import (
     Steps,
     Style,
 )
-from fencedlock.token import FencingToken
 
 IDLE = 0
 """libpq's PQTRANS_IDLE: connected, and in no transaction."""

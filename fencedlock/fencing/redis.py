@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 from importlib import resources
 from typing import Any
 
-from fencedlock.backends.redis.scripts import lock_key
-from fencedlock.core.checks import checked_namespace
-from fencedlock.errors import ConfigurationError
-from fencedlock.fencing import accepted, checked_resource, other_lock, stale_token
-from fencedlock.token import FencingToken, slot_name, split_slot
+from fencedlock._backends.redis.scripts import lock_key
+from fencedlock._core.checks import checked_namespace
+from fencedlock._errors import ConfigurationError
+from fencedlock._token import FencingToken, slot_name, split_slot
+from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
 
 LIFE_SECONDS = 7 * 24 * 3600.0
 """The default life of a fence: 7 days, as long as a lock's last token is remembered by default."""

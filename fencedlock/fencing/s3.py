@@ -12,18 +12,22 @@ from typing import Any, NamedTuple
 
 from botocore import exceptions
 
-from fencedlock.clock import Deadline
-from fencedlock.core.checks import MAX_TTL_SECONDS, checked_seconds
-from fencedlock.core.waiting import pause_seconds
-from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
-from fencedlock.fencing import (
+from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
+from fencedlock._core.waiting import pause_seconds
+from fencedlock._errors import (
+    BackendMisconfiguredError,
+    BackendUnavailableError,
+    ConfigurationError,
+)
+from fencedlock._platform.clock import Deadline
+from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import (
     accepted,
     checked_resource,
     other_lock,
     refuse_shared_by_slots,
     stale_token,
 )
-from fencedlock.token import FencingToken
 
 RECENT = 32
 """The number of its last writes that an object remembers, for writers whose answer was lost."""

@@ -14,9 +14,15 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any, ClassVar, NamedTuple, Protocol, overload
 
-from fencedlock.errors import ConfigurationError
-from fencedlock.fencing import NO_TRANSACTION, accepted, checked_resource, other_lock, stale_token
-from fencedlock.token import FencingToken
+from fencedlock._errors import ConfigurationError
+from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import (
+    NO_TRANSACTION,
+    accepted,
+    checked_resource,
+    other_lock,
+    stale_token,
+)
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")
 _PARAMETER = re.compile(r":([a-z_0-9]+)")

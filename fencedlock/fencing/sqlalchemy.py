@@ -28,8 +28,10 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, NoSuchModuleError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.schema import CreateTable
 
-from fencedlock.errors import ConfigurationError
-from fencedlock.fencing import NO_TRANSACTION, checked_resource
+from fencedlock._errors import ConfigurationError
+from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import NO_TRANSACTION, checked_resource
+from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import (
@@ -42,8 +44,6 @@ from fencedlock.fencing.sql import (
     parts_of,
 )
 from fencedlock.fencing.sqlite import SQLiteFence
-from fencedlock.fencing.sqlite_guard import FrameworkGuard
-from fencedlock.token import FencingToken
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session

@@ -6,10 +6,10 @@ import sqlite3
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from fencedlock.errors import ConfigurationError
+from fencedlock._errors import ConfigurationError
+from fencedlock._token import FencingToken
+from fencedlock.fencing._sqlite_guard import TraceGuard, is_open_to_threads
 from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps, Style
-from fencedlock.fencing.sqlite_guard import TraceGuard, is_open_to_threads
-from fencedlock.token import FencingToken
 
 MIN_VERSION = (3, 37)
 """The first version of SQLite that has STRICT tables.

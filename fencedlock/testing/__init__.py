@@ -7,19 +7,19 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from fencedlock.client import Client
-from fencedlock.clock import Deadline
-from fencedlock.connecting import default_client
-from fencedlock.core.backend import Renewed
-from fencedlock.core.claims import NOT_OURS_REASON, Hold, LeaseEvent
-from fencedlock.election import ElectionBase
-from fencedlock.errors import ConfigurationError, NotOwnedError
-from fencedlock.handle import Handle, SelfOwned
-from fencedlock.multi import _MultiLockBase
-from fencedlock.pools import Pool, SemaphoreBase
-from fencedlock.runtime.client_state import ClientState, holds_named
-from fencedlock.runtime.holding import beat_answered, beat_failed, report_lost
-from fencedlock.token import FencingToken
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import default_client
+from fencedlock._api.election import ElectionBase
+from fencedlock._api.handle import Handle, SelfOwned
+from fencedlock._api.multi import _MultiLockBase
+from fencedlock._api.pools import Pool, SemaphoreBase
+from fencedlock._core.backend import Renewed
+from fencedlock._core.claims import NOT_OURS_REASON, Hold, LeaseEvent
+from fencedlock._errors import ConfigurationError, NotOwnedError
+from fencedlock._platform.clock import Deadline
+from fencedlock._runtime.client_state import ClientState, holds_named
+from fencedlock._runtime.holding import beat_answered, beat_failed, report_lost
+from fencedlock._token import FencingToken
 
 __all__ = ["at_risk", "hold_elsewhere", "lose", "one_of", "shared_fixture"]
 
@@ -129,7 +129,7 @@ def shared_fixture(
         return lambda function: shared_fixture(function, name=name, autouse=autouse, pickle=pickle)
     if "self" in inspect.signature(function).parameters:
         raise ConfigurationError("a shared fixture is no method: move it out of its class")
-    from fencedlock.testing.run import Run
+    from fencedlock.testing._run import Run
 
     def share(request: pytest.FixtureRequest) -> Any:
         return Run.of(request.config).shared(request, function, pickles=pickle)
@@ -146,8 +146,8 @@ def one_of(name: str, choices: Sequence[Any], *, timeout: float | None = None) -
     """
     import pytest
 
-    from fencedlock.testing.needs import Need
-    from fencedlock.testing.run import Run
+    from fencedlock.testing._needs import Need
+    from fencedlock.testing._run import Run
 
     if isinstance(choices, str) or not isinstance(choices, Sequence) or not choices:
         raise ConfigurationError(f"one_of needs a list of choices, not {choices!r:.80}")

@@ -20,7 +20,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock.backends import embedded
+from fencedlock._backends import embedded
 from tests.conftest import Connect, eventually
 from tests.servers import any_redis_server, find_redis_server
 

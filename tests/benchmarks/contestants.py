@@ -20,8 +20,8 @@ import redis
 import redis_lock
 
 import fencedlock
-from fencedlock.backends.etcd.connections import TXN
-from fencedlock.backends.etcd.messages import CREATE, EQUAL
+from fencedlock._backends.etcd.connections import TXN
+from fencedlock._backends.etcd.messages import CREATE, EQUAL
 from tests.benchmarks.etcd_recipe import M, RecipeMutex, calls
 
 LEASE_SECONDS = 30

@@ -32,7 +32,7 @@ def lock_service(url: str, name: str) -> tuple[Callable[[], object], Callable[[]
     """Return the calls of etcd's own Lock service, which runs the Go recipe in the server."""
     import grpc
 
-    from fencedlock.backends.etcd.messages import messages
+    from fencedlock._backends.etcd.messages import messages
 
     known = messages()
     channel = grpc.insecure_channel(url.removeprefix("etcd://"))

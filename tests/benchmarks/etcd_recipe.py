@@ -14,7 +14,7 @@ from typing import Any
 
 import grpc
 
-from fencedlock.backends.etcd.connections import (
+from fencedlock._backends.etcd.connections import (
     DELETE_RANGE,
     LEASE_GRANT,
     RANGE,
@@ -22,7 +22,7 @@ from fencedlock.backends.etcd.connections import (
     WATCH,
     Method,
 )
-from fencedlock.backends.etcd.messages import CREATE, DELETE, EQUAL, after, messages
+from fencedlock._backends.etcd.messages import CREATE, DELETE, EQUAL, after, messages
 
 M = messages()
 _NEWEST_FIRST = {"sort_order": 2, "sort_target": 2, "limit": 1}

@@ -15,9 +15,9 @@ from typing import Any
 import redis
 
 import fencedlock
-from fencedlock.core.backend import ClaimAnswer
-from fencedlock.core.claims import Claim, Hold
-from fencedlock.runtime.owners import this_thread
+from fencedlock._core.backend import ClaimAnswer
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._runtime.owners import this_thread
 from tests.benchmarks.contestants import CONTESTANTS, LEASE_SECONDS, LEAST, PEER, REDIS_PY
 from tests.benchmarks.tables import Table
 

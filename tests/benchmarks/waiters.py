@@ -16,7 +16,7 @@ import psutil
 import redis
 
 import fencedlock
-from fencedlock.clock import now_seconds
+from fencedlock._platform.clock import now_seconds
 from tests.benchmarks.contestants import LEASE_SECONDS
 from tests.benchmarks.holds import cpu_seconds
 from tests.benchmarks.tables import Table

@@ -18,9 +18,9 @@ import psutil
 import pytest
 
 import fencedlock
-from fencedlock.cli import COMMANDS, EXAMPLES, main
-from fencedlock.cli.locks import _pause_after
-from fencedlock.clock import now_seconds
+from fencedlock._cli import COMMANDS, EXAMPLES, main
+from fencedlock._cli.locks import _pause_after
+from fencedlock._platform.clock import now_seconds
 from tests.conftest import Connect, NewRedis, eventually
 from tests.servers import LockServer, RedisServer
 
@@ -297,10 +297,10 @@ def on_a_terminal(*words: str) -> Iterator[tuple[subprocess.Popen[bytes], Any]]:
     """Start a command whose controlling terminal is a new one. Yield it and that terminal."""
     ours, theirs = os.openpty()
     program = """if True:
-        import os, signal, sys, fencedlock.cli
+        import os, signal, sys, fencedlock._cli
         os.login_tty(0)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # the tests may ignore it
-        sys.exit(fencedlock.cli.main())
+        sys.exit(fencedlock._cli.main())
     """
     with (
         os.fdopen(ours, "r+b", buffering=0) as terminal,

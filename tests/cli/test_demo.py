@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 import fencedlock
-from fencedlock.cli import main
-from fencedlock.cli.demo import UPDATES, Account
+from fencedlock._cli import main
+from fencedlock._cli.demo import UPDATES, Account
 from tests.conftest import Connect, NewRedis, eventually
 from tests.servers import LockServer, RedisServer, free_port
 
@@ -81,7 +81,7 @@ def test_workers_that_start_late_do_no_harm(
 def test_a_server_that_is_not_there_is_an_error(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fencedlock.cli.demo.OUTAGE_SECONDS", 0.3)
+    monkeypatch.setattr("fencedlock._cli.demo.OUTAGE_SECONDS", 0.3)
     assert main(["demo", "--url", f"redis://127.0.0.1:{free_port()}/0"]) == 2
     assert "gave no answer" in capsys.readouterr().err
     assert main(["demo", "--url", "nonsense://x"]) == 2

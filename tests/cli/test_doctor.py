@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.cli import main
+from fencedlock._cli import main
 from tests.conftest import Connect, eventually
 from tests.servers import LockServer, RedisServer, free_port, start_server
 

@@ -15,8 +15,9 @@ from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from fencedlock.compat import clients, redis_lock, redis_py
-from fencedlock.compat.steps import result_of
+from fencedlock.compat import _clients as clients
+from fencedlock.compat import redis_lock, redis_py
+from fencedlock.compat._steps import result_of
 from tests.servers import RedisServer
 
 DROP_INS = (redis_py.Lock, redis_py.AsyncLock, redis_lock.Lock)

@@ -22,12 +22,12 @@ import redis.asyncio
 import redis_lock
 
 from fencedlock import Client, FencingToken
+from fencedlock._core.checks import MAX_TTL_SECONDS
+from fencedlock._core.claims import ExpiringLock
 from fencedlock.compat import redis_lock as our_redis_lock
 from fencedlock.compat import redis_py
-from fencedlock.compat.keys import _ISSUE_TOKEN, _TIME_LEFT
-from fencedlock.compat.steps import result_of
-from fencedlock.core.checks import MAX_TTL_SECONDS
-from fencedlock.core.claims import ExpiringLock
+from fencedlock.compat._keys import _ISSUE_TOKEN, _TIME_LEFT
+from fencedlock.compat._steps import result_of
 from tests.compat.conftest import BRIDGES
 from tests.servers import RedisServer
 

@@ -18,8 +18,9 @@ import redis
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import Client, FencingToken
-from fencedlock.compat import client_of, redis_lock, redis_py, steps
-from fencedlock.compat.keys import TOKEN_KEY
+from fencedlock.compat import _steps as steps
+from fencedlock.compat import client_of, redis_lock, redis_py
+from fencedlock.compat._keys import TOKEN_KEY
 from tests.compat.conftest import BRIDGES, NOT_OWNED, Locks, Uniform, each_of, original_of
 from tests.conftest import Connect, NewProxy, NewRedis, eventually, is_free
 from tests.etcd_servers import EtcdServer

@@ -19,8 +19,9 @@ import redis
 import valkey
 
 import fencedlock
-from fencedlock.compat import client_of, redis_lock, redis_py, steps
-from fencedlock.compat.keys import _ISSUE_TOKEN, TOKEN_KEY
+from fencedlock.compat import _steps as steps
+from fencedlock.compat import client_of, redis_lock, redis_py
+from fencedlock.compat._keys import _ISSUE_TOKEN, TOKEN_KEY
 from tests.compat.conftest import BRIDGES, DROP_INS, NOT_OWNED, Locks, each_of, original_of
 from tests.conftest import NewProxy, NewRedis, eventually
 from tests.proxy import HOLD, HOLD_AND_CUT

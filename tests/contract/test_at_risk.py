@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.runtime.holding import beat_failed
+from fencedlock._runtime.holding import beat_failed
 from tests.conftest import Connect, eventually
 from tests.interrupts import Interrupt, TimeLimit
 from tests.servers import LockServer, RedisServer

@@ -13,8 +13,9 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, FencingToken
-from fencedlock.asyncio import operations
-from fencedlock.runtime import acquiring, lines
+from fencedlock._runtime import acquiring
+from fencedlock._runtime import cohort as lines
+from fencedlock.asyncio import _operations as operations
 from tests.conftest import Connect, NewContender, NewRedis, eventually, is_free
 from tests.contenders import Contender, visit
 from tests.interrupts import Interrupt, TimeLimit

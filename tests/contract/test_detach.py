@@ -17,7 +17,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import LockLostError, NotOwnedError
-from fencedlock.core.claims import ExpiringLock
+from fencedlock._core.claims import ExpiringLock
 from fencedlock.testing import lose
 from tests.conftest import eventually
 from tests.contenders import Contender

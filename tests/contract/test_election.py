@@ -27,12 +27,12 @@ from fencedlock import (
     LockLostError,
     WouldDeadlockError,
 )
-from fencedlock.cli.locks import _details
-from fencedlock.clock import Deadline, now_seconds
-from fencedlock.core.waiting import MAX_PAUSE_SECONDS, pause_seconds
-from fencedlock.election import TermBase
+from fencedlock._api.election import TermBase
+from fencedlock._cli.locks import _details
+from fencedlock._core.waiting import MAX_PAUSE_SECONDS, pause_seconds
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._runtime import takeover
 from fencedlock.fencing.memory import MonotonicFence
-from fencedlock.runtime import takeover
 from fencedlock.testing import lose
 from tests.conftest import Connect, NewEtcd, NewRedis, NewServer, eventually, is_free
 from tests.forks import fork_in_python
@@ -564,7 +564,7 @@ def test_one_renewal_that_times_out_deposes_nobody(
     def time_out_once(_holds: object, timeout_seconds: float) -> list[Exception]:
         monkeypatch.undo()
         time.sleep(timeout_seconds)
-        return [fencedlock.errors.BackendUnavailableError("no response")]
+        return [fencedlock._errors.BackendUnavailableError("no response")]
 
     with client.Election(name, ttl=TTL_SECONDS).campaign() as term:
         hold = term._owned()

@@ -16,8 +16,8 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock.core.claims import LeaseState
-from fencedlock.runtime.owners import current_owner
+from fencedlock._core.claims import LeaseState
+from fencedlock._runtime.owners import current_owner
 from tests.conftest import eventually
 from tests.contenders import Contender
 from tests.servers import LockServer

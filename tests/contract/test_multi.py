@@ -19,7 +19,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio as tasks
 from fencedlock import ConfigurationError, MultiLock
-from fencedlock.clock import Deadline
+from fencedlock._platform.clock import Deadline
 from tests.conftest import NewContender, NewServer, eventually
 from tests.interrupts import Interrupt, TimeLimit
 from tests.servers import LockServer, RedisServer

@@ -14,8 +14,8 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, WouldDeadlockError
-from fencedlock.core.claims import Claim
-from fencedlock.runtime import nesting
+from fencedlock._core.claims import Claim
+from fencedlock._runtime import nesting
 from tests.conftest import Connect, eventually, is_free
 from tests.contenders import visit
 from tests.servers import LockServer

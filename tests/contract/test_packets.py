@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.errors import BackendError
+from fencedlock._errors import BackendError
 from tests.conftest import Connect, NewContender, eventually
 from tests.etcd_servers import EtcdServer
 from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY

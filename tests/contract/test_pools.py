@@ -17,8 +17,8 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, ConfigurationError, LockLostError
-from fencedlock.core.claims import Claim
-from fencedlock.runtime import lifecycle
+from fencedlock._core.claims import Claim
+from fencedlock._runtime import lifecycle
 from fencedlock.testing import lose
 from tests import contenders
 from tests.conftest import Connect, eventually, is_free

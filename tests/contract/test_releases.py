@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import fencedlock.asyncio
-from fencedlock.clock import now_seconds
-from fencedlock.runtime import lifecycle
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime import lifecycle
 from tests.conftest import Connect, eventually, is_free
 from tests.proxy import LOSE
 from tests.servers import LockServer

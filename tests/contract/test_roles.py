@@ -16,7 +16,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken, LockLostError
-from fencedlock.runtime import client_state, owners, takeover
+from fencedlock._runtime import client_state, owners, takeover
 from tests.actors import RIVAL, ROLES, Actor, NewActor
 from tests.conftest import eventually, is_free
 from tests.proxy import LOSE, LOSE_REPLY

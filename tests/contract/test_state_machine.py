@@ -30,8 +30,8 @@ from fencedlock import (
     LockLostError,
     NotOwnedError,
 )
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.messages import locks_prefix, messages
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.messages import locks_prefix, messages
 from tests import servers
 from tests.conftest import Connect, eventually
 from tests.etcd_servers import EtcdServer

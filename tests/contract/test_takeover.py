@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import fencedlock
-from fencedlock.runtime import takeover
+from fencedlock._runtime import takeover
 from tests.conftest import Connect, NewContender, eventually, queue_up
 from tests.contenders import Contender
 from tests.servers import LockServer

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from fencedlock.core.claims import BoundLock, Claim
-from fencedlock.runtime.owners import Owner
+from fencedlock._core.claims import BoundLock, Claim
+from fencedlock._runtime.owners import Owner
 
 LEASE_SECONDS = 6.0
 
@@ -16,7 +16,7 @@ LEASE_SECONDS = 6.0
 @pytest.fixture(autouse=True)
 def _perfect_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let clients count on the whole of a lease, so that the times in the tests are round."""
-    monkeypatch.setattr("fencedlock.core.claims.COUNTED_SHARE", 1.0)
+    monkeypatch.setattr("fencedlock._core.claims.COUNTED_SHARE", 1.0)
 
 
 @pytest.fixture

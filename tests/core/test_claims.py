@@ -6,8 +6,8 @@ import weakref
 
 import pytest
 
-from fencedlock.core.backend import Waiting
-from fencedlock.core.claims import MAX_SPAN_SECONDS, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock._core.backend import Waiting
+from fencedlock._core.claims import MAX_SPAN_SECONDS, Claim, Hold, LeaseEvent, LeaseState
 from tests.core.conftest import LEASE_SECONDS
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from fencedlock import ConfigurationError
-from fencedlock.core.checks import checked_name
-from fencedlock.token import slot_name, split_slot
+from fencedlock._core.checks import checked_name
+from fencedlock._token import slot_name, split_slot
 
 
 @pytest.mark.parametrize("name", ["jobs", "issue#42", "a#slot", "a#slot1/b", "a#slot1\n"])

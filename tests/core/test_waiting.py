@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from fencedlock.core.backend import Busy, Gone, Grant, Waiting
-from fencedlock.core.claims import Claim
-from fencedlock.core.waiting import (
+from fencedlock._core.backend import Busy, Gone, Grant, Waiting
+from fencedlock._core.claims import Claim
+from fencedlock._core.waiting import (
     SLOW_SECONDS,
     Ask,
     KeepPlace,
@@ -17,8 +17,8 @@ from fencedlock.core.waiting import (
     TellHolder,
     wait_for_grant,
 )
-from fencedlock.errors import BackendError, BackendUnavailableError
-from fencedlock.runtime.heartbeat import Schedule
+from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock._runtime.heartbeat import Schedule
 from tests.core.conftest import LEASE_SECONDS
 
 FOR_EVER = float("inf")

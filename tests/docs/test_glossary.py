@@ -86,7 +86,7 @@ def test_each_thing_of_the_core_is_a_word() -> None:
     }
     """Said of answers, steps and helpers, and meant as everybody means them."""
     found = set()
-    for file in (ROOT / "fencedlock" / "core").glob("*.py"):
+    for file in (ROOT / "fencedlock" / "_core").glob("*.py"):
         for node in ast.parse(file.read_text(encoding="utf-8")).body:
             if isinstance(node, ast.ClassDef):
                 found |= words_of(node.name)

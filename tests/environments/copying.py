@@ -27,7 +27,7 @@ from typing import Any
 import psutil
 
 import fencedlock
-from fencedlock import connecting
+from fencedlock._api import connecting
 from tests.conftest import eventually
 from tests.forks import FORKS, fork_in_c, fork_in_python, libc, settle
 
@@ -395,7 +395,7 @@ def looking(url: str, name: str) -> None:
 
     There the next page has to be requested.
     """
-    from fencedlock.backends.redis import backend
+    from fencedlock._backends.redis import backend
 
     backend._SCAN_COUNT = "1"
     client = fencedlock.connect(url, ttl=30)

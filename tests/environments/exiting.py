@@ -97,7 +97,7 @@ def told(url: str, name: str) -> None:
 def copied(url: str, name: str) -> None:
     """A process is copied, whose client is closed and whose ``on_lost`` still runs."""
     import fencedlock
-    from fencedlock.runtime.lifecycle import CLOSE_SECONDS
+    from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 
     began, end = threading.Event(), threading.Event()
 

@@ -31,7 +31,7 @@ from importlib import import_module
 from typing import Any
 
 import fencedlock
-from fencedlock.runtime import threads
+from fencedlock._platform import threads
 
 PATIENCE_SECONDS = 30.0
 LEASE_SECONDS = 0.6

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from fencedlock.runtime.lifecycle import CLOSE_SECONDS
+from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from tests.conftest import Connect, eventually
 from tests.environments.conftest import Program
 from tests.environments.exiting import KINDS

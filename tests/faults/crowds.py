@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from fencedlock.backends.etcd import inbox
-from fencedlock.backends.etcd.backend import EtcdBackend
-from fencedlock.core.backend import Backend
+from fencedlock._backends.etcd import inbox
+from fencedlock._backends.etcd.backend import EtcdBackend
+from fencedlock._core.backend import Backend
 
 VARIABLE = "FENCEDLOCK_FAULTS_CROWDED"
 """Tells the processes of a fault run."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fencedlock.clock import now_seconds
+from fencedlock._platform.clock import now_seconds
 
 INVOKE, OK, FAIL, UNKNOWN, NOTE = "invoke", "ok", "fail", "unknown", "note"
 """The phases of events. An operation is invoked. Then it is done (ok), or not done (fail), or

@@ -10,16 +10,17 @@ from dataclasses import dataclass
 from typing import Any
 
 from fencedlock import FencingToken
-from fencedlock.backends.redis.backend import RedisBackend
-from fencedlock.backends.redis.lock import Floors
-from fencedlock.backends.redis.quorum.nodes import Node
-from fencedlock.backends.redis.quorum.votes import Ballot
-from fencedlock.backends.redis.scripts import Script, scripts_of
-from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Renewed
-from fencedlock.core.claims import LeaseState
-from fencedlock.runtime import acquiring, lines
-from fencedlock.runtime.lifecycle import LockTable
+from fencedlock._backends.redis.backend import RedisBackend
+from fencedlock._backends.redis.lock import Floors
+from fencedlock._backends.redis.quorum.nodes import Node
+from fencedlock._backends.redis.quorum.votes import Ballot
+from fencedlock._backends.redis.scripts import Script, scripts_of
+from fencedlock._core.backend import Renewed
+from fencedlock._core.claims import LeaseState
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime import acquiring
+from fencedlock._runtime import cohort as lines
+from fencedlock._runtime.lifecycle import LockTable
 from tests.faults.registers import PostgreSQLRegister
 
 SCRIPTS = scripts_of()

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock.core.claims import Hold
+from fencedlock._core.claims import Hold
 from tests.faults.history import NOTE, Recorder
 
 SEMAPHORE = "permits"

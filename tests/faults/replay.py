@@ -17,7 +17,7 @@ from typing import Any, Self
 
 import redis
 
-from fencedlock.backends.redis.scripts import Script, scripts_of
+from fencedlock._backends.redis.scripts import Script, scripts_of
 from tests.simulation.comparison import Comparison
 from tests.simulation.redis_comparison import STEPS, awaited_in, equal, lock_of
 from tests.simulation.redis_store import COMMANDS, RedisStore

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import fencedlock
-from fencedlock.clock import now_seconds
+from fencedlock._platform.clock import now_seconds
 from tests.faults import hosts
 from tests.faults.history import NOTE, OK, History, Recorder, Violation, load
 from tests.faults.hosts import Host

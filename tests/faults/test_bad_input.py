@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 
 import fencedlock
 from fencedlock import BackendError, ConfigurationError, FencedLockError
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.messages import locks_prefix, messages
-from fencedlock.core.checks import MAX_NAME_BYTES
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.messages import locks_prefix, messages
+from fencedlock._core.checks import MAX_NAME_BYTES
 from tests.conftest import Connect, eventually
 from tests.etcd_servers import EtcdServer
 from tests.everyday import examples

@@ -21,11 +21,11 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.backends.redis.scripts import scripts_of
-from fencedlock.core.backend import RELEASED
-from fencedlock.core.claims import Claim, Hold
-from fencedlock.core.pools import READ, WRITE, Demand, Limit
-from fencedlock.runtime.owners import current_owner
+from fencedlock._backends.redis.scripts import scripts_of
+from fencedlock._core.backend import RELEASED
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.pools import READ, WRITE, Demand, Limit
+from fencedlock._runtime.owners import current_owner
 from tests.conftest import Connect, NewRedis, eventually
 from tests.databases import DatabaseServer
 from tests.everyday import examples

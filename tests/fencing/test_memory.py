@@ -9,8 +9,8 @@ import threading
 import pytest
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError, WouldDeadlockError
+from fencedlock._runtime import owners
 from fencedlock.fencing.memory import MonotonicFence
-from fencedlock.runtime import owners
 
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 

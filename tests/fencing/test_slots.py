@@ -11,10 +11,10 @@ import pytest
 from redis.crc import key_slot
 
 from fencedlock import Client, ConfigurationError, FencingToken, StaleTokenError
+from fencedlock._token import slot_name
 from fencedlock.fencing.http import WSGIFencing
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.fencing.redis import RedisFence
-from fencedlock.token import slot_name
 from tests.databases import s3_client
 from tests.fencing.stores import STORES, Store
 

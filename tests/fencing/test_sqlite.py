@@ -12,7 +12,7 @@ import pytest
 
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
-from fencedlock.fencing import sqlite_guard
+from fencedlock.fencing import _sqlite_guard as sqlite_guard
 from fencedlock.fencing.sqlite import SQLiteFence
 from tests.fencing.stores import STORES, Store
 

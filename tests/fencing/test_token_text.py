@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencedlock import FencingToken
-from fencedlock.token import MAX_TOKEN
+from fencedlock._token import MAX_TOKEN
 
 AWKWARD = FencingToken("9@ü \"'\\%20\r\n*$x,;#slot1", MAX_TOKEN)
 

@@ -20,8 +20,8 @@ import pytest
 
 import fencedlock
 from fencedlock import Client
+from fencedlock._runtime import statistics
 from fencedlock.fencing.memory import MonotonicFence
-from fencedlock.runtime import statistics
 from tests.conftest import Connect, NewRedis, eventually
 from tests.contenders import visit
 from tests.servers import free_port, start_server

@@ -13,12 +13,13 @@ from typing import Any, NamedTuple
 
 import frontrun
 
-from fencedlock.backends.etcd.leases import EtcdTicket, Places
-from fencedlock.backends.redis.lock import Floors
-from fencedlock.clock import now_seconds
-from fencedlock.runtime.acquiring import Cancellation, Wakeup
-from fencedlock.runtime.heartbeat import Heartbeat
-from fencedlock.runtime.interrupts import make_mutex
+from fencedlock._backends.etcd.leases import EtcdTicket, Places
+from fencedlock._backends.redis.lock import Floors
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.wakeup import Wakeup
+from fencedlock._runtime.acquiring import Cancellation
+from fencedlock._runtime.heartbeat import Heartbeat
 
 
 class Race(NamedTuple):

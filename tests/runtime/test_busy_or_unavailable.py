@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 import fencedlock.asyncio
-from fencedlock import BackendUnavailableError, errors
-from fencedlock.backends.redis.lock import RedisLock
+from fencedlock import BackendUnavailableError
+from fencedlock import _errors as errors
+from fencedlock._backends.redis.lock import RedisLock
 from tests.conftest import Connect
 from tests.etcd_servers import any_etcd
 

@@ -14,10 +14,10 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock.backends.redis.lock import RedisLock
-from fencedlock.core.claims import CLOSED_REASON, LeaseEvent, LeaseState
-from fencedlock.runtime.holding import report_lost
-from fencedlock.runtime.reporting import Calls
+from fencedlock._backends.redis.lock import RedisLock
+from fencedlock._core.claims import CLOSED_REASON, LeaseEvent, LeaseState
+from fencedlock._runtime.holding import report_lost
+from fencedlock._runtime.reporting import Calls
 from tests.conftest import Connect, NewRedis, eventually
 from tests.servers import RedisServer
 

@@ -15,8 +15,9 @@ import pytest
 
 import fencedlock.asyncio
 from fencedlock import Client, FencedLockError
-from fencedlock.asyncio import operations
-from fencedlock.runtime import acquiring, holding, lines
+from fencedlock._runtime import acquiring, holding
+from fencedlock._runtime import cohort as lines
+from fencedlock.asyncio import _operations as operations
 from tests.conftest import Connect, eventually
 from tests.servers import LockServer
 

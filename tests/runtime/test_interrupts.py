@@ -21,12 +21,12 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock import errors
-from fencedlock.backends.etcd.messages import FloorHistory
-from fencedlock.backends.redis import cluster
-from fencedlock.backends.redis.wire import BoundedSocket
-from fencedlock.clock import now_seconds
-from fencedlock.runtime.interrupts import raised_by_handler
+from fencedlock import _errors as errors
+from fencedlock._backends.etcd.messages import FloorHistory
+from fencedlock._backends.redis import cluster
+from fencedlock._backends.redis.wire import BoundedSocket
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import raised_by_handler
 from tests.conftest import (
     Connect,
     NewServer,

@@ -9,8 +9,8 @@ from types import FrameType
 
 import pytest
 
-from fencedlock.runtime.joining import waiting_for_caller
-from fencedlock.runtime.owners import current_owner
+from fencedlock._runtime.joining import waiting_for_caller
+from fencedlock._runtime.owners import current_owner
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])

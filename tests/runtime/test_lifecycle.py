@@ -21,10 +21,10 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock.clock import Deadline
-from fencedlock.core.claims import Claim
-from fencedlock.runtime.heartbeat import Heartbeat
-from fencedlock.runtime.lifecycle import CLOSE_SECONDS
+from fencedlock._core.claims import Claim
+from fencedlock._platform.clock import Deadline
+from fencedlock._runtime.heartbeat import Heartbeat
+from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from tests.conftest import Connect, NewContender, eventually
 from tests.servers import LockServer
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fencedlock.runtime.interrupts import Event, InterruptibleMutex, make_mutex
+from fencedlock._platform.interrupts import Event, InterruptibleMutex, make_mutex
 from tests.conftest import eventually
 from tests.interrupts import Interrupt, TimeLimit
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.core.claims import Hold
-from fencedlock.runtime.interrupts import make_mutex
+from fencedlock._core.claims import Hold
+from fencedlock._platform.interrupts import make_mutex
 from tests.conftest import Connect, NewContender, queue_up
 
 ORDER = ["Inbox.turn", "EtcdLock", "Leases"]

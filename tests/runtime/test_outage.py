@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Renewed
-from fencedlock.core.claims import NOT_OURS_REASON
+from fencedlock._core.backend import Renewed
+from fencedlock._core.claims import NOT_OURS_REASON
+from fencedlock._platform.clock import now_seconds
 from tests.conftest import Connect, NewContender, NewRedis, NewServer, eventually
 from tests.proxy import LOSE, Proxy
 from tests.servers import LockServer, RedisServer, free_port

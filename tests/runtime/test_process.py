@@ -56,7 +56,7 @@ def test_a_fork_does_not_meet_a_client_that_could_not_be_made() -> None:
 
 DURING_FIRST_USE = """
 import os, signal, sys, threading, fencedlock
-from fencedlock.backends.redis.scripts import PoolScripts
+from fencedlock._backends.redis.scripts import PoolScripts
 
 semaphore = fencedlock.connect(sys.argv[1]).Semaphore(sys.argv[2], 2)
 make, is_making, parent = PoolScripts.__init__, threading.Event(), os.getpid()

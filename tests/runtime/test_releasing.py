@@ -9,11 +9,11 @@ from typing import Any, cast
 
 import pytest
 
-from fencedlock.core.backend import RELEASED
-from fencedlock.core.claims import BoundLock, Claim, Hold, LeaseEvent, LeaseState
-from fencedlock.runtime import holding
-from fencedlock.runtime.client_state import HandleSettings
-from fencedlock.runtime.owners import Owner
+from fencedlock._core.backend import RELEASED
+from fencedlock._core.claims import BoundLock, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock._runtime import holding
+from fencedlock._runtime.client_state import HandleSettings
+from fencedlock._runtime.owners import Owner
 
 STATES = (LeaseState.HELD, LeaseState.UNKNOWN)
 """A release of a lost or released hold raises before it comes to the twins."""

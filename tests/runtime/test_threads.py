@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.runtime import threads
-from fencedlock.runtime.client_state import all_states
-from fencedlock.runtime.threads import ThreadPool, Worker
+from fencedlock._platform import threads
+from fencedlock._platform.threads import ThreadPool, Worker
+from fencedlock._runtime.client_state import all_states
 from tests.conftest import eventually
 from tests.interrupts import Interrupt, TimeLimit
 

@@ -8,14 +8,14 @@ from typing import Any, cast
 
 import pytest
 
-from fencedlock.core.backend import Grant, Waiting
-from fencedlock.core.claims import BoundLock, Claim
-from fencedlock.core.waiting import Sleep, Step, wait_for_grant
-from fencedlock.runtime import acquiring
-from fencedlock.runtime.acquiring import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
-from fencedlock.runtime.client_state import Resource
-from fencedlock.runtime.interrupts import make_mutex
-from fencedlock.runtime.owners import Owner
+from fencedlock._core.backend import Grant, Waiting
+from fencedlock._core.claims import BoundLock, Claim
+from fencedlock._core.waiting import Sleep, Step, wait_for_grant
+from fencedlock._platform.interrupts import make_mutex
+from fencedlock._runtime import acquiring
+from fencedlock._runtime.acquiring import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
+from fencedlock._runtime.client_state import Resource
+from fencedlock._runtime.owners import Owner
 
 NOW = 100.0
 ASKED_AT = NOW - 0.01

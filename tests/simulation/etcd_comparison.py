@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 from docs.model import etcd_lock as model
 from docs.model.etcd_lock import Answer, Lock, Place
-from fencedlock.backends.etcd.messages import (
+from fencedlock._backends.etcd.messages import (
     CREATE,
     GREATER,
     MOD,

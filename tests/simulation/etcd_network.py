@@ -11,9 +11,9 @@ from typing import Any
 
 import grpc
 
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.connections import Method
-from fencedlock.backends.etcd.messages import messages
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.connections import Method
+from fencedlock._backends.etcd.messages import messages
 from tests.simulation.etcd_comparison import EtcdComparison
 from tests.simulation.etcd_store import EtcdStore, RefusedError
 from tests.simulation.network import Link

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from fencedlock.backends.etcd.connections import Connections, Renewal
-from fencedlock.backends.etcd.leases import ticket_of
-from fencedlock.backends.etcd.lock import EtcdLock
-from fencedlock.backends.etcd.messages import GREATER, VERSION, LockTransactions, messages
-from fencedlock.clock import now_seconds
-from fencedlock.core.claims import Claim
+from fencedlock._backends.etcd.connections import Connections, Renewal
+from fencedlock._backends.etcd.leases import ticket_of
+from fencedlock._backends.etcd.lock import EtcdLock
+from fencedlock._backends.etcd.messages import GREATER, VERSION, LockTransactions, messages
+from fencedlock._core.claims import Claim
+from fencedlock._platform.clock import now_seconds
 from tests.faults.plants import Plant, child_keeps_holds
 
 

@@ -6,11 +6,11 @@ import copy
 import weakref
 from typing import Any
 
-from fencedlock.backends.redis.lock import Floors
-from fencedlock.client import Client
-from fencedlock.core.backend import BackendFactory
-from fencedlock.core.claims import Hold
-from fencedlock.runtime.client_state import _take_variable
+from fencedlock._api.client import Client
+from fencedlock._backends.redis.lock import Floors
+from fencedlock._core.backend import BackendFactory
+from fencedlock._core.claims import Hold
+from fencedlock._runtime.client_state import _take_variable
 from tests.simulation.nemeses import nothing
 
 

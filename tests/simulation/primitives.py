@@ -11,13 +11,9 @@ from queue import Empty, SimpleQueue
 from types import SimpleNamespace
 from typing import Any, Self
 
-import fencedlock.clock
-from fencedlock.runtime import (
-    acquiring,
-    interrupts,
-    owners,
-    threads,
-)
+import fencedlock._platform.clock
+from fencedlock._platform import interrupts, threads
+from fencedlock._runtime import acquiring, owners
 from tests.simulation.world import Thread, World
 
 WALL_CLOCK_SECONDS = 1_700_000_000.0
@@ -104,7 +100,7 @@ class Mutex:
 
 
 class Wakeup:
-    """The same as :class:`fencedlock.runtime.acquiring.Wakeup`."""
+    """The same as :class:`fencedlock._platform.wakeup.Wakeup`."""
 
     def __init__(self) -> None:
         self.woken = False
@@ -159,7 +155,7 @@ class Queue:
 
 
 class Worker:
-    """The same as :class:`fencedlock.runtime.threads.Worker`."""
+    """The same as :class:`fencedlock._platform.threads.Worker`."""
 
     def __init__(self, run: Callable[[], object], name: str) -> None:
         self._run = run
@@ -319,7 +315,7 @@ def system_of(*modules: Any) -> Iterator[Patches]:
             if name.startswith("fencedlock") and module is not None
         ]
         everywhere: dict[Any, Any] = {
-            fencedlock.clock.now_seconds: now_seconds,
+            fencedlock._platform.clock.now_seconds: now_seconds,
             owners.current_owner: current_owner,
             owners.new_claim_id: new_claim_id,
             owners.new_client_id: _random_hex,
@@ -332,13 +328,16 @@ def system_of(*modules: Any) -> Iterator[Patches]:
                 )
                 if replacement is not None:
                     patches.set(module, name, replacement)
-            if getattr(module, "time", None) is not None and module is not fencedlock.clock:
+            if (
+                getattr(module, "time", None) is not None
+                and module is not fencedlock._platform.clock
+            ):
                 patches.set(module, "time", TIME)
             if getattr(module, "secrets", None) is not None:
                 patches.set(module, "secrets", _SECRETS)
             if getattr(module, "random", None) is random and module not in modules:
                 patches.set(module, "random", _RANDOM)
-        from fencedlock.locks import RLock
+        from fencedlock._api.locks import RLock
 
         patches.set(RLock, "_owner", staticmethod(current_owner))
         patches.set(acquiring, "Wakeup", Wakeup)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from docs.model import redis_lock as model
 from docs.model.redis_lock import Answer, Lock
-from fencedlock.backends.redis.scripts import Script, scripts_of
+from fencedlock._backends.redis.scripts import Script, scripts_of
 from tests.simulation.comparison import Comparison
 
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ from typing import Any
 
 import redis.exceptions
 
-from fencedlock.backends.redis.inbox import _Stream
-from fencedlock.backends.redis.scripts import lacks_script, with_text
-from fencedlock.core.backend import Listener
-from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
+from fencedlock._backends.redis.inbox import _Stream
+from fencedlock._backends.redis.scripts import lacks_script, with_text
+from fencedlock._core.backend import Listener
+from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
 from tests.simulation.network import Link
 from tests.simulation.primitives import Waiters, here, now_seconds
 from tests.simulation.redis_comparison import RedisComparison
@@ -193,7 +193,7 @@ class Connector:
 
 
 class Connections:
-    """The same for its users as :class:`fencedlock.backends.redis.connections.Connections`."""
+    """The same for its users as :class:`fencedlock._backends.redis.connections.Connections`."""
 
     def __init__(self, connector: Connector) -> None:
         self._connector = connector
@@ -311,7 +311,7 @@ class Connections:
 
 
 class Inbox:
-    """The same for its users as :class:`fencedlock.backends.redis.inbox.Inbox`."""
+    """The same for its users as :class:`fencedlock._backends.redis.inbox.Inbox`."""
 
     def __init__(
         self,

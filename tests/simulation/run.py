@@ -17,12 +17,12 @@ from functools import partial
 from typing import Any
 
 import fencedlock
-from fencedlock.client import Client
-from fencedlock.clock import Deadline
-from fencedlock.core.backend import BackendFactory
-from fencedlock.fencing import stale_token
-from fencedlock.runtime import lifecycle
-from fencedlock.runtime.reporting import Callbacks
+from fencedlock._api.client import Client
+from fencedlock._core.backend import BackendFactory
+from fencedlock._platform.clock import Deadline
+from fencedlock._runtime import lifecycle
+from fencedlock._runtime.reporting import Callbacks
+from fencedlock.fencing._checks import stale_token
 from tests.faults import plants, pools, registers, worker
 from tests.faults.history import NOTE, Event, History, Violation
 from tests.faults.rules import overlaps, violations

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from fencedlock.core.backend import BackendSettings
+from fencedlock._core.backend import BackendSettings
 from tests.faults import plants
 from tests.faults.plants import Plant
 from tests.faults.rules import Bounds
@@ -48,7 +48,7 @@ class RedisSystem(System):
     url = "redis:"
 
     def __init__(self, lease_seconds: float = 0.8) -> None:
-        from fencedlock.backends.redis import backend, lock
+        from fencedlock._backends.redis import backend, lock
         from tests.simulation import redis_nemeses, redis_network
 
         self.lease_seconds: float = lease_seconds
@@ -90,7 +90,7 @@ class EtcdSystem(System):
     url = "etcd:"
 
     def __init__(self, lease_seconds: float = 2.0) -> None:
-        from fencedlock.backends.etcd import backend, connections, grpc_process
+        from fencedlock._backends.etcd import backend, connections, grpc_process
         from tests.simulation import etcd_nemeses, etcd_network, etcd_plants
 
         self.lease_seconds: float = lease_seconds
@@ -120,7 +120,7 @@ class EtcdSystem(System):
         return cluster
 
     def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:  # noqa: ARG002
-        from fencedlock.backends.urls import Settings
+        from fencedlock._backends.urls import Settings
 
         members: list[str] = [f"member:{member.number}" for member in server.members]
         process.world.rng.shuffle(members)

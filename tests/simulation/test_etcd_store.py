@@ -15,9 +15,9 @@ from tests.everyday import examples
 
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.messages import OLDEST_FIRST, messages
-from fencedlock.errors import BackendError
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.messages import OLDEST_FIRST, messages
+from fencedlock._errors import BackendError
 from tests.etcd_servers import any_etcd
 from tests.simulation.etcd_store import EtcdStore, RefusedError
 

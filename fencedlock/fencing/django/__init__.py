@@ -9,14 +9,14 @@ from django.db import DatabaseError, IntegrityError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import atomic
 
-from fencedlock.errors import ConfigurationError
-from fencedlock.fencing import checked_resource
+from fencedlock._errors import ConfigurationError
+from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import checked_resource
+from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import Driver, Gives, PortableFence, SQLFence, parts_of
 from fencedlock.fencing.sqlite import SQLiteFence
-from fencedlock.fencing.sqlite_guard import FrameworkGuard
-from fencedlock.token import FencingToken
 
 
 class DjangoDriver(Driver):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from fencedlock.fencing import MAX_RESOURCE_BYTES
+from fencedlock.fencing._checks import MAX_RESOURCE_BYTES
 from fencedlock.fencing.sql import MAX_PORTABLE_CHARACTERS
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.messages import messages
-from fencedlock.cli import main
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.messages import messages
+from fencedlock._cli import main
 from tests.conftest import Connect, NewContender, eventually
 from tests.etcd_servers import EtcdCluster
 

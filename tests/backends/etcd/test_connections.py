@@ -15,11 +15,11 @@ import pytest
 import trustme
 
 from fencedlock import BackendError, BackendMisconfiguredError, BackendUnavailableError
-from fencedlock.backends.etcd import connections as wire
-from fencedlock.backends.etcd.connections import Connections, LeaseGoneError
-from fencedlock.backends.etcd.grpc_process import TASKS
-from fencedlock.backends.etcd.messages import CREATE, EQUAL, messages
-from fencedlock.backends.urls import Settings
+from fencedlock._backends.etcd import connections as wire
+from fencedlock._backends.etcd.connections import Connections, LeaseGoneError
+from fencedlock._backends.etcd.grpc_process import TASKS
+from fencedlock._backends.etcd.messages import CREATE, EQUAL, messages
+from fencedlock._backends.urls import Settings
 from tests.conftest import NewEtcd
 from tests.etcd_servers import EtcdServer
 from tests.servers import free_port
@@ -295,7 +295,7 @@ def test_a_child_that_is_forked_during_the_first_call_is_not_stuck(start: NewEtc
 FORK_WHILE_CONNECTING = """
 import sys
 import fencedlock
-from fencedlock.backends.etcd import grpc_process
+from fencedlock._backends.etcd import grpc_process
 client = fencedlock.connect(sys.argv[1], socket_timeout=0.3)
 try:
     client.RLock("x").acquire(False)

@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 
 import fencedlock.asyncio
-from fencedlock.backends.etcd import inbox, pool
-from fencedlock.backends.etcd.connections import TXN
-from fencedlock.backends.etcd.inbox import LockQueue
-from fencedlock.backends.etcd.lock import EtcdLock
-from fencedlock.backends.etcd.messages import messages, place_value, rewrite
-from fencedlock.backends.etcd.pool import GRACE_SECONDS, Turns
-from fencedlock.clock import now_seconds
-from fencedlock.core.pools import Demand, Limit
+from fencedlock._backends.etcd import inbox, pool
+from fencedlock._backends.etcd.connections import TXN
+from fencedlock._backends.etcd.inbox import LockQueue
+from fencedlock._backends.etcd.lock import EtcdLock
+from fencedlock._backends.etcd.messages import messages, place_value, rewrite
+from fencedlock._backends.etcd.pool import GRACE_SECONDS, Turns
+from fencedlock._core.pools import Demand, Limit
+from fencedlock._platform.clock import now_seconds
 from tests.conftest import Connect, eventually
 from tests.etcd_servers import EtcdServer
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.backends.etcd.connections import LEASE_TIME_TO_LIVE, RANGE, LeaseGoneError
-from fencedlock.backends.etcd.messages import messages
+from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, RANGE, LeaseGoneError
+from fencedlock._backends.etcd.messages import messages
 from tests.conftest import Connect
 from tests.etcd_servers import EtcdServer
 

@@ -13,8 +13,8 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.messages import lock_keys, messages
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.messages import lock_keys, messages
 from tests.conftest import Connect, NewContender, NewEtcd, eventually
 from tests.etcd_proxy import Call, EtcdProxy
 from tests.etcd_servers import EtcdServer, any_etcd

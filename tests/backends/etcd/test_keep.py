@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.backends.etcd.connections import LEASE_TIME_TO_LIVE, LeaseGoneError
-from fencedlock.backends.etcd.leases import Leases
-from fencedlock.backends.etcd.messages import messages
-from fencedlock.clock import now_seconds
-from fencedlock.core.backend import RELEASED
-from fencedlock.core.claims import KEPT
+from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, LeaseGoneError
+from fencedlock._backends.etcd.leases import Leases
+from fencedlock._backends.etcd.messages import messages
+from fencedlock._core.backend import RELEASED
+from fencedlock._core.claims import KEPT
+from fencedlock._platform.clock import now_seconds
 from tests.conftest import Connect
 from tests.etcd_servers import EtcdServer
 

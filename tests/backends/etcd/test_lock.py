@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.leases import ticket_of
-from fencedlock.backends.etcd.lock import EtcdLock
-from fencedlock.backends.etcd.messages import lock_keys, messages
-from fencedlock.clock import now_seconds
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.leases import ticket_of
+from fencedlock._backends.etcd.lock import EtcdLock
+from fencedlock._backends.etcd.messages import lock_keys, messages
+from fencedlock._platform.clock import now_seconds
 from tests.conftest import Connect, NewContender, NewEtcd, eventually, queue_up
 from tests.contenders import visit
 from tests.etcd_servers import EtcdServer, find_etcd

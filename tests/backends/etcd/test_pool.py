@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fencedlock.backends.etcd.lock import EtcdLock
+from fencedlock._backends.etcd.lock import EtcdLock
 from tests.conftest import Connect
 from tests.contenders import visit
 from tests.etcd_servers import EtcdServer

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencedlock import BackendError, ConfigurationError
-from fencedlock.backends.etcd.messages import (
+from fencedlock._backends.etcd.messages import (
     FloorHistory,
     Holder,
     after,
@@ -22,7 +22,7 @@ from fencedlock.backends.etcd.messages import (
     name_of,
     read_holder,
 )
-from fencedlock.backends.urls import Settings, parsed, settings_of
+from fencedlock._backends.urls import Settings, parsed, settings_of
 
 names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=50)
 

@@ -8,7 +8,7 @@ import time
 import pytest
 
 import fencedlock
-from fencedlock.errors import BackendUnavailableError
+from fencedlock._errors import BackendUnavailableError
 from tests.conftest import Connect, NewProxy, eventually
 from tests.proxy import LOSE
 from tests.servers import RedisServer

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import fencedlock
-from fencedlock.backends.redis.quorum import lock as quorum_lock
+from fencedlock._backends.redis.quorum import lock as quorum_lock
 from tests.backends.redis.test_quorum import has_all, url_of
 from tests.conftest import (
     Connect,

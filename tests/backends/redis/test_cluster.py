@@ -20,10 +20,10 @@ from redis.crc import key_slot
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import ConfigurationError
-from fencedlock.cli import doctor, main
-from fencedlock.cli.doctor import examine
-from fencedlock.clock import Deadline
-from fencedlock.errors import BackendUnavailableError
+from fencedlock._cli import doctor, main
+from fencedlock._cli.doctor import examine
+from fencedlock._errors import BackendUnavailableError
+from fencedlock._platform.clock import Deadline
 from tests.conftest import (
     Connect,
     NewContender,

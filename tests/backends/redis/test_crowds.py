@@ -10,7 +10,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken
-from fencedlock.backends.redis.scripts import IDLE_SECONDS, keys_of, scripts_of
+from fencedlock._backends.redis.scripts import IDLE_SECONDS, keys_of, scripts_of
 from fencedlock.testing import lose
 from tests.conftest import Connect, NewRedis
 from tests.simulation.redis_store import RedisStore

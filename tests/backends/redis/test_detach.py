@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.runtime.holding import detached_by
+from fencedlock._runtime.holding import detached_by
 from tests.conftest import eventually
 from tests.servers import RedisServer, queue_entry
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from fencedlock import FencingToken
-from fencedlock.backends.redis.scripts import pack, scripts_of, with_text
-from fencedlock.clock import now_seconds
+from fencedlock._backends.redis.scripts import pack, scripts_of, with_text
+from fencedlock._platform.clock import now_seconds
 from tests.conftest import (
     Connect,
     NewContender,

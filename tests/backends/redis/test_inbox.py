@@ -14,9 +14,9 @@ import time
 import pytest
 
 import fencedlock
-from fencedlock.backends.redis.inbox import _Stream
-from fencedlock.clock import now_seconds
-from fencedlock.runtime.acquiring import Wakeup
+from fencedlock._backends.redis.inbox import _Stream
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.wakeup import Wakeup
 from tests.conftest import (
     Connect,
     NewContender,
@@ -278,7 +278,7 @@ def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnect
     name: str,
 ) -> None:
     # The waiter's own beats are 20 s apart.
-    monkeypatch.setattr("fencedlock.core.claims.MAX_SPAN_SECONDS", 60.0)
+    monkeypatch.setattr("fencedlock._core.claims.MAX_SPAN_SECONDS", 60.0)
     wire = proxy(server)
     far = connect(wire.url, ttl=60)
     lock = client.FairLock(name)

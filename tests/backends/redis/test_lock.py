@@ -9,7 +9,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken
-from fencedlock.clock import now_seconds
+from fencedlock._platform.clock import now_seconds
 from tests.conftest import Connect, NewContender, NewProxy, eventually
 from tests.proxy import LOSE_REPLY
 from tests.servers import REDIS_KINDS, RedisServer, end_lease, queue_entry

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Gone, NotOurs
-from fencedlock.core.claims import Claim, Hold
-from fencedlock.runtime.owners import this_thread
+from fencedlock._core.backend import Gone, NotOurs
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.owners import this_thread
 from tests.conftest import Connect, NewContender, NewProxy, eventually
 from tests.proxy import HOLD, LOSE, SPLIT, Proxy
 from tests.servers import RedisServer

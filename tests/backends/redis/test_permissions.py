@@ -36,7 +36,7 @@ def make_user(server: RedisServer, *more: str) -> str:
 
 
 def test_each_command_that_is_sent_is_among_them_and_no_other() -> None:
-    folder = ROOT / "fencedlock" / "backends" / "redis"
+    folder = ROOT / "fencedlock" / "_backends" / "redis"
     sent = {"evalsha", "eval"}
     for path in folder.rglob("*"):
         if path.suffix == ".lua":

@@ -14,12 +14,12 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._backends.redis.loop_calls import Pipe
+from fencedlock._core.claims import Claim
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.owners import current_owner
 from fencedlock.asyncio import FairLock, Lock, RLock
-from fencedlock.asyncio.session import session_of
-from fencedlock.backends.redis.loop_calls import Pipe
-from fencedlock.clock import now_seconds
-from fencedlock.core.claims import Claim
-from fencedlock.runtime.owners import current_owner
+from fencedlock.asyncio._session import session_of
 from tests import conftest
 from tests.asyncio.conftest import eventually, waiting
 from tests.conftest import Connect
@@ -147,7 +147,7 @@ def test_a_notification_that_was_lost_is_made_up_for_after_the_reconnection(
     wire: Proxy, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """The next beat that is due anyway would come minutes later."""
-    monkeypatch.setattr("fencedlock.core.claims.MAX_SPAN_SECONDS", 600)
+    monkeypatch.setattr("fencedlock._core.claims.MAX_SPAN_SECONDS", 600)
     remote, other = connect(wire.url, ttl=600), connect(wire.url, ttl=600)
 
     async def main() -> None:
@@ -181,7 +181,7 @@ def test_an_inbox_that_has_become_silent_is_opened_anew(
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("fencedlock.backends.redis.inbox.SILENCE_SECONDS", 0.2)
+    monkeypatch.setattr("fencedlock._backends.redis.inbox.SILENCE_SECONDS", 0.2)
 
     def subscriptions() -> int:
         return sum(b"SUBSCRIBE" in request for request in wire.requests)

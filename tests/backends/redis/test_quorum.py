@@ -18,16 +18,16 @@ import redis
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError
-from fencedlock.backends.redis.connections import Connections
-from fencedlock.backends.redis.quorum import lock as quorum_lock
-from fencedlock.backends.redis.quorum.nodes import LockAtServer, Messages, _Calls
-from fencedlock.backends.redis.quorum.votes import Ballot, Vote, id_of_whole, id_parts, key_of
-from fencedlock.backends.redis.scripts import keys_of, lock_key
-from fencedlock.cli import main
-from fencedlock.clock import now_seconds
-from fencedlock.core.backend import Busy, Gone, NotOurs, Renewed, Waiting
-from fencedlock.core.claims import Claim
-from fencedlock.runtime.owners import this_thread
+from fencedlock._backends.redis.connections import Connections
+from fencedlock._backends.redis.quorum import lock as quorum_lock
+from fencedlock._backends.redis.quorum.nodes import LockAtServer, Messages, _Calls
+from fencedlock._backends.redis.quorum.votes import Ballot, Vote, id_of_whole, id_parts, key_of
+from fencedlock._backends.redis.scripts import keys_of, lock_key
+from fencedlock._cli import main
+from fencedlock._core.backend import Busy, Gone, NotOurs, Renewed, Waiting
+from fencedlock._core.claims import Claim
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.owners import this_thread
 from tests.conftest import (
     Connect,
     NewContender,

@@ -18,7 +18,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock.backends.redis.refusals import Meaning, meaning_of
+from fencedlock._backends.redis.refusals import Meaning, meaning_of
 from tests.conftest import Connect, NewContender, NewProxy, eventually
 from tests.proxy import Proxy
 from tests.servers import REDIS_KINDS, RedisServer, free_port

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.backends.redis.backend import RedisBackend
-from fencedlock.core.claims import Hold
+from fencedlock._backends.redis.backend import RedisBackend
+from fencedlock._core.claims import Hold
 from tests.conftest import Connect, NewProxy, eventually
 from tests.proxy import Proxy
 from tests.servers import RedisServer

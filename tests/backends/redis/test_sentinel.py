@@ -12,8 +12,8 @@ import redis.sentinel
 
 import fencedlock
 from fencedlock import ConfigurationError
-from fencedlock.backends.redis import sentinels
-from fencedlock.cli import main
+from fencedlock._backends.redis import sentinels
+from fencedlock._cli import main
 from tests.conftest import Connect, NewContender, NewRedis, eventually
 from tests.servers import SentinelService
 

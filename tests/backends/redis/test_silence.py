@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import fencedlock
-from fencedlock.core.claims import LeaseState
+from fencedlock._core.claims import LeaseState
 from tests.conftest import Connect, NewContender, NewProxy, eventually
 from tests.proxy import HOLD_AND_CUT, LOSE, Proxy
 from tests.servers import RedisServer
@@ -34,7 +34,7 @@ def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
 @pytest.fixture
 def rested(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes connections count as idle for a long time at once."""
-    monkeypatch.setattr("fencedlock.backends.redis.connections.STALE_SECONDS", 0.0, raising=False)
+    monkeypatch.setattr("fencedlock._backends.redis.connections.STALE_SECONDS", 0.0, raising=False)
 
 
 CALLS_OF_A_FREE_LOCK: dict[str, Callable[[fencedlock.Client, fencedlock.RLock], object]] = {

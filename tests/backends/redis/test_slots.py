@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import redis
 
-from fencedlock.backends.redis.connections import MAX_CONNECTIONS
+from fencedlock._backends.redis.connections import MAX_CONNECTIONS
 from tests.conftest import Connect, eventually
 from tests.contenders import visit
 from tests.servers import RedisServer

@@ -22,13 +22,13 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 import fencedlock
-from fencedlock.backends.redis import lock as redis_lock
-from fencedlock.backends.redis.backend import RedisBackend
-from fencedlock.backends.redis.scripts import keys_of, lock_key, scripts_of
-from fencedlock.backends.redis.wire import BoundedSocket, Wire
-from fencedlock.clock import now_seconds
-from fencedlock.core.claims import Claim
-from fencedlock.runtime.owners import this_thread
+from fencedlock._backends.redis import lock as redis_lock
+from fencedlock._backends.redis.backend import RedisBackend
+from fencedlock._backends.redis.scripts import keys_of, lock_key, scripts_of
+from fencedlock._backends.redis.wire import BoundedSocket, Wire
+from fencedlock._core.claims import Claim
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.owners import this_thread
 from tests.conftest import Connect
 from tests.everyday import examples
 from tests.servers import RedisServer

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fencedlock.backends.etcd import connections as calls
-from fencedlock.backends.etcd.messages import messages
-from fencedlock.errors import BackendError
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.messages import messages
+from fencedlock._errors import BackendError
 from tests.etcd_servers import EtcdCluster, EtcdServer, find_etcd
 from tests.faults.nemeses import EVERYBODY, NEMESES, Deed, Nemesis, down, frozen
 from tests.faults.rules import Bounds

@@ -1,0 +1,1 @@
+"""The public classes and functions for threads. Users import them from ``fencedlock``."""

@@ -1,0 +1,408 @@
+"""The client: one lock server as a program sees it, and the holds and waits of this process."""
+
+from __future__ import annotations
+
+# Redis-py imports this module, and a first import in an exit handler fails.
+import concurrent.futures.thread  # noqa: F401
+import logging
+import time
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from types import TracebackType
+from typing import Any, NamedTuple, Self, TypedDict, Unpack
+
+from fencedlock._api.election import Election as _Election
+from fencedlock._api.locks import FairLock as _FairLock
+from fencedlock._api.locks import Lock as _Lock
+from fencedlock._api.locks import RLock as _RLock
+from fencedlock._api.pools import BoundedSemaphore as _BoundedSemaphore
+from fencedlock._api.pools import RWLock as _RWLock
+from fencedlock._api.pools import Semaphore as _Semaphore
+from fencedlock._backends.urls import without_password
+from fencedlock._core.backend import BackendFactory, LockInfo, Waiter
+from fencedlock._core.checks import checked_name
+from fencedlock._errors import BackendError, ConfigurationError
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.process import become_own, own
+from fencedlock._runtime import lifecycle
+from fencedlock._runtime.cohort import BATCH_SECONDS, BATCH_TOKENS, ENTRY_SECONDS, QUESTION_SECONDS
+from fencedlock._runtime.holding import is_secret, tell_depth
+from fencedlock._runtime.lifecycle import LockTable
+from fencedlock._runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.statistics import Statistics
+from fencedlock._token import FencingToken, slot_name, split_slot
+
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+
+MAX_FLOOR = 2**52
+"""The highest floor. Tokens above it would soon exceed what Redis' scripts can count exactly."""
+
+
+class LockOptions(TypedDict, total=False):
+    """The arguments of the locks of a client. :class:`fencedlock.RLock` explains them."""
+
+    ttl: float | None
+    max_hold: float | None
+    on_lost: LossCallback | None
+    on_at_risk: RiskCallback | None
+    on_safe: SafetyCallback | None
+
+
+class Recipe(NamedTuple):
+    """The means to make a client again in another process.
+
+    A pickled lock or client contains it, and with it the URL's password.
+    """
+
+    make: Callable[..., Client]
+    """The function that makes the client from the other fields, and from the name of a lock."""
+    url: str
+    settings: dict[str, Any]
+    origin: str
+    """Identifies the client: no other one has it, but a client that is made again keeps it.
+
+    Within one process it finds the client that an unpickled lock belongs to.
+    """
+
+    def __repr__(self) -> str:
+        return f"Recipe({without_password(self.url)!r})"
+
+
+class _ClientForLock:
+    """Stands for the client in the pickle of a lock, and is unpickled as the client to use."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self._client = client
+        self._name = name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        make, arguments = self._client.__reduce__()
+        return make, (*arguments, self._name)
+
+
+class Client:
+    """A connection to a lock server, and everything that this process holds or waits for there.
+
+    Clients are made by :func:`fencedlock.connect`. The methods :meth:`Client.RLock` and
+    :meth:`Client.FairLock` make its locks, like those of a context of ``multiprocessing``. At most
+    two background threads and two connections serve all locks of a client; calls in flight may need
+    further connections. Threads and connections start when they are first needed. Close the client,
+    or use it in a ``with`` statement, which closes it.
+    """
+
+    def __init__(
+        self,
+        make_backend: BackendFactory,
+        *,
+        namespace: str,
+        ttl: float,
+        outage_timeout: float,
+        callbacks: Callbacks,
+        recipe: Recipe | None,
+        takes_over: bool = False,
+    ) -> None:
+        self.recipe: Recipe | None = recipe
+        """The means to make this client elsewhere; None if it was made from a ready object."""
+        self._namespace = namespace
+        self._table = LockTable(
+            make_backend,
+            ttl=ttl,
+            outage_timeout=outage_timeout,
+            callbacks=callbacks,
+            make_handle=weakref.WeakMethod(self.RLock),
+            takes_over=takes_over,
+        )
+        self._table.raise_if_forgotten(ttl)
+        lifecycle.tables.add(self._table)
+        lifecycle.end_with_celery_child()
+
+    @property
+    def id(self) -> str:
+        """The beginning of the ids of all claims of this client; a forked child has its own."""
+        become_own()
+        return self._table.client_id
+
+    @property
+    def closed(self) -> bool:
+        """True after :meth:`close` was called."""
+        return self._table.closed
+
+    @property
+    def source(self) -> str:
+        """The URL that this client was made from, without its password, or what it is instead."""
+        return without_password(self.recipe.url) if self.recipe else "a ready client object"
+
+    @property
+    def realm(self) -> str:
+        """Names the server and the namespace in the same way in each process."""
+        return f"{self.source} {self._namespace}"
+
+    def __repr__(self) -> str:
+        state = "closed " if self.closed else ""
+        return f"<{state}fencedlock.Client of {self.source!r}, id {self.id}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self.recipe is None:
+            raise TypeError(
+                "can't pickle a lock or client that was made from a ready client object: connect "
+                "with a URL, or make the lock in the other process"
+            )
+        return self.recipe.make, (self.recipe.url, self.recipe.settings, self.recipe.origin)
+
+    def _pickled_for(self, name: str) -> object:
+        """Return what a lock of this name pickles in place of this client."""
+        return _ClientForLock(self, name)
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        # A copy with its own connections and threads would wait for the locks that this one holds.
+        return self
+
+    def RLock(self, name: str, **options: Unpack[LockOptions]) -> _RLock:  # noqa: N802
+        """Return a :class:`fencedlock.RLock` of this client; the arguments are the same."""
+        return _RLock(name, client=self, **options)
+
+    def Lock(self, name: str, **options: Unpack[LockOptions]) -> _Lock:  # noqa: N802
+        """Return a :class:`fencedlock.Lock` of this client."""
+        return _Lock(name, client=self, **options)
+
+    def FairLock(self, name: str, **options: Unpack[LockOptions]) -> _FairLock:  # noqa: N802
+        """Return a :class:`fencedlock.FairLock` of this client; the arguments are the same."""
+        return _FairLock(name, client=self, **options)
+
+    def Semaphore(  # noqa: N802
+        self, name: str, value: int = 1, **options: Unpack[LockOptions]
+    ) -> _Semaphore:
+        """Return a :class:`fencedlock.Semaphore` of this client."""
+        return _Semaphore(name, value, client=self, **options)
+
+    def BoundedSemaphore(  # noqa: N802
+        self, name: str, value: int = 1, **options: Unpack[LockOptions]
+    ) -> _BoundedSemaphore:
+        """Return a :class:`fencedlock.BoundedSemaphore` of this client."""
+        return _BoundedSemaphore(name, value, client=self, **options)
+
+    def RWLock(  # noqa: N802
+        self, name: str, **options: Unpack[LockOptions]
+    ) -> _RWLock:
+        """Return a :class:`fencedlock.RWLock` of this client."""
+        return _RWLock(name, client=self, **options)
+
+    def Election(  # noqa: N802
+        self, name: str, *, candidate: str = "", **options: Unpack[LockOptions]
+    ) -> _Election:
+        """Return a :class:`fencedlock.Election` of this client."""
+        return _Election(name, candidate=candidate, client=self, **options)
+
+    def attach(self, secret: str, name: str, **options: Unpack[LockOptions]) -> _Lock:
+        """Take over the detached hold of this secret.
+
+        Returns the :class:`fencedlock.Lock` that holds it now, with the token of the hold that was
+        detached. Release it at the end. ``with client.Lock(name).attaching(secret) as token:`` does
+        both. To hold it as an :class:`fencedlock.RLock`, or in a task, call ``attach(secret)`` of
+        such a lock. The other arguments and the errors are those of :class:`fencedlock.Lock` and
+        :meth:`fencedlock.Lock.attach`.
+        """
+        if is_secret(name) and not is_secret(secret):  # no message may show it
+            raise ConfigurationError("the secret comes first: attach(secret, name)")
+        lock = self.Lock(name, **options)
+        lock.attach(secret)
+        return lock
+
+    def statistics(self, groups: Iterable[str] = ()) -> Statistics:
+        """Count what the locks of this client do from the first call on, and return the counts.
+
+        ``groups`` are patterns such as ``"orders/*"``. The first one that matches the name of a
+        lock is its label ``group``, and otherwise that is ``other``. Names are never labels.
+        Raises ConfigurationError if an earlier call had other groups.
+        """
+        table, wanted = (
+            self._table,
+            (groups,) if isinstance(groups, str) else tuple(map(checked_name, groups)),
+        )
+        with table.mutex:
+            found = table.statistics = table.statistics or Statistics(table, wanted)
+        if wanted and wanted != found.groups:
+            raise ConfigurationError(f"this client counts the groups {found.groups} already")
+        return found
+
+    def ping(self) -> float:
+        """Send one request to the server, and return how many seconds its answer took.
+
+        The first call also connects. On etcd the answer means that a majority of the members has
+        answered. Raises BackendError, and ConfigurationError if the client is closed.
+        """
+        become_own()
+        self._table.raise_if_closed()
+        backend = self._table.backend
+        asked_at = now_seconds()
+        backend.ping(backend.request_timeout_seconds)
+        return now_seconds() - asked_at
+
+    def locks(self, prefix: str = "") -> Iterator[LockInfo]:
+        """Iterate over the locks that any client holds or waits for.
+
+        Only locks whose names begin with ``prefix`` are included. Each is read when the iteration
+        comes to it. Raises BackendError, and ConfigurationError if the client is closed or if no
+        name can begin with the prefix.
+        """
+        become_own()
+        self._table.raise_if_closed()
+        if prefix != "":
+            checked_name(prefix)
+        seen: set[str] = set()
+        backend = None
+        # If the process was forked meanwhile, the child has another backend and starts again with
+        # its own connections.
+        while backend is not self._table.backend:
+            backend = self._table.backend
+            for name in backend.lock_names(prefix):
+                if name in seen:
+                    continue
+                seen.add(name)
+                try:
+                    info = self.inspect(name)
+                except (BackendError, ConfigurationError) as error:
+                    if self.closed or type(error) not in (BackendError, ConfigurationError):
+                        raise
+                    logger.warning("ignored a key of the namespace that is no lock: %s", error)
+                    continue
+                if info.locked or info.waiters:
+                    yield info
+                become_own()
+                if backend is not self._table.backend:
+                    break
+
+    def inspect(self, name: str) -> LockInfo:
+        """Return who holds the lock and who waits for it, as the server knows it.
+
+        The threads of a client wait for an :class:`RLock` behind one of them. Only their own client
+        knows the others, and which of them the lock was handed to. The same holds for the waiters
+        of a client beyond the first 64 (on etcd, 16) of any other kind of lock.
+
+        Raises BackendError, and ConfigurationError if the client is closed.
+        """
+        become_own()
+        table = self._table
+        table.raise_if_closed()
+        bound = table.backend.bind_lock(name)
+        held = table.resources.get(name)
+        for hold in [] if held is None else list(held.holds.values()):
+            tell_depth(table, hold)  # so that a caller finds its own nested calls
+        info = bound.inspect(table.backend.request_timeout_seconds)
+        for hold in [] if held is None else list(held.holds.values()):
+            if hold.claim_id == info.owner and hold.token != hold.granted:
+                info = replace(info, holder=hold.owner.holder, token=hold.token, issued=hold.token)
+        here = table.waiting_here(name)
+        waiters = [Waiter(claim.id, claim.owner.holder, claim.span_seconds) for claim in here]
+        return replace(info, waiters=(*info.waiters, *waiters))
+
+    def force_release(self, name: str, token: int | None = None) -> FencingToken | None:
+        """Take the lock from its holder, and return the token of that hold; None if it was free.
+
+        With ``token``, only the hold with this number is ended, or the rest of its batch, or all
+        readers that share the number. Without it, all permits of a semaphore and all readers are,
+        and the oldest token is returned.
+
+        The holder learns of it at its next beat and goes on working until then, so check tokens in
+        the store. The ``abandoned`` attribute of the next holder's lock is True. Raises
+        BackendError, and ConfigurationError if the client is closed.
+        """
+        become_own()
+        self._table.raise_if_closed()
+        bound, seconds = (
+            self._table.backend.bind_lock(name),
+            self._table.backend.request_timeout_seconds,
+        )
+        info, taken = bound.inspect(seconds), None
+        batch = BATCH_TOKENS if self._table.backend.has_batches and info.kind == "lock" else 1
+        for held in info.holders:
+            is_meant = token is None or 0 <= int(token) - held.token < batch
+            if is_meant and bound.force_release(held.grant, seconds):
+                text = "lock %r was taken from %s, token %d, by force_release"
+                logger.warning(text, name, held.holder, held.token)
+                lock = slot_name(name, held.slots[0]) if held.slots else name
+                taken = taken or FencingToken(lock, held.token)
+        return taken
+
+    def raise_floor(self, token: FencingToken) -> None:
+        """Make the server issue only tokens greater than this one for the lock ``token.lock``.
+
+        It applies to the tokens of all clients. Use it when a store has seen higher tokens than the
+        lock server issues, for example after a move to another server or a restore from a backup.
+        The message of the store's :class:`StaleTokenError` tells the number.
+
+        An operator should call it by hand. Never call it in a handler of that error, because a
+        holder that is really stale must not become the newest one. The present holder of the lock
+        keeps its token. The call waits up to 1.25 s, until that holder can hand the lock to no
+        other thread with a token below the floor.
+
+        Raises ConfigurationError if the token's value is not an int from 0 to ``2**52``, which
+        leaves room for later tokens, or if the client is closed. Raises TypeError if ``token`` is
+        not a FencingToken. Raises BackendError.
+        """
+        become_own()
+        self._table.raise_if_closed()
+        if not isinstance(token, FencingToken):
+            raise TypeError(
+                "a floor belongs to one lock and must be a FencingToken, not "
+                f"{type(token).__name__}: FencingToken(name, {token!r:.40})"
+            )
+        if (
+            isinstance(token.value, bool)
+            or not isinstance(token.value, int)
+            or not 0 <= token.value <= MAX_FLOOR
+        ):
+            raise ConfigurationError(
+                f"a floor must be from 0 to {MAX_FLOOR}, not {token.value}: is it a token of this "
+                "lock?"
+            )
+        backend = self._table.backend
+        bound = backend.bind_lock(split_slot(token.lock).name)
+        seconds = backend.request_timeout_seconds
+        bound.raise_floor(int(token), seconds)
+        batches_end = Deadline(QUESTION_SECONDS + ENTRY_SECONDS)
+        while backend.has_batches and batches_end.left():
+            present = bound.inspect(seconds).token
+            if present is None or present >= int(token):
+                break
+            time.sleep(4 * BATCH_SECONDS)
+
+    def close(self) -> None:
+        """Release all locks that this client holds, and end its threads and connections.
+
+        Whoever else works under such a lock has lost it: ``on_lost`` is called, and the release
+        raises LockLostError.
+
+        Acquisitions that wait raise AcquireCancelledError, later ones ConfigurationError. Closing
+        waits at most 5 seconds for a server that does not answer. Closing twice does nothing.
+        """
+        self._table.close()
+
+    async def aclose(self) -> None:
+        """Do what :meth:`close` does, without blocking the event loop that runs."""
+        from asyncio import to_thread  # imported since the client was made
+
+        await to_thread(self.close)
+
+    def __del__(self) -> None:
+        # The handles are gone as well, because they refer to the client. This must not wait for
+        # anything, because the garbage collector can call it at any moment. After the exit handlers
+        # everything is released, and modules that it needs may be gone.
+        if hasattr(self, "_table") and own[0] and not (self._table.at_exit or self._table._ended):
+            self._table.drop()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()

@@ -1,0 +1,345 @@
+"""The operations on many locks of one etcd cluster, and the beats that keep them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor
+from typing import Any, TypeVar
+
+from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
+from fencedlock._backends.etcd.inbox import Inbox
+from fencedlock._backends.etcd.leases import EtcdTicket, Lease, Leases, Places, ticket_of
+from fencedlock._backends.etcd.lock import EtcdLock, release_answer
+from fencedlock._backends.etcd.messages import after, lock_keys, locks_prefix, messages, name_of
+from fencedlock._backends.thread_calls import ThreadCalls
+from fencedlock._core.backend import (
+    Backend,
+    BackendSettings,
+    Busy,
+    ClaimAnswer,
+    Gone,
+    Listener,
+    NotOurs,
+    ReleaseAnswer,
+    RenewAnswer,
+    Renewed,
+)
+from fencedlock._core.checks import checked_namespace
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._errors import BackendError, BackendMisconfiguredError, FencedLockError
+from fencedlock._platform.clock import now_seconds
+
+_PAGE = 1000
+_TOGETHER = 100
+"""The number of locks in one transaction. etcd allows 128 operations by default."""
+
+CLOSING_SECONDS = 1.0
+"""How long closing waits at most for the leases to end. Later they end by themselves."""
+
+_Target = TypeVar("_Target", Hold, Claim)
+_Answer = TypeVar("_Answer")
+
+
+class EtcdBackend(Backend):
+    """The connections, leases, places in queues, inbox and highest known revision of a client."""
+
+    window_size: int = 16  # each request reads the whole queue
+
+    def __init__(self, connections: Connections, settings: BackendSettings) -> None:
+        self.request_timeout_seconds: float = settings.socket_timeout_seconds
+        self.lock_delay_seconds: float = settings.lock_delay_seconds
+        self.max_lease_seconds: float = float("inf")
+        self._namespace = checked_namespace(settings.namespace)
+        self.connections: Connections = connections
+        self.leases: Leases = Leases(connections, self._namespace, self.lock_delay_seconds)
+        self.places: Places = Places()
+        self.inbox: Inbox = Inbox(connections, self.request_timeout_seconds)
+        self.disconnected_at: float = 0.0
+        """The local time at which a broken connection was last noticed. A lease that was renewed
+        before that time may be gone.
+        """
+        self.highest_revision: int = 0
+        """The highest revision of the cluster that this client has seen; 0 before the first."""
+
+    def saw_revision(self, revision: int, at_least: int) -> None:
+        """Record the revision at which the cluster answered a transaction.
+
+        ``at_least`` is the highest revision that was known before the transaction was sent. Raises
+        BackendMisconfiguredError if ``revision`` is lower, because tokens would go back too.
+        """
+        if revision < at_least:
+            raise BackendMisconfiguredError(
+                f"etcd's revision has gone back from {at_least} to {revision}, and fencing tokens "
+                "with it: it was restored from a backup, or replaced. Restore it with "
+                "--bump-revision, or raise the floor of each lock that has a fence; then connect "
+                "anew"
+            )
+        self.highest_revision = max(self.highest_revision, revision)
+
+    # --- the operations of many locks
+
+    def bind_lock(self, name: str) -> EtcdLock:
+        return EtcdLock(self, name, lock_keys(self._namespace, name))
+
+    def beat(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        round_ = _Round(self, timeout_seconds)
+        return [round_.answer(round_.beat, claim) for claim in claims]
+
+    def renew(
+        self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
+    ) -> list[RenewAnswer | Exception]:
+        round_ = _Round(self, timeout_seconds)
+        return [
+            round_.answer(round_.renew_exactly if exact else round_.renew, hold) for hold in holds
+        ]
+
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+        some = holds[:_TOGETHER]
+        if len(some) < _TOGETHER or any(
+            ticket_of(each).unanswered or each.successor or len(ticket_of(each).marks) > 1
+            for each in some
+        ):
+            return super().release_some(holds, timeout_seconds)
+        self._together([_lock_of(hold).release_request(hold) for hold in some], timeout_seconds)
+        return len(some)
+
+    def try_each(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        return _in_transactions(self._try_together, claims, timeout_seconds)
+
+    def _try_together(self, claims: Sequence[Claim], timeout_seconds: float) -> list[ClaimAnswer]:
+        give_up_at = now_seconds() + timeout_seconds
+        requests = [_lock_of(claim).try_request(claim, give_up_at) for claim in claims]
+        for claim in claims:
+            ticket_of(claim).unanswered = True
+        if True in [claim.closed for claim in claims]:  # as in EtcdLock._ask_for
+            return [Gone() for _ in claims]
+        at_least = self.highest_revision
+        answer, sent = self._together(requests, give_up_at - now_seconds())
+        self.saw_revision(answer.header.revision, at_least)
+        answers: list[ClaimAnswer] = []
+        for claim, response in zip(claims, answer.responses, strict=True):
+            ticket_of(claim).unanswered = sent > 1
+            own = response.response_txn
+            own.header.revision = answer.header.revision
+            lock = _lock_of(claim)
+            answers.append(
+                lock.granted_by(own, claim, ticket_of(claim)) if own.succeeded else Busy()
+            )
+        return answers
+
+    def release_each(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseAnswer | Exception]:
+        return _in_transactions(self._release_together, holds, timeout_seconds)
+
+    def _release_together(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseAnswer]:
+        if True in [ticket_of(hold).unanswered for hold in holds]:  # they need tombstones
+            return [hold.bound.release(hold, timeout_seconds) for hold in holds]
+        requests = [_lock_of(hold).release_request(hold) for hold in holds]
+        answer, sent = self._together(requests, timeout_seconds)
+        return [
+            release_answer(hold, response.response_txn, sent)
+            for hold, response in zip(holds, answer.responses, strict=True)
+        ]
+
+    def _together(self, requests: list[Any], timeout_seconds: float) -> tuple[Any, int]:
+        """Send transactions about different locks as one. Return its answer and how often."""
+        known = messages()
+        request = known.TxnRequest(success=[known.RequestOp(request_txn=each) for each in requests])
+        return self.connections.call_counted(TXN, request, timeout_seconds)
+
+    def lock_names(self, prefix: str) -> Iterator[str]:
+        start = locks_prefix(self._namespace, prefix)
+        end, last = after(start), ""
+        while True:
+            request = messages().RangeRequest(key=start, range_end=end, limit=_PAGE, keys_only=True)
+            answer = self.connections.call(RANGE, request, self.request_timeout_seconds)
+            for kv in answer.kvs:
+                name = name_of(self._namespace, kv.key)
+                if name is not None and name != last:
+                    last = name
+                    yield name
+            if not answer.more:
+                return
+            start = answer.kvs[-1].key + b"\0"
+
+    def forgets_at(self, target: Claim | Hold, since: float) -> float:
+        lease = ticket_of(target).maybe_lease
+        if lease is None:
+            return since + target.lease_seconds
+        if self.lock_delay_seconds and isinstance(target, Hold):
+            return float("inf")  # nobody revokes its lease, and a restart of etcd begins it anew
+        if not lease.gone and now_seconds() >= lease.deadline:
+            # A renewal that is under way may still succeed, and keep the target for ever.
+            return since if self.leases.give_up_if_over(lease) else float("inf")
+        return since if lease.gone else lease.deadline
+
+    def ping(self, timeout_seconds: float) -> None:
+        self.connections.call(
+            RANGE, messages().RangeRequest(key=locks_prefix(self._namespace, "")), timeout_seconds
+        )
+
+    def check_settings(self, timeout_seconds: float) -> list[str]:
+        try:
+            status = self.connections.call(STATUS, messages().StatusRequest(), timeout_seconds)
+        except BackendError:
+            return []
+        return [
+            f"etcd raised an alarm, so it may refuse new locks: {error}" for error in status.errors
+        ]
+
+    # gRPC's own asyncio interface would be a second set of connections.
+    def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> ThreadCalls:  # noqa: ARG002
+        return ThreadCalls(self, threads)
+
+    def inherit(self, parent: Backend) -> None:
+        assert isinstance(parent, EtcdBackend)
+        self.highest_revision = parent.highest_revision
+
+    # The inbox opens in the background, so the timeout is not used.
+    def listen(self, listener: Listener, timeout_seconds: float) -> None:  # noqa: ARG002
+        self.inbox.open(listener)
+
+    def was_disconnected(self) -> bool:
+        if not self.connections.was_disconnected():
+            return False
+        self.disconnected_at = now_seconds()
+        return True
+
+    def maintain(self, now: float) -> float | None:
+        times = [
+            at
+            for at in (
+                self.inbox.maintain(now),
+                self.leases.maintain(now),
+                self.connections.maintain(now),
+            )
+            if at is not None
+        ]
+        return min(times, default=None)
+
+    def close(self, timeout_seconds: float) -> None:
+        if timeout_seconds > 0:
+            self.leases.revoke_all(
+                min(self.request_timeout_seconds, CLOSING_SECONDS, timeout_seconds)
+            )
+        self.connections.close()
+        self.inbox.close(timeout_seconds)
+
+    def forget_connections(self) -> None:
+        self.connections.forget()
+
+
+class _Round:
+    """The beats that are sent together.
+
+    Claims and holds that depend on the same lease share its renewal, or the error of the renewal.
+    """
+
+    def __init__(self, backend: EtcdBackend, timeout_seconds: float) -> None:
+        self._backend = backend
+        self._give_up_at = now_seconds() + timeout_seconds
+        self._failed: dict[Lease, FencedLockError] = {}
+
+    def answer(self, ask: Callable[[_Target], _Answer], target: _Target) -> _Answer | Exception:
+        """Return the answer to one beat, or its error."""
+        try:
+            return ask(target)
+        except FencedLockError as error:
+            return error
+
+    def beat(self, claim: Claim) -> ClaimAnswer:
+        """Keep the place of a waiting claim."""
+        ticket, bound = ticket_of(claim), _lock_of(claim)
+        if ticket.maybe_lease is None:
+            return Gone()
+        self._refresh(ticket.lease)
+        if not self._still_has(ticket, bound.keys.place_of(claim.id, ticket.number), ticket.place):
+            return Gone()
+        return bound.waiting(claim.recheck_at)
+
+    def renew(self, hold: Hold) -> RenewAnswer:
+        """Keep a hold, and write its last operation if the server has not confirmed it yet."""
+        leases = self._backend.leases
+        with _lock_of(hold).changing:
+            lease = ticket_of(hold).lease
+            # An earlier renewal, which asked for another length, was not answered.
+            if lease.length != leases.length(hold.lease_seconds):
+                lease = leases.good(hold.lease_seconds, self._seconds_left())
+            self._refresh(lease)
+            return self._renewed(hold, lease)
+
+    def renew_exactly(self, hold: Hold) -> RenewAnswer:
+        """Keep a hold for its whole length from now on."""
+        leases = self._backend.leases
+        with _lock_of(hold).changing:
+            asked_at = now_seconds()
+            lease = leases.good(hold.lease_seconds, self._seconds_left())
+            if lease.asked_at < asked_at:
+                leases.renew(lease, self._seconds_left())
+            return self._renewed(hold, lease)
+
+    def _renewed(self, hold: Hold, lease: Lease) -> RenewAnswer:
+        ticket, bound = ticket_of(hold), _lock_of(hold)
+        if ticket.revision < bound.last_grant and not ticket.permit:
+            return NotOurs()  # another thread of this client has it
+        if hold.operation != ticket.written or lease is not ticket.lease:
+            ours = not lease.gone and bound.write(hold, lease, self._seconds_left())
+        else:
+            ours = self._still_has(ticket, ticket.permit or bound.keys.holder, ticket.revision)
+        # The deadline is that of the lease to which the key is known to be tied.
+        return Renewed(ticket.lease.deadline) if ours else NotOurs()
+
+    def _refresh(self, lease: Lease) -> None:
+        if lease.is_fresh(now_seconds()) and lease.asked_at >= self._backend.disconnected_at:
+            return
+        if lease in self._failed:
+            raise self._failed[lease]
+        try:
+            self._backend.leases.renew(lease, self._seconds_left())
+        except FencedLockError as error:
+            self._failed[lease] = error
+            raise
+
+    def _still_has(self, ticket: EtcdTicket, key: bytes, revision: int) -> bool:
+        """Return True if the key still exists and was not made anew."""
+        lease = ticket.lease
+        if lease.gone:
+            return False
+        if key in lease.keys or ticket.since >= lease.checked_at:
+            return True
+        # The list of a lease's keys may be older than the last transaction. So if the key is not in
+        # it, the server is asked for the key.
+        answer = self._backend.connections.call(
+            RANGE, messages().RangeRequest(key=key), self._seconds_left()
+        )
+        return bool(answer.kvs) and answer.kvs[0].create_revision == revision
+
+    def _seconds_left(self) -> float:
+        return self._give_up_at - now_seconds()
+
+
+def _lock_of(target: Claim | Hold) -> EtcdLock:
+    assert isinstance(target.bound, EtcdLock)
+    return target.bound
+
+
+def _in_transactions(
+    send: Callable[[Sequence[_Target], float], list[_Answer]],
+    targets: Sequence[_Target],
+    timeout_seconds: float,
+) -> list[_Answer | Exception]:
+    """Call ``send`` with as many targets as fit. After an error, all others get that error."""
+    answers: list[_Answer | Exception] = []
+    try:
+        for first in range(0, len(targets), _TOGETHER):
+            answers += send(targets[first : first + _TOGETHER], timeout_seconds)
+    except BackendError as error:
+        answers += [error] * (len(targets) - len(answers))
+    return answers

@@ -1,0 +1,925 @@
+"""The inbox of an etcd client: one watch stream that follows the queues it waits in."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections import deque
+from collections.abc import Iterable
+from queue import SimpleQueue
+from typing import Any
+
+from fencedlock._backends.etcd.connections import RANGE, WATCH, Connections
+from fencedlock._backends.etcd.messages import (
+    DELETE,
+    MAX_REWRITTEN,
+    OLDEST_FIRST,
+    LockKeys,
+    claim_of_holder,
+    messages,
+    read_place,
+)
+from fencedlock._backends.etcd.pool import GRACE_SECONDS, SUSPICION_SECONDS, Turns, View
+from fencedlock._core.backend import Listener, Waiter
+from fencedlock._core.claims import Claim, client_id_of
+from fencedlock._core.pools import fits, kind_of
+from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import Event, make_mutex, raise_if_handlers
+from fencedlock._platform.threads import Worker
+
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+LINGER_SECONDS = 5.0
+"""How long a queue is still watched after the last waiter has left, because another often comes."""
+
+MAX_PAUSE_SECONDS = 1.0
+"""The longest pause between two attempts to open the stream again."""
+
+
+FAR_CLIENTS = 5
+"""With so many other clients before it, a client watches some of their places, not the holder."""
+
+POLL_SECONDS = 0.75
+POLL_SECONDS_PER_CLIENT = 0.05
+MAX_POLL_SECONDS = 5.0
+"""The interval at which such a client reads the holders, because those it watches may be dead."""
+
+MAX_IDLE_EVENTS = 5
+"""After so many events without a waiter, a watch does not linger any more."""
+
+
+class _Marker:
+    """A place of another client that is watched. Its next change means that our turn is near."""
+
+    __slots__ = ("_changed_at", "id", "key", "seen_at")
+
+    def __init__(self, key: bytes) -> None:
+        self.id: int = -1
+        self.key: bytes = key
+        self.seen_at: int = 0
+        """The ``mod_revision`` that the place had when it was chosen."""
+        self._changed_at = 0
+
+    def heard_of(self, revision: int) -> None:
+        """Record that the key was written at this revision, or was missing then."""
+        self._changed_at = max(self._changed_at, revision)
+
+    @property
+    def has_changed(self) -> bool:
+        return self._changed_at > self.seen_at
+
+
+class _Watch:
+    """The queue of one lock, and the server's watchers that tell of it."""
+
+    __slots__ = (
+        "id",
+        "idle_events",
+        "is_served",
+        "keys",
+        "markers",
+        "places",
+        "poll_seconds",
+        "poller",
+        "queue",
+    )
+
+    def __init__(self, keys: LockKeys, queue: LockQueue) -> None:
+        self.id: int | None = None
+        """The watcher that follows the holder. Without one, nothing is known of the queue."""
+        self.keys: LockKeys = keys
+        self.queue: LockQueue = queue
+        self.is_served: bool = False
+        """True once the present stream has brought something for this lock."""
+        self.places: dict[str, Any] = {}
+        """The places that were read last, by their claims."""
+        self.markers: list[_Marker] = []
+        """They stay after they have changed, because clients that take turns keep their order."""
+        self.poll_seconds: float = 0.0
+        self.poller: str = ""
+        """The claim that was told to read the holders, and has not begun to do so."""
+        self.idle_events: int = 0
+
+    @property
+    def is_far(self) -> bool:
+        """True while claims wait, and only the markers and the polls tell when their turn comes."""
+        return self.id is None and self.queue.is_awaited
+
+
+def _last_places(places: Iterable[Any]) -> list[Any]:
+    """Return the last place of each client, in the order of the queue."""
+    last_of: dict[bytes, Any] = {}
+    for kv in places:
+        client = kv.value.partition(b"/")[0]
+        last_of.pop(client, None)
+        last_of[client] = kv
+    return list(last_of.values())
+
+
+def _passed_over(places: dict[str, Any]) -> list[str]:
+    return [claim_id for claim_id, kv in places.items() if kv.version > 1]
+
+
+def _to_rewrite(places: Iterable[Any]) -> list[Any]:
+    return [kv for kv in places if kv is not None and kv.version == 1][-MAX_REWRITTEN:]
+
+
+def _by_claim(kvs: Iterable[Any], keys: LockKeys) -> dict[str, Any]:
+    return {read_place(kv.value)[0]: kv for kv in kvs if kv.key.startswith(keys.queue)}
+
+
+class Inbox:
+    """The stream, the thread that reads it, and the queues that it follows.
+
+    For each lock, only the holder's key is watched, and the key that tells who left the queue. Each
+    event wakes every process that waits, so there should be few events. If a process dies, its
+    place ends with its lease without such an event. The other waiters then wait for its turn once
+    and pass it over, as they do while a dead process still has its place.
+
+    A client that is far back in the queue watches only places just before its own, the *markers*,
+    and follows the holder when one of them changes. So a release wakes about two processes, however
+    many wait. The markers of dead clients may never change, so it also polls the holders.
+
+    A watcher that begins at a past revision gets its first events up to 100 ms late. Each watcher
+    therefore begins at the present revision. When the server has confirmed it, the queue is read.
+    All that happens after this read arrives as events.
+    """
+
+    def __init__(self, connections: Connections, timeout_seconds: float) -> None:
+        self._connections = connections
+        self._timeout_seconds = timeout_seconds
+        self._mutex = make_mutex()
+        self._watches: dict[bytes, _Watch] = {}
+        self._by_id: dict[int, _Watch] = {}
+        self._ids = itertools.count()
+        self._due: dict[bytes, float] = {}
+        self._requests: SimpleQueue[Any] | None = None
+        """The requests that the open stream sends; None while no stream is open."""
+        self._responses: Any = None
+        self._listener: Listener | None = None
+        self._worker = Worker(self._run, "fencedlock-inbox")
+        self._closed = Event()
+        self._warned = False
+        self.turns: Turns = Turns()
+
+    def open(self, listener: Listener) -> None:
+        """Start the thread that reads the stream, unless it runs already."""
+        if self._listener is None and not self._closed.is_set():
+            self._listener = listener
+        try:
+            self._worker.start()
+        except RuntimeError as error:
+            raise_if_handlers(error)  # the interpreter is ending; waiters ask by themselves
+
+    def wait(
+        self,
+        keys: LockKeys,
+        claim_id: str,
+        revision: int,
+        line: Iterable[Any],
+        *,
+        are_all: bool,
+        held_since: int,
+    ) -> None:
+        """Follow this lock's queue for a claim that waits in it.
+
+        ``line`` has the first places of the queue at this revision. See :meth:`LockQueue.placed`.
+        """
+        places = _by_claim(line, keys)
+        client_id = client_id_of(claim_id)
+        ahead = itertools.takewhile(lambda each: client_id_of(each) != client_id, places)
+        with self._mutex:
+            watch = self._watch(keys, of_pool=False)
+            watch.places.update(places)
+            before = [places[each] for each in ahead]
+            if not watch.queue.is_awaited:
+                self._begin(watch, [kv for kv in before if kv.version == 1])
+            else:
+                self._check_markers(watch, before)
+            watch.idle_events = 0
+            watch.queue.wait(claim_id)
+            watch.queue.heard_of_hold(held_since)
+            if (
+                not watch.queue.placed(claim_id, revision, list(places), are_all=are_all)
+                and self._responses is not None
+            ):
+                self._responses.cancel()  # the next stream begins with a read of everything
+            watch.queue.were_passed_over(_passed_over(places), now_seconds())
+            self._forget_places(watch, places)
+            next_id, due = self._next(watch)
+        self._tell(next_id, due)
+
+    def wait_in_pool(self, keys: LockKeys, claim_id: str, view: View) -> None:
+        """Follow all keys of a pool for a claim that has its place in this view."""
+        before = self.turns.places_that_block(view, [claim_id])
+        with self._mutex:
+            watch = self._watch(keys, of_pool=True)
+            assert isinstance(watch.queue, PoolQueue)
+            watch.queue.note_demand(claim_id, view)
+            if not watch.queue.is_awaited:
+                self._begin(watch, before)
+            else:
+                self._check_markers(watch, before)
+            watch.idle_events = 0
+            watch.queue.wait(claim_id)
+            next_id, due = self._next(watch)
+        self._tell(next_id, due)
+
+    def begin_poll(self, keys: LockKeys, claim: Claim) -> bool:
+        """Return True, once, if the claim was woken only to read the holders."""
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            if watch is None or watch.poller != claim.id:
+                return False
+            watch.poller = ""
+            return not watch.queue.has_changed_its_demand(claim)
+
+    def polled(self, keys: LockKeys, holders: View) -> None:
+        """Follow the holder if a poll has found room that those ahead have not taken."""
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            if watch is not None and watch.is_far and watch.queue.has_room_beside(holders):
+                self._follow_holder(watch)
+
+    def give_up(self, keys: LockKeys, claim_id: str) -> None:
+        """Record that a claim does not wait any more."""
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            if watch is None:
+                return
+            watch.queue.give_up(claim_id)
+            if watch.queue.is_awaited:
+                next_id, due = self._next(watch)
+            else:
+                if watch.markers:  # its next claim will probably be far back again
+                    self._leave_holder(watch)
+                next_id, due = None, now_seconds() + LINGER_SECONDS
+                self._due[keys.queue] = due
+        self._tell(next_id, due)
+
+    def follows(self, keys: LockKeys) -> bool:
+        """Return True while events of this lock arrive."""
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            return watch is not None and watch.is_served
+
+    def places_to_pass(self, keys: LockKeys, claim_id: str) -> list[Any] | None:
+        """Return None unless there are claims before this one, and each has let a turn pass.
+
+        Otherwise return those of their places that others may be watching as markers.
+        """
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            if watch is None or not watch.queue.may_pass_over(claim_id):
+                return None
+            places = [watch.places.get(each) for each in watch.queue.ahead_of({claim_id})]
+        return _to_rewrite(places)
+
+    def suspected_places(self, keys: LockKeys, claim_id: str) -> list[Any]:
+        """Return the places before this claim that have let a turn pass, and do not show it yet."""
+        with self._mutex:
+            watch = self._watches.get(keys.queue)
+            if watch is None:
+                return []
+            places = [watch.places.get(each) for each in watch.queue.suspects_ahead_of(claim_id)]
+        return _to_rewrite(places)
+
+    def maintain(self, now: float) -> float | None:
+        """Call the claims whose time to ask has come, and end the watches that nobody needs.
+
+        Return the local time of the next call, or None.
+        """
+        claim_ids: list[str | None] = []
+        with self._mutex:
+            for key in [key for key, due in self._due.items() if due <= now]:
+                del self._due[key]
+                watch = self._watches[key]
+                if not watch.queue.is_awaited:
+                    self._end(watch)
+                elif watch.is_far and not watch.poller:
+                    watch.poller = min(watch.queue.ours)
+                    self._due[key] = now + watch.poll_seconds
+                    claim_ids.append(watch.poller)
+                else:
+                    # If the last poll has not begun, its claim may be blocked while others are not.
+                    self._follow_holder(watch)
+                    claim_ids.append(self._next(watch)[0])
+            next_at = min(self._due.values(), default=None)
+        for claim_id in claim_ids:
+            self._tell(claim_id, None)
+        return next_at
+
+    def close(self, timeout_seconds: float) -> None:
+        """Stop reading, and wait until the thread has ended or until the timeout."""
+        self._closed.set()
+        if self._responses is not None:
+            self._responses.cancel()
+        self._worker.wait(timeout_seconds)
+
+    def _tell(self, claim_id: str | None, due: float | None) -> None:
+        """Have a claim ask for its lock now, and :meth:`maintain` called at the local time ``due``.
+
+        The caller does not hold the mutex. The client has a mutex of its own, and a signal handler
+        may have interrupted the thread that holds that one, and need ours.
+        """
+        if self._listener is not None:
+            if claim_id is not None:
+                self._listener.look_again(claim_id)
+            if due is not None:
+                self._listener.maintain_by(due)
+
+    # --- called with the mutex held
+
+    def _watch(self, keys: LockKeys, *, of_pool: bool) -> _Watch:
+        watch = self._watches.get(keys.queue)
+        if watch is None or isinstance(watch.queue, PoolQueue) != of_pool:
+            if watch is not None:  # the name has another kind now
+                self._end(watch)
+            queue = PoolQueue(keys, self.turns) if of_pool else LockQueue()
+            watch = self._watches[keys.queue] = _Watch(keys, queue)
+        return watch
+
+    def _begin(self, watch: _Watch, before: list[Any]) -> None:
+        """Choose what to watch for the client's first claim, which is behind these places."""
+        if not self._step_back(watch, before):
+            self._set_markers(watch, [])
+            self._follow_holder(watch)
+
+    def _step_back(self, watch: _Watch, before: list[Any]) -> bool:
+        """Watch markers instead of the holder, if many clients have these places before ours.
+
+        For a lock, the marker is the last place of the second client ahead. If that client is dead,
+        the one in between passes it over and rewrites its places. A pool may have room for both, so
+        that nobody is passed over. There, both clients are watched.
+        """
+        last = _last_places(before)
+        if len(last) < FAR_CLIENTS:
+            return False
+        second_ahead, directly_ahead = last[-2:]
+        if isinstance(watch.queue, PoolQueue):
+            self._set_markers(watch, [second_ahead, directly_ahead])
+        else:
+            self._set_markers(watch, [second_ahead])
+        if [marker for marker in watch.markers if marker.has_changed]:
+            return False
+        self._leave_holder(watch)
+        for_distance = min(POLL_SECONDS_PER_CLIENT * len(last), MAX_POLL_SECONDS)
+        watch.poll_seconds = max(POLL_SECONDS, for_distance)
+        self._due[watch.keys.queue] = now_seconds() + watch.poll_seconds
+        return True
+
+    def _check_markers(self, watch: _Watch, before: list[Any]) -> None:
+        """Follow the holder unless the markers are still among the places before our first one."""
+        if watch.is_far:
+            revisions = {kv.key: kv.mod_revision for kv in before}
+            if [each for each in watch.markers if revisions.get(each.key) != each.seen_at]:
+                self._follow_holder(watch)
+
+    def _set_markers(self, watch: _Watch, places: list[Any]) -> None:
+        revisions = {kv.key: kv.mod_revision for kv in places}
+        known = {marker.key: marker for marker in watch.markers}
+        watch.markers = [known.get(key) or _Marker(key) for key in revisions]
+        for marker in watch.markers:
+            marker.seen_at = revisions[marker.key]
+            if marker.key not in known:
+                marker.id = self._create(watch, marker.key)
+        for marker in known.values():
+            if marker.key not in revisions:
+                self._cancel(marker.id)
+
+    def _follow_holder(self, watch: _Watch) -> None:
+        watch.poller = ""
+        if watch.id is None:
+            keys = watch.keys
+            end = keys.queue_end if isinstance(watch.queue, PoolQueue) else keys.left_end
+            watch.id = self._create(watch, keys.holder, end)
+
+    def _leave_holder(self, watch: _Watch) -> None:
+        watch.poller = ""
+        watch.queue.forget()
+        if watch.id is not None:
+            watch_id, watch.id = watch.id, None
+            self._cancel(watch_id)
+
+    def _forget_places(self, watch: _Watch, latest: dict[str, Any]) -> None:
+        """Keep the places that the queue knows, and those that it is about to learn of."""
+        if len(watch.places) > 2 * len(latest):
+            known = {*latest, *watch.queue.ahead_of(set())}
+            watch.places = {each: kv for each, kv in watch.places.items() if each in known}
+
+    def _next(self, watch: _Watch) -> tuple[str | None, float | None]:
+        """Return what to :meth:`_tell` the client about this queue."""
+        if watch.is_far:
+            return None, self._due.get(watch.keys.queue)
+        claim_id, due = watch.queue.next(now_seconds())
+        if due is not None:
+            self._due[watch.keys.queue] = due
+        return claim_id, due
+
+    def _end(self, watch: _Watch) -> None:
+        del self._watches[watch.keys.queue]
+        self._due.pop(watch.keys.queue, None)
+        self._leave_holder(watch)
+        self._set_markers(watch, [])
+
+    def _create(self, watch: _Watch, key: bytes, range_end: bytes = b"") -> int:
+        """Ask the server for a watcher, and return its id."""
+        # etcd's grpc-proxy ignores our ids, and counts the watches of each stream from 0. So do we.
+        watch_id = next(self._ids)
+        self._by_id[watch_id] = watch
+        create = messages().WatchCreateRequest(key=key, range_end=range_end, watch_id=watch_id)
+        self._send(messages().WatchRequest(create_request=create))
+        return watch_id
+
+    def _cancel(self, watch_id: int) -> None:
+        if self._by_id.pop(watch_id, None) is not None:
+            cancel = messages().WatchCancelRequest(watch_id=watch_id)
+            self._send(messages().WatchRequest(cancel_request=cancel))
+
+    def _send(self, request: Any) -> None:
+        if self._requests is not None:
+            self._requests.put(request)
+
+    # --- the thread
+
+    def _run(self) -> None:
+        pause = 0.0
+        while not self._closed.wait(pause):
+            began_at = now_seconds()
+            try:
+                self._read_until_cut()
+            except BackendUnavailableError as error:
+                logger.debug("the inbox was cut: %s", error)
+            except BackendError as error:
+                if not self._warned:
+                    self._warned = True
+                    logger.warning(
+                        "queues can't be followed, so hand-offs take seconds instead "
+                        "of milliseconds: %s",
+                        error,
+                    )
+            except Exception:
+                logger.exception("unexpected error in the inbox, which goes on")
+            pause = (
+                0.01
+                if now_seconds() - began_at > MAX_PAUSE_SECONDS
+                else min(MAX_PAUSE_SECONDS, 2 * pause + 0.01)
+            )
+
+    def _read_until_cut(self) -> None:
+        requests: SimpleQueue[Any] = SimpleQueue()
+        with self._mutex:
+            self._by_id, self._ids = {}, itertools.count()
+            self._requests = requests
+            for watch in self._watches.values():
+                for marker in watch.markers:
+                    marker.id = self._create(watch, marker.key)
+                if watch.id is not None:
+                    watch.id = None
+                    self._follow_holder(watch)
+        try:
+            with self._connections.stream(WATCH, iter(requests.get, None)) as responses:
+                self._responses = responses
+                if self._closed.is_set():
+                    return
+                for response in responses:
+                    self._take(response)
+        finally:
+            with self._mutex:
+                self._requests = None
+                # No events arrive until the next stream. By what is known now, a lock may seem free
+                # that has had several holders since, and its waiters seem dead.
+                for watch in self._watches.values():
+                    watch.queue.forget()
+                    watch.is_served = False
+            requests.put(None)
+
+    def _take(self, response: Any) -> None:
+        if response.canceled and "permission" in response.cancel_reason:
+            raise BackendError(f"etcd says: {response.cancel_reason}")
+        if response.canceled and response.watch_id < 0:
+            # A new watch was refused, for example because the login of the stream has expired.
+            raise BackendUnavailableError(f"etcd refuses a watch: {response.cancel_reason}")
+        watch = self._by_id.get(response.watch_id)
+        if watch is None:
+            return  # this watch was ended meanwhile
+        if response.canceled:
+            # The reason may be a compaction while the server could not keep up.
+            raise BackendUnavailableError(
+                f"etcd ended the watch of {watch.keys.queue!r}: "
+                f"{response.cancel_reason or 'compacted'}"
+            )
+        with self._mutex:  # a marker gets its id after the request was sent
+            markers = [marker for marker in watch.markers if marker.id == response.watch_id]
+        if markers:
+            self._hear_of_marker(watch, markers[0], response)
+        elif response.created:
+            self._read_queue(watch, response.watch_id)
+        elif response.events:
+            self._follow(watch, response)
+
+    def _hear_of_marker(self, watch: _Watch, marker: _Marker, response: Any) -> None:
+        revisions = [event.kv.mod_revision for event in response.events]
+        if response.created:
+            request = messages().RangeRequest(key=marker.key)
+            answer = self._connections.call(RANGE, request, self._timeout_seconds)
+            revisions.append(answer.kvs[0].mod_revision if answer.kvs else answer.header.revision)
+        with self._mutex:
+            if self._by_id.get(response.watch_id) is not watch:
+                return
+            watch.is_served = True
+            marker.heard_of(max(revisions, default=0))
+            if watch.is_far and marker.has_changed:
+                self._follow_holder(watch)
+            self._end_if_idle(watch, len(response.events))
+
+    def _read_queue(self, watch: _Watch, watch_id: int) -> None:
+        request = messages().RangeRequest(
+            key=watch.keys.holder, range_end=watch.keys.queue_end, **OLDEST_FIRST
+        )
+        answer = self._connections.call(RANGE, request, self._timeout_seconds)
+        places = _by_claim(answer.kvs, watch.keys)
+        held = any(kv.key == watch.keys.holder for kv in answer.kvs)
+        with self._mutex:
+            if self._by_id.get(watch_id) is not watch:
+                return
+            watch.is_served = True
+            watch.places = places
+            if isinstance(watch.queue, PoolQueue):
+                watch.queue.kvs = {kv.key: kv for kv in answer.kvs}
+            watch.queue.read(
+                answer.header.revision, held=held, claim_ids=list(places), now=now_seconds()
+            )
+            watch.queue.were_passed_over(_passed_over(places), now_seconds())
+            claim_id, due = self._next(watch)
+        self._tell(claim_id, due)
+
+    def _follow(self, watch: _Watch, response: Any) -> None:
+        queue, holder = watch.queue, watch.keys.holder
+        has_new_holder = False
+        with self._mutex:
+            if self._by_id.get(response.watch_id) is not watch:
+                return
+            for event in response.events:
+                kv, ended = event.kv, event.type == DELETE
+                if kv.mod_revision <= queue.revision:
+                    continue
+                if isinstance(queue, PoolQueue):
+                    queue.changed(kv, is_deleted=ended)
+                    has_new_holder |= kv.version == 1 and kv.key.startswith(watch.keys.permits)
+                elif kv.key == holder:
+                    if ended:
+                        queue.freed(now_seconds())
+                    elif kv.version == 1:
+                        queue.held_by(claim_of_holder(kv.value), kv.mod_revision)
+                        has_new_holder = True
+                elif not ended:
+                    queue.left(kv.value.decode(errors="replace"), kv.mod_revision)
+            # The header's revision would be wrong here: it is the server's newest, and events up to
+            # it may still be under way.
+            queue.revision = max(queue.revision, response.events[-1].kv.mod_revision)
+            if has_new_holder and queue.is_awaited:
+                self._step_back(watch, self._living_ahead(watch))
+            self._end_if_idle(watch, len(response.events))
+            claim_id, due = self._next(watch)
+        self._tell(claim_id, due)
+
+    def _living_ahead(self, watch: _Watch) -> list[Any]:
+        """Return the places before our first one that have not let a turn pass."""
+        if isinstance(watch.queue, PoolQueue):
+            return self.turns.places_that_block(watch.queue.view(), watch.queue.ours)
+        places = [watch.places.get(each) for each in watch.queue.living_ahead()]
+        return [kv for kv in places if kv is not None and kv.version == 1]
+
+    def _end_if_idle(self, watch: _Watch, events: int) -> None:
+        """Stop watching a busy lock for which no claim waits."""
+        if not watch.queue.is_awaited:
+            watch.idle_events += events
+            if watch.idle_events > MAX_IDLE_EVENTS:
+                self._end(watch)
+
+
+_MAX_LOGGED = 64
+"""The number of events that are remembered, because answers may be older than the last events."""
+
+
+class LockQueue:
+    """The holder and the queue of one lock at a revision.
+
+    The server decides who gets the lock. A LockQueue only says when it is worth asking.
+
+    No events tell who joins the queue, because each of them would wake all other waiters. Instead,
+    a claim that takes a place is told which claims are before it.
+
+    No event tells that a waiting process was killed, because its place lives as long as its lease.
+    Therefore a claim that lets its turn pass is suspected of being dead. It keeps its place, but
+    the others do not wait for it again for a while.
+    """
+
+    def __init__(self) -> None:
+        self.revision: int = 0
+        """The revision up to which all events have been applied; 0 while nothing is known."""
+        self._places: dict[str, None] = {}
+        """The ids of the claims in the queue, in its order. Used as an ordered set."""
+        self._places_at = 0
+        """The revision at which the places were read. Since then, places were only removed."""
+        self._are_all = True
+        """False if more claims than the known ones are before our claims."""
+        self._early: tuple[str, int, Iterable[str], bool] | None = None
+        """The arguments of the latest call of :meth:`placed` while nothing was known."""
+        self._log: deque[tuple[int, str]] = deque(maxlen=_MAX_LOGGED)
+        """The claims that have left the queue, each after the revision at which it left."""
+        self._suspects: dict[str, float] = {}
+        """The claims that have let a turn pass, each with the local time until which nobody waits
+        for it again.
+        """
+        self._silent: dict[str, float] = {}
+        """The same for other clients that have shown no life since one of their claims did so."""
+        self._heard_of: set[str] = set()
+        self._now = 0.0
+        """The local time of the last call that told it."""
+        self._ours: set[str] = set()
+        self._free_since: float | None = None
+        self._called = ""
+        """The claim that was told to ask for the free lock. It is told again if nothing has
+        happened for a while.
+        """
+        self._called_at = 0.0
+
+    # --- what the server says
+
+    def read(self, revision: int, *, held: bool, claim_ids: Iterable[str], now: float) -> None:
+        """Take over the holder and the queue, in its order, as read at this revision."""
+        self.revision = revision
+        self._log.clear()
+        self._stand(revision, claim_ids)
+        self._called = ""
+        # The time that a claim has to take the lock counts only from when we see that it is free.
+        self._free_since = None if held else now
+        if self._early is not None:
+            claim_id, later, ahead, are_all = self._early
+            self._early = None
+            self.placed(claim_id, later, ahead, are_all=are_all)
+
+    def placed(self, claim_id: str, revision: int, ahead: Iterable[str], *, are_all: bool) -> bool:
+        """Record that a claim of this client was behind the claims ``ahead`` at this revision.
+
+        ``are_all`` is False if there were other claims before it too. Other claims of this client
+        may be among those before it.
+
+        Return False if too much has happened since that revision. The caller must then read
+        everything again.
+        """
+        if not self.revision:
+            if self._early is None or revision > self._early[1]:
+                self._early = claim_id, revision, ahead, are_all
+        elif revision > self._places_at:
+            if len(self._log) == _MAX_LOGGED and self._log[0][0] > revision:
+                return False
+            places = dict.fromkeys(ahead)
+            if not are_all:
+                places.update(dict.fromkeys(other for other in self._places if other in self._ours))
+            places.setdefault(claim_id)
+            gone = {other for at, other in self._log if at > revision}
+            self._stand(revision, (other for other in places if other not in gone), are_all=are_all)
+        return True
+
+    def _stand(self, revision: int, claim_ids: Iterable[str], *, are_all: bool = True) -> None:
+        self._places, self._places_at, self._are_all = dict.fromkeys(claim_ids), revision, are_all
+        self._suspects = {
+            claim_id: until
+            for claim_id, until in self._suspects.items()
+            if claim_id in self._places
+        }
+
+    def _suspect(self, claim_ids: Iterable[str]) -> None:
+        for claim_id in claim_ids:
+            if claim_id not in self._suspects and claim_id not in self._ours:
+                self._silent.setdefault(client_id_of(claim_id), self._now + SUSPICION_SECONDS)
+            self._suspects.setdefault(claim_id, self._now + SUSPICION_SECONDS)
+
+    def were_passed_over(self, claim_ids: list[str], now: float) -> None:
+        """Suspect the claims that another client has passed over, each of them once."""
+        if self.revision:
+            for claim_id in set(claim_ids) - self._heard_of - self._ours:
+                if self._free_since is not None and not self._is_suspect(claim_id):
+                    self._free_since = now  # the turn of the next one begins now
+                self._suspects.setdefault(claim_id, now + SUSPICION_SECONDS)
+            self._heard_of = set(claim_ids)
+
+    def _is_suspect(self, claim_id: str) -> bool:
+        """Return True also for the later claims of a dead client, so that it costs one wait."""
+        return claim_id in self._suspects or client_id_of(claim_id) in self._silent
+
+    def ahead_of(self, claim_ids: set[str]) -> list[str]:
+        """Return the claims before the first of these, or all claims if none has a place."""
+        return list(itertools.takewhile(lambda each: each not in claim_ids, self._places))
+
+    def suspects_ahead_of(self, claim_id: str) -> list[str]:
+        """Return the claims before this one that have let a turn pass, while the lock is free."""
+        if not self.revision or self._free_since is None:
+            return []
+        return [each for each in self.ahead_of({claim_id}) if self._is_suspect(each)]
+
+    def living_ahead(self) -> list[str]:
+        """Return the claims that are not suspected before our first one, if its place is known."""
+        ahead = self.ahead_of(self._ours)
+        if len(ahead) == len(self._places):
+            return []
+        return [each for each in ahead if not self._is_suspect(each)]
+
+    def forget(self) -> None:
+        """Know nothing until the next :meth:`read`, because events may have been missed."""
+        self.revision = 0
+        self._silent = {}  # they may show life meanwhile
+
+    def held_by(self, claim_id: str, revision: int) -> None:
+        """Record a grant to this claim. The claims before it in the queue were passed over."""
+        self._free_since, self._called = None, ""
+        if claim_id in self._places:
+            self._suspect(itertools.takewhile(lambda ahead: ahead != claim_id, self._places))
+        self.left(claim_id, revision)
+
+    def freed(self, now: float) -> None:
+        """Record that the hold has ended."""
+        self._free_since, self._called, self._now = now, "", now
+        for claim_id in [each for each, until in self._suspects.items() if until <= now]:
+            del self._suspects[claim_id]  # it may have been slow once, and is waited for again
+        if self._silent:
+            self._silent = {client: until for client, until in self._silent.items() if until > now}
+
+    def left(self, claim_id: str, revision: int) -> None:
+        """Record that a claim has no place any more."""
+        self._log.append((revision, claim_id))
+        self._places.pop(claim_id, None)
+        self._suspects.pop(claim_id, None)
+        self._silent.pop(client_id_of(claim_id), None)
+        if self._called == claim_id:
+            self._called = ""
+
+    # --- our own waiters
+
+    @property
+    def is_awaited(self) -> bool:
+        """True while at least one claim of this client waits."""
+        return bool(self._ours)
+
+    @property
+    def ours(self) -> frozenset[str]:
+        """The claims of this client that wait."""
+        return frozenset(self._ours)
+
+    def has_room_beside(self, holders: View) -> bool:
+        """Return True unless these holders keep all of our claims waiting."""
+        return holders.kind != "lock"
+
+    def has_changed_its_demand(self, claim: Claim) -> bool:  # noqa: ARG002 - only in a pool
+        """Return True if the claim asks for something else than its place says."""
+        return False
+
+    def wait(self, claim_id: str) -> None:
+        """Record that a claim of this client waits."""
+        self._ours.add(claim_id)
+
+    def heard_of_hold(self, revision: int) -> None:
+        """Record that the lock is held since this revision, whose event may not have come yet."""
+        if revision > self.revision:
+            self._free_since = None
+
+    def give_up(self, claim_id: str) -> None:
+        """Record that a claim of this client does not wait any more."""
+        self._ours.discard(claim_id)
+
+    def may_pass_over(self, claim_id: str) -> bool:
+        """Return True if there are claims before this one, and all have let a turn pass."""
+        if not self.revision or not self._are_all or claim_id not in self._places:
+            return False
+        for place, ahead in enumerate(self._places):
+            if ahead == claim_id:
+                return place > 0
+            if not self._is_suspect(ahead):
+                return False
+        return False
+
+    def next(self, now: float) -> tuple[str | None, float | None]:
+        """Return which of our claims should ask for the lock now, and when to call this again.
+
+        The claim is None if none should ask. The time is None if only an event can change anything.
+        If an event comes before that time, call this then.
+        """
+        self._now = now
+        if self._free_since is None or not self.revision or not self._ours:
+            return None, None
+        passed: list[str] = []
+        clients: set[str] = set()
+        """The clients whose turn it may be. One that has died has lost all of its claims."""
+        for claim_id in self._places:
+            if claim_id in self._ours:
+                if len(clients) > 2:
+                    return self._give_up_on_first(passed, claim_id, now)
+                due = self._free_since + GRACE_SECONDS * len(clients)
+                if now < due:
+                    return None, due
+                if not all(map(self._is_suspect, passed)):
+                    self._suspect(passed)
+                    self._free_since = now  # the turn of those behind them begins now
+                if self._called == claim_id and now < self._called_at + GRACE_SECONDS:
+                    return None, self._called_at + GRACE_SECONDS
+                self._called, self._called_at = claim_id, now
+                return claim_id, now + GRACE_SECONDS
+            passed.append(claim_id)
+            if not self._is_suspect(claim_id):
+                clients.add(client_id_of(claim_id))
+        return None, None
+
+    def _give_up_on_first(
+        self, ahead: list[str], ours: str, now: float
+    ) -> tuple[str | None, float]:
+        """Suspect the clients ahead one at a time, and have our claim rewrite their places.
+
+        One of them may be far back and alive, behind dead ones. It hears of its turn that way.
+        """
+        assert self._free_since is not None
+        if now < self._free_since + GRACE_SECONDS:
+            return None, self._free_since + GRACE_SECONDS
+        waited_for = [each for each in ahead if not self._is_suspect(each)]
+        first = client_id_of(waited_for[0])
+        self._suspect([each for each in waited_for if client_id_of(each) == first])
+        self._free_since = now
+        return ours, now + GRACE_SECONDS
+
+
+class PoolQueue(LockQueue):
+    """The same for a pool, all of whose keys are followed."""
+
+    def __init__(self, keys: LockKeys, turns: Turns) -> None:
+        super().__init__()
+        self.kvs: dict[bytes, Any] = {}
+        self._keys, self._turns = keys, turns
+        self._calls: dict[str, float] = {}
+        """The claims that were told to ask, with the local time at which they are told again."""
+        self._demands: dict[str, Waiter] = {}
+        """What the places of our claims say."""
+
+    def note_demand(self, claim_id: str, view: View) -> None:
+        """Remember what one of our claims asks for, by its place in this view."""
+        for place in view.places:
+            if place.waiter.owner == claim_id:
+                self._demands[claim_id] = place.waiter
+
+    def has_room_beside(self, holders: View) -> bool:
+        held = [each.permits for each in holders.holders]
+        for waiter in self._demands.values():
+            # A claim of another kind has to ask, to be refused.
+            if holders.kind != kind_of(waiter.permits) or fits(waiter.permits, held, waiter.limit):
+                return True
+        return False
+
+    def has_changed_its_demand(self, claim: Claim) -> bool:
+        placed = self._demands.get(claim.id)
+        return placed is None or claim.demand is None or placed.limit != claim.demand.limit.value
+
+    def changed(self, kv: Any, *, is_deleted: bool) -> None:
+        """Apply an event."""
+        if is_deleted:
+            self.kvs.pop(kv.key, None)
+        else:
+            self.kvs[kv.key] = kv
+
+    def view(self) -> View:
+        """Return the state of the pool, as far as events have told it."""
+        return View(self._keys, self.kvs.values(), self.revision)
+
+    def wait(self, claim_id: str) -> None:
+        super().wait(claim_id)
+        if claim_id in self._calls:  # it has asked in vain, so the events are behind the server
+            self._calls[claim_id] = now_seconds() + GRACE_SECONDS / 10
+
+    def give_up(self, claim_id: str) -> None:
+        super().give_up(claim_id)
+        self._calls.pop(claim_id, None)
+        self._demands.pop(claim_id, None)
+
+    def next(self, now: float) -> tuple[str | None, float | None]:
+        if not (self.revision and self._ours):
+            return None, None
+        view, again_at = self.view(), None
+        blocked_limit = -1
+        for place in view.places:
+            waiter = place.waiter
+            if waiter.owner in self._ours and (place.is_passed or waiter.limit > blocked_limit):
+                may_go, is_pending = self._turns.may_go(view, waiter)
+                # A claim that was passed over asks too, to show that it is alive.
+                should_ask = may_go or place.is_passed
+                if should_ask or is_pending:
+                    again_at = now + GRACE_SECONDS / 4
+                if not should_ask and place.kind == view.kind:  # another kind has to be refused
+                    blocked_limit = waiter.limit
+                    continue
+                if self._calls.get(waiter.owner, 0.0) <= now:
+                    self._calls[waiter.owner] = now + 4 * GRACE_SECONDS
+                    return waiter.owner, again_at
+                if self._calls[waiter.owner] - now > 3 * GRACE_SECONDS:
+                    break  # it asks just now. Later, its event loop may be blocked.
+        return None, again_at

@@ -1,0 +1,578 @@
+"""A pool on etcd: a claim reads who holds and who waits, and takes its share if that is still so.
+
+Each holder has a key under ``permits/``, whose ``create_revision`` is the number of its grant.
+Places, leases and tombstones are those of a lock. A lock is granted only while there is no such
+key, and a share only while there is no key ``holder``. The last release leaves no key behind.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import time
+from collections.abc import Iterable, Mapping
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fencedlock._backends.etcd.connections import RANGE, TXN, alone
+from fencedlock._backends.etcd.leases import MARK_SECONDS, ticket_of
+from fencedlock._backends.etcd.messages import (
+    CREATE,
+    EQUAL,
+    LESS,
+    MAX_REWRITTEN,
+    VALUE,
+    VERSION,
+    LockKeys,
+    LockState,
+    after,
+    claim_of_holder,
+    created_at,
+    delete,
+    get,
+    holder_value,
+    messages,
+    modified_at,
+    place_value,
+    put,
+    read_holder,
+    read_place,
+    rewrite,
+)
+from fencedlock._core.backend import Busy, ClaimAnswer, Gone, Grant, Holder, LockInfo, Waiter
+from fencedlock._core.claims import Claim, client_id_of
+from fencedlock._core.pools import (
+    LONG_HOLD_SECONDS,
+    READ,
+    WRITE,
+    Demand,
+    Share,
+    fits,
+    free_slots,
+    info_of,
+    is_sponsored,
+    kind_of,
+    may_overtake,
+    refusal,
+)
+from fencedlock._platform.clock import now_seconds
+
+if TYPE_CHECKING:
+    from fencedlock._backends.etcd.lock import EtcdLock
+
+GRACE_SECONDS = 0.25
+"""How long a waiter has to take what is free for it. After that it may be dead, and the next claim
+may take it.
+"""
+
+SUSPICION_SECONDS = 10.0
+"""How long nobody waits again for a claim that has let its turn pass. It may live, and have been
+slow.
+"""
+
+DEFER_SECONDS = 0.03
+"""The time after which others wait for a claim that has room, because their grants may be what
+keeps it from getting its slots.
+"""
+
+MAX_GRACES = 8
+
+MAX_CHOICES = 24
+"""How many slots one transaction tries in turn. etcd allows 128 operations on all levels."""
+
+MAX_CONFLICTS = 3
+"""After so many conflicts, a claim on one permit takes a place, so that others defer to it."""
+
+_OF_RWLOCK = b"rwlock/"
+"""Begins the keys of readers and writers among the permits, so that one compare finds them."""
+
+_GROUP = 32
+"""How many operations go into one nested transaction. etcd allows 128 on all levels together."""
+
+_PASSED = b" passed-over"
+"""Others append this to the place of a client that seems dead, so that nobody waits for it again.
+If the client lives, it writes its place anew.
+"""
+
+_DEMAND = re.compile(r"(-?\d+,\d+,\S*) (.*)")
+
+
+class Place(NamedTuple):
+    """A claim in the queue."""
+
+    waiter: Waiter
+    kind: str
+    arrival: int
+    """The number that a grant would have had when the claim arrived."""
+    version: int
+    """How often the claim has written its place."""
+    key: bytes
+    is_passed: bool
+    """True if another client has passed it over."""
+
+
+class View:
+    """The keys of a name at one revision. ``left`` maps leases to their remaining seconds."""
+
+    def __init__(
+        self, keys: LockKeys, kvs: Iterable[Any], revision: int, left: Mapping[int, float] = {}
+    ) -> None:
+        self._keys = keys
+        self.kvs: dict[bytes, Any] = {kv.key: kv for kv in kvs}
+        self.revision: int = revision
+        self.state: LockState = LockState(self.kvs.values(), keys)
+        self.holders: list[Holder] = []
+        """The holders of a pool, the oldest first."""
+        self.places: list[Place] = []
+        for kv in sorted(self.kvs.values(), key=lambda kv: kv.create_revision):
+            if kv.key.startswith(keys.permits):
+                self.holders.append(self._holder(kv, left.get(kv.lease, 0.0)))
+            elif kv.key.startswith(keys.queue):
+                self.places.append(self._place(kv, left.get(kv.lease, 0.0)))
+        self.kind: str | None = self._kind()
+        """The kind of the holders, or else of the first waiter. None if the name is idle."""
+
+    def _holder(self, kv: Any, remaining: float) -> Holder:
+        return _read_share(kv.value, self.state.floors.token_of(kv.create_revision), remaining)
+
+    def _place(self, kv: Any, remaining: float) -> Place:
+        waiter, kind = _read_waiter(kv.value.removesuffix(_PASSED), remaining)
+        arrival = self.state.floors.token_of(kv.create_revision)
+        return Place(waiter, kind, arrival, kv.version, kv.key, kv.value.endswith(_PASSED))
+
+    def _kind(self) -> str | None:
+        if self.state.holder is not None:
+            return "lock"
+        if self.holders:
+            return kind_of(self.holders[0].permits)
+        return self.places[0].kind if self.places else None
+
+    def last_write_of(self, client: str) -> int:
+        """Return the last revision at which a client has written a key that still exists."""
+        tail = f"/{client}/".encode()
+        own = [kv for key, kv in self.kvs.items() if tail in key and not kv.value.endswith(_PASSED)]
+        return max([kv.mod_revision for kv in own], default=0)
+
+    def permits_older_than(self, arrival: int) -> list[int]:
+        """Return the permits of the holds that began before a waiter arrived, or long ago."""
+        long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # wrong clocks cost only fairness
+        return [
+            each.permits
+            for each in self.holders
+            if each.grant < arrival or each.held_since < long_ago
+        ]
+
+    def key_of(self, grant: int) -> tuple[bytes, int]:
+        """Return the key that the grant with this number has made, and its ``create_revision``.
+
+        If there is no such hold, the revision is 1, at which no key is made.
+        """
+        revision = self.state.floors.revision_of(grant)
+        for key, kv in self.kvs.items():
+            is_hold = key == self._keys.holder or key.startswith(self._keys.permits)
+            if is_hold and kv.create_revision == revision:
+                return key, revision
+        return self._keys.holder, 1
+
+    def info(self, name: str) -> LockInfo:
+        """Return the state of a pool for users."""
+        waiters = [place.waiter for place in self.places if place.kind == self.kind]
+        return info_of(name, self.holders, waiters)
+
+
+@lru_cache(4096)
+def _read_share(value: bytes, grant: int, remaining: float) -> Holder:
+    """Return the holder whose key has this value."""
+    found = read_holder(value)
+    share, _, who = found.holder.partition(" ")
+    return Share.read(share).holder(
+        found.owner,
+        who,
+        grant=grant,
+        permits=found.depth,
+        remaining=remaining,
+        since=found.since_ms / 1000,
+    )
+
+
+@lru_cache(4096)  # each event makes a new view of a queue that has hardly changed
+def _read_waiter(value: bytes, remaining: float) -> tuple[Waiter, str]:
+    """Return the waiter whose place has this value, and its kind."""
+    owner, text = read_place(value)
+    parts = _DEMAND.fullmatch(text)
+    if parts is None:
+        return Waiter(owner, text, remaining), "lock"
+    demand = Demand.read(parts[1])
+    return demand.waiter(owner, parts[2], remaining), demand.kind
+
+
+class _Noted(NamedTuple):
+    """When a waiter was first seen to have room."""
+
+    at: float
+    revision: int
+
+
+_NEVER = _Noted(-SUSPICION_SECONDS, 0)
+
+
+class Turns:
+    """Remembers since when waiters could have taken their shares, to pass over dead ones."""
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[str, int], _Noted] = {}
+
+    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:
+        """Return whether there is room for a claim and all before it, and whether time may help."""
+        now = now_seconds()
+        held = [each.permits for each in view.holders]
+        is_pending = False
+        dead: set[str] = set()
+        for place in view.places:
+            waiter, kind, arrival, version, _, is_passed = place
+            if waiter.owner == claim.owner:
+                break
+            client = client_id_of(waiter.owner)
+            if is_passed or client in dead or kind != view.kind:
+                continue
+            if self._has_missed_turn(place, now):
+                if self._seems_dead(view, place, claim):
+                    dead.add(client)  # so that its other claims are not waited for one by one
+                continue
+            age = now - self._noted(place).at
+            if not fits(waiter.permits, held, waiter.limit):
+                if may_overtake(waiter, view.permits_older_than(arrival), claim.limit):
+                    continue
+                return False, is_pending or waiter.limit < claim.limit
+            if age >= SUSPICION_SECONDS:
+                self._note((waiter.owner, version), _Noted(now, view.revision))
+            may_be_disturbed = waiter.permits not in (READ, 1) or version > 1
+            is_deferred_to = may_be_disturbed and DEFER_SECONDS <= age < SUSPICION_SECONDS
+            could_lose_room = waiter.limit < claim.limit  # by our grant
+            if is_deferred_to or could_lose_room:
+                return False, True
+            held.append(waiter.permits)
+            is_pending = True
+        return fits(claim.permits, held, claim.limit), is_pending
+
+    def _noted(self, place: Place) -> _Noted:
+        return self._since.get((place.waiter.owner, place.version), _NEVER)
+
+    def _has_missed_turn(self, place: Place, now: float) -> bool:
+        age = now - self._noted(place).at
+        return GRACE_SECONDS * min(place.version, MAX_GRACES) <= age < SUSPICION_SECONDS
+
+    def _seems_dead(self, view: View, place: Place, claim: Waiter) -> bool:
+        """Return True if the place belongs to another client, which has written nothing since."""
+        client = client_id_of(place.waiter.owner)
+        is_ours = client == client_id_of(claim.owner)
+        return not is_ours and view.last_write_of(client) <= self._noted(place).revision
+
+    def places_of_the_dead(self, view: View, claim: Waiter) -> list[Any]:
+        """Return the places of the clients that seem dead, except those already passed over."""
+        now = now_seconds()
+        places = [each for each in view.places if not each.is_passed]
+        dead = {
+            client_id_of(each.waiter.owner)
+            for each in places
+            if self._has_missed_turn(each, now) and self._seems_dead(view, each, claim)
+        }
+        return [view.kvs[each.key] for each in places if client_id_of(each.waiter.owner) in dead]
+
+    def places_that_block(self, view: View, claim_ids: Iterable[str]) -> list[Any]:
+        """Return the places ahead of our claims that none of our claims may overtake.
+
+        Clients that were seen to have room and are still waiting are left out: they may be dead.
+        """
+        clients = set(map(client_id_of, claim_ids))  # each event loop has an id of its own
+        ours = [each for each in view.places if client_id_of(each.waiter.owner) in clients]
+        if not ours or {each.kind for each in ours} != {view.kind}:
+            return []
+        limit = max([each.waiter.limit for each in ours])
+        ahead = view.places[: view.places.index(ours[0])]
+        suspects = {
+            client_id_of(each.waiter.owner)
+            for each in ahead
+            if each.is_passed or self._noted(each) is not _NEVER
+        }
+        return [
+            view.kvs[each.key]
+            for each in ahead
+            if each.kind == view.kind
+            and each.waiter.limit >= limit
+            and client_id_of(each.waiter.owner) not in suspects
+        ]
+
+    def _note(self, place: tuple[str, int], noted: _Noted) -> None:
+        self._since[place] = noted
+        if len(self._since) % 1000 == 0:
+            self._since = {
+                known: earlier
+                for known, earlier in self._since.copy().items()
+                if noted.at - earlier.at < SUSPICION_SECONDS
+            }
+
+
+def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> ClaimAnswer | None:
+    """Ask for a share of the pool. Return None if the claim waits."""
+    lock._ticket_with_lease(claim, give_up_at)
+    patience_until = min((now_seconds() + give_up_at) / 2, now_seconds() + 2 * GRACE_SECONDS)
+    ask = partial(_ask, lock, claim, join, give_up_at)
+    while True:
+        # The claims of one client would only spoil each other's compares.
+        answer = alone(lock.asking, give_up_at - now_seconds(), "an earlier question", ask)
+        if not isinstance(answer, View):
+            return answer
+        if join:
+            lock.cluster.inbox.wait_in_pool(lock.keys, claim.id, answer)
+            return None
+        if claim.patient or now_seconds() >= patience_until:
+            return Busy(claim.rival)
+        time.sleep(GRACE_SECONDS / 10)  # those before a try take their shares, or are dead
+
+
+def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAnswer | View:
+    """Take a share or a place. Return the view if there is a place, or a try should look again."""
+    assert claim.demand is not None
+    keys = lock.keys
+    ticket = ticket_of(claim)
+    conflicts = 0
+    was_called = now_seconds() < claim.recheck_at
+    # The first guess is that the pool is idle. If that is wrong, the answer has the truth.
+    view = View(keys, [], 0) if lock.was_alone and not ticket.place else read(lock, give_up_at)
+    while True:
+        place = _choose_keys(lock, claim, view)
+        if ticket.permit in view.kvs:
+            return _grant_of(lock, claim, view, give_up_at)
+        _meet_holders(lock, claim, view)
+        placed = view.kvs.get(place)
+        waiter = claim.demand.waiter(claim.id, claim.owner.holder, 0.0)
+        value = place_value(claim.id, f"{claim.demand} {waiter.holder}")
+        is_placed = placed is not None and (placed.lease, placed.value) == (ticket.lease.id, value)
+        may_go, is_pending = lock.cluster.inbox.turns.may_go(view, waiter)
+        # With a place, others defer to it, and for longer.
+        needs_place = claim.patient and conflicts >= (MAX_CONFLICTS if waiter.permits == 1 else 1)
+        if is_sponsored(claim.demand, view.holders):
+            compare, writes = _taking(lock, claim, waiter, view, give_up_at)
+        elif may_go and not needs_place:
+            _pass_over_the_dead(lock, waiter, view, give_up_at)
+            if _may_choose(waiter, view):
+                shares = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
+                compare, writes = _taking_one_of(shares, lock, claim, view, give_up_at)
+            else:
+                compare, writes = _taking(lock, claim, waiter, view, give_up_at)
+            compare += [_nothing_new(keys.queue, view)] * (placed is None)
+            was_called = view.revision > 0
+            conflicts += 1 if was_called else 0  # a wrong first guess is no conflict
+        elif not join:
+            return view if is_pending else Busy(claim.rival)
+        elif is_placed and not was_called:
+            ticket.place = view.kvs[place].create_revision
+            ticket.since = now_seconds()
+            return view
+        else:  # a claim that has missed its turn writes its place again, to show that it lives
+            compare = []
+            writes = [put(place, value, ticket.lease.id)]
+            conflicts = 0
+            was_called = False
+        tombstone = keys.tombstone_of(claim.id)
+        compare += [created_at(0, key) for key in (keys.holder, ticket.permit, tombstone)]
+        compare.append(_same(place, view))
+        looks = [get(tombstone), get(keys.floor, keys.queue_end)]
+        request = messages().TxnRequest(compare=compare, success=writes + looks, failure=looks)
+        answer = lock._ask_for(claim, request, give_up_at)
+        if answer.responses[-2].response_range.kvs:
+            return Gone()
+        view = View(keys, answer.responses[-1].response_range.kvs, answer.header.revision)
+
+
+def _pass_over_the_dead(lock: EtcdLock, waiter: Waiter, view: View, give_up_at: float) -> None:
+    """Mark the places of dead clients, so that the clients further back do not wait for them."""
+    places = lock.cluster.inbox.turns.places_of_the_dead(view, waiter)[:MAX_REWRITTEN]
+    if places:
+        request = messages().TxnRequest(
+            compare=[created_at(0, lock.keys.holder)],
+            success=[rewrite(kv, kv.value + _PASSED) for kv in places],
+        )
+        lock.cluster.connections.call(TXN, request, give_up_at - now_seconds())
+
+
+def _choose_keys(lock: EtcdLock, claim: Claim, view: View) -> bytes:
+    """Give the claim keys that no other claim has, and return the key of its place.
+
+    Processes that were restored from one snapshot choose the same keys. Only the whole id of the
+    claim, which is in the value, tells whose a key is.
+    """
+    keys = lock.keys
+    ticket = ticket_of(claim)
+    assert claim.demand is not None
+    prefix = keys.permits + (_OF_RWLOCK if claim.demand.kind == "rwlock" else b"")
+    while True:
+        ticket.number = ticket.number or lock.cluster.places.take()
+        place = keys.place_of(claim.id, ticket.number)
+        ticket.permit = prefix + place.removeprefix(keys.queue)
+        placed = view.kvs.get(place)
+        held = view.kvs.get(ticket.permit)
+        is_place_ours = placed is None or read_place(placed.value)[0] == claim.id
+        if is_place_ours and (held is None or claim_of_holder(held.value) == claim.id):
+            return place
+        ticket.number = 0
+
+
+def _meet_holders(lock: EtcdLock, claim: Claim, view: View) -> None:
+    """Tell the claim who holds. Raises ConfigurationError if the name has another kind."""
+    assert claim.demand is not None
+    if view.kind is not None and view.kind != claim.demand.kind:
+        raise refusal(lock.name, claim.demand, view.kind)
+    claim.rival = ",".join(sorted({client_id_of(each.owner) for each in view.holders}))
+    if view.holders:
+        claim.saw_limit(view.holders[-1].limit)
+
+
+def _taking(
+    lock: EtcdLock, claim: Claim, waiter: Waiter, view: View, give_up_at: float
+) -> tuple[list[Any], list[Any]]:
+    """Return the conditions and the writes of a grant."""
+    keys = lock.keys
+    ticket = ticket_of(claim)
+    reader = _reader_to_join(claim, view)
+    if reader is None:
+        compare = [_nothing_new(keys.permits, view)]
+    else:  # while that reader holds, no writer has come, and other readers do not matter
+        key, revision = view.key_of(reader.grant)
+        compare = [created_at(revision, key), _same(keys.floor, view)]
+    joined = 0 if reader is None else reader.token
+    share = Share(joined, waiter.limit, free_slots(waiter.permits, view.holders))
+    ticket.marks = _marks(keys, waiter.permits, share)
+    return compare, _writes(lock, claim, share, give_up_at)
+
+
+def _writes(lock: EtcdLock, claim: Claim, share: Share, give_up_at: float) -> list[Any]:
+    """Return the operations that grant this share."""
+    assert claim.demand is not None
+    ticket, permits = ticket_of(claim), claim.demand.permits
+    ticket.asked_ms = time.time_ns() // 1_000_000
+    value = holder_value(0, claim.id, permits, f"{share} {claim.owner.holder}", ticket.asked_ms)
+    writes = [put(ticket.permit, value, ticket.lease.id), *lock._leave(claim, ticket.number)]
+    if marks := _marks(lock.keys, permits, share):
+        lease_id = lock.cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
+        writes += _grouped([put(mark, claim.id.encode(), lease_id) for mark in marks])
+    return writes
+
+
+def _may_choose(waiter: Waiter, view: View) -> bool:
+    """Return True if any free slot below its limit will do for a claim, whatever others take.
+
+    There are only so many of these slots, so the limit holds without a count of the holders.
+    """
+    highest = max([slot for each in view.holders for slot in each.slots], default=0)
+    return waiter.permits == 1 and view.revision > 0 and highest < waiter.limit
+
+
+def _choices(waiter: Waiter, view: View, most: int) -> list[Share]:
+    """Return the lowest free slots, but not those that the waiters before this one need."""
+    ahead = itertools.takewhile(lambda place: place.waiter.owner != waiter.owner, view.places)
+    needed = sum(max(0, place.waiter.permits) for place in ahead)
+    room = waiter.limit - sum(each.permits for each in view.holders) - needed
+    slots = free_slots(max(1, min(room, most)), view.holders)
+    return [Share(0, waiter.limit, (slot,)) for slot in slots]
+
+
+def _taking_one_of(
+    shares: list[Share], lock: EtcdLock, claim: Claim, view: View, give_up_at: float
+) -> tuple[list[Any], list[Any]]:
+    """Return the conditions and the writes that grant the first of these slots that is still free.
+
+    Each grant writes the mark of its slot, and only its end deletes the mark. So nobody has a slot
+    that was free in the view and whose mark is unchanged. Claims on other slots do not conflict.
+    """
+    keys, known = lock.keys, messages()
+    marks = [keys.mark_of(share.slots[0]) for share in shares]
+    ticket_of(claim).marks = marks
+    otherwise: list[Any] = []
+    for share, mark in zip(reversed(shares), reversed(marks), strict=True):
+        writes = _writes(lock, claim, share, give_up_at)
+        choice = known.TxnRequest(compare=[_same(mark, view)], success=writes, failure=otherwise)
+        otherwise = [known.RequestOp(request_txn=choice)]
+    others = keys.permits + _OF_RWLOCK
+    return [created_at(0, others, after(others))], otherwise
+
+
+def _reader_to_join(claim: Claim, view: View) -> Holder | None:
+    """Return a reader whose token the claim shares, and which is likely to stay for a moment."""
+    assert claim.demand is not None
+    floors = view.state.floors
+    floor = floors.token_of(floors.since)
+    readers = [each for each in view.holders if each.permits == READ and each.token > floor]
+    sponsors = [each for each in readers if each.owner == claim.demand.sponsor]
+    return (sponsors or readers)[-1] if readers else None
+
+
+def _grant_of(lock: EtcdLock, claim: Claim, view: View, give_up_at: float) -> Grant:
+    """Return the grant of a claim whose key exists."""
+    ticket = ticket_of(claim)
+    floors = view.state.floors
+    ours = view.kvs[ticket.permit]
+    lock._tie(ours, ticket.lease, give_up_at)
+    found = read_holder(ours.value)
+    share = Share.read(found.holder.partition(" ")[0])
+    claim.allot(floors.token_of(ours.create_revision), share)
+    ticket.marks = _marks(lock.keys, found.depth, share)
+    lock.was_alone = len(view.holders) == 1 and not view.places
+    if share.slots:
+        abandoned = any(getattr(view.kvs.get(mark), "version", 0) > 1 for mark in ticket.marks)
+    else:
+        writers = [each.permits for each in view.holders].count(WRITE)
+        abandoned = getattr(view.state.grant, "version", 0) > writers
+    return lock._granted(claim, ticket, ours.create_revision, floors, abandoned=abandoned)
+
+
+def _marks(keys: LockKeys, permits: int, share: Share) -> list[bytes]:
+    """Return the keys by which the next holder learns that this hold was not released."""
+    return [keys.grant] if permits == WRITE else [keys.mark_of(slot) for slot in share.slots]
+
+
+def unmark(claim: Claim, marks: list[bytes], *, is_unused: bool = False) -> list[Any]:
+    """Return the operations that delete these marks, unless another claim has written them since.
+
+    A grant that ``is_unused`` has repaired nothing, so the marks of earlier holds stay.
+    """
+    known = messages()
+    operations = []
+    for mark in marks:
+        compare = [known.Compare(result=EQUAL, target=VALUE, key=mark, value=claim.id.encode())]
+        if is_unused:
+            compare.append(known.Compare(result=EQUAL, target=VERSION, key=mark, version=1))
+        request = known.TxnRequest(compare=compare, success=[delete(mark)])
+        operations.append(known.RequestOp(request_txn=request))
+    return _grouped(operations)
+
+
+def _grouped(operations: list[Any]) -> list[Any]:
+    """Return the operations, in nested transactions if one transaction can't have so many."""
+    if len(operations) <= _GROUP:
+        return operations
+    known = messages()
+    groups = [operations[first : first + _GROUP] for first in range(0, len(operations), _GROUP)]
+    return [known.RequestOp(request_txn=known.TxnRequest(success=group)) for group in groups]
+
+
+def read(lock: EtcdLock, give_up_at: float) -> View:
+    """Return what the pool is like now."""
+    look = messages().RangeRequest(key=lock.keys.floor, range_end=lock.keys.queue_end)
+    answer = lock.cluster.connections.call(RANGE, look, give_up_at - now_seconds())
+    return View(lock.keys, answer.kvs, answer.header.revision)
+
+
+def _same(key: bytes, view: View) -> Any:
+    return modified_at(getattr(view.kvs.get(key), "mod_revision", 0), key)
+
+
+def _nothing_new(prefix: bytes, view: View) -> Any:
+    return messages().Compare(
+        result=LESS,
+        target=CREATE,
+        key=prefix,
+        range_end=after(prefix),
+        create_revision=view.revision + 1,
+    )

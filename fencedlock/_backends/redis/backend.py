@@ -1,0 +1,301 @@
+"""The operations on many locks of one Redis server, and the life of the connections to it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
+
+from fencedlock._backends.redis.connections import left_of
+from fencedlock._backends.redis.lock import (
+    MAX_LATE,
+    Floors,
+    RedisLock,
+    RedisServer,
+    clock_jumps,
+    released_or_not,
+)
+from fencedlock._backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
+from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
+from fencedlock._backends.redis.wire import Wire
+from fencedlock._core.backend import (
+    RELEASED,
+    Backend,
+    ClaimAnswer,
+    Listener,
+    ReleaseAnswer,
+    RenewAnswer,
+)
+from fencedlock._core.claims import Claim, Hold, ThreadWaker
+from fencedlock._errors import BackendError, FencedLockError
+from fencedlock._platform.clock import now_seconds
+
+_SCAN_COUNT = "1000"
+
+MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
+"""The greatest harmless difference between the clocks of the server and of this host.
+
+If the clock is further off, a failover endangers fencing tokens.
+"""
+
+CHUNK = 100
+"""The number of commands that a heartbeat sends at once.
+
+If there were more, other requests would have to wait for the server.
+"""
+
+_Target = TypeVar("_Target", Hold, Claim)
+_Answer: TypeAlias = ClaimAnswer | RenewAnswer | ReleaseAnswer
+_Make: TypeAlias = Callable[[_Target, int], bytes]
+_Read: TypeAlias = Callable[[_Target, bytes, float], _Answer | None]
+
+
+class RedisBackend(RedisServer, Backend):
+    """Implements :class:`fencedlock._core.backend.Backend` on one server."""
+
+    has_batches: bool = True
+
+    # --- the operations of many locks
+
+    def bind_lock(self, name: str) -> RedisLock:
+        return RedisLock(self, name, keys_of(lock_key(self._namespace, name)))
+
+    def beat(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        def make(claim: Claim, not_after_us: int) -> bytes:
+            return _bound(claim).pack_acquire(claim, not_after_us, "beat")
+
+        return self._ask(claims, make, self.read_claim_answer, timeout_seconds)
+
+    def renew(
+        self,
+        holds: Sequence[Hold],
+        timeout_seconds: float,
+        *,
+        exact: bool = False,  # noqa: ARG002
+    ) -> list[RenewAnswer | Exception]:
+        # ``exact`` makes no difference, because every renewal sets the lease that the hold's latest
+        # operation asks for, from now on.
+        def make(hold: Hold, not_after_us: int) -> bytes:
+            return _bound(hold).pack_renew(hold, not_after_us)
+
+        return self._ask(holds, make, self.read_renew_answer, timeout_seconds)
+
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+        def make(hold: Hold, _not_after_us: int) -> bytes:
+            return _bound(hold).pack_release(hold)
+
+        answers = self._ask(holds[:CHUNK], make, lambda *_: RELEASED, timeout_seconds)
+        for answer in answers:
+            if isinstance(answer, Exception):
+                raise answer
+        return len(answers)
+
+    def try_each(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        repeated: set[Claim] = set()
+
+        def make(claim: Claim, not_after_us: int) -> bytes:
+            # As in RedisLock.acquire, the ticket is changed before the claim is looked at.
+            claim.ticket.not_after_us = max(claim.ticket.not_after_us, not_after_us)
+            return _bound(claim).pack_acquire(claim, 0 if claim.closed else not_after_us, "try")
+
+        answers = self._ask(claims, make, self.read_claim_answer, timeout_seconds, repeated)
+        for claim, answer in zip(claims, answers, strict=True):
+            if claim not in repeated and not isinstance(answer, Exception):
+                claim.ticket.not_after_us = 0
+        return answers
+
+    def release_each(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseAnswer | Exception]:
+        repeated: set[Hold] = set()
+
+        def make(hold: Hold, _not_after_us: int) -> bytes:
+            return _bound(hold).pack_release(hold)
+
+        def read(hold: Hold, reply: bytes, _asked_at: float) -> ReleaseAnswer:
+            return released_or_not(reply, 2 if hold in repeated else 1)
+
+        return self._ask(holds, make, read, timeout_seconds, repeated)
+
+    def lock_names(self, prefix: str) -> Iterator[str]:
+        cursor, pattern = b"0", scan_pattern(self._namespace, prefix)
+        seen: set[str] = set()
+        while True:
+            try:
+                packed = self.scripts.list.pack("", cursor.decode(), pattern, _SCAN_COUNT)
+                reply = self.connections.ask(packed, self.request_timeout_seconds)
+                cursor, *keys = reply
+                names = [name_of(self._namespace, key.decode(errors="replace")) for key in keys]
+            except (AttributeError, TypeError, ValueError) as error:
+                raise self._nonsense(reply) from error
+            for name in names:
+                if name is not None and name not in seen:
+                    seen.add(name)
+                    yield name
+            if cursor == b"0":
+                return
+
+    def ping(self, timeout_seconds: float) -> None:
+        self.connections.ask(pack("PING"), timeout_seconds)
+
+    def check_settings(self, timeout_seconds: float) -> list[str]:
+        found = self._clock_warnings(timeout_seconds / 4)
+        settings: dict[bytes, bytes] = {}
+        for setting in ("maxmemory-policy", "appendonly", "save"):
+            try:
+                reply = self.connections.ask(pack("CONFIG", "GET", setting), timeout_seconds / 4)
+            except BackendError:
+                return found  # hosted servers often forbid CONFIG
+            settings.update(zip(reply[::2], reply[1::2], strict=True))
+        policy = settings.get(b"maxmemory-policy", b"noeviction")
+        if policy != b"noeviction":
+            found.append(
+                "it may evict held locks when memory runs out: set maxmemory-policy to noeviction "
+                f"(it is {policy.decode()})"
+            )
+        if settings.get(b"appendonly") == b"no" and not settings.get(b"save"):
+            found.append(
+                "it keeps nothing over a restart, so a restart loses every held lock (tokens still "
+                "rise): set appendonly to yes"
+            )
+        return found
+
+    def _clock_warnings(self, timeout_seconds: float) -> list[str]:
+        """Return a warning if the server's clock and this host's differ too much.
+
+        Tokens follow the server's clock. After a failover they go on rising only if the clocks of
+        the servers agree.
+        """
+        before = time.time()
+        try:
+            seconds, micros = self.connections.ask(pack("TIME"), timeout_seconds)
+            ahead = int(seconds) + int(micros) / 1e6 - (before + time.time()) / 2
+        except (BackendError, TypeError, ValueError):
+            return []
+        if abs(ahead) <= MAX_CLOCK_DIFFERENCE_SECONDS:
+            return []
+        direction = "ahead of" if ahead > 0 else "behind"
+        warning = (
+            f"its clock is {abs(ahead):.1f} s {direction} this host's: fencing tokens follow that "
+            "clock, so after a failover to a server with another time they may repeat or fall. "
+            "Let all hosts follow the same time (NTP)"
+        )
+        return [warning]
+
+    def saw(self, name: str, token: int, now: float) -> None:
+        self.floors.saw(name, token, int(now * 1e6 + self.ahead_us), int(now * 1e6))
+
+    def calls_of_loop(
+        self, loop: Any, client_id: str, threads: Executor
+    ) -> RedisLoopCalls | InboxLoopCalls:
+        inbox = self._make_inbox(client_id)
+        if self._min_replicas:  # the replicas confirm what one connection has written
+            forget = partial(self.forget_inbox, client_id)
+            return InboxLoopCalls(self, threads, loop, inbox, forget)
+        return RedisLoopCalls(self, client_id, inbox, loop, threads)
+
+    def inherit(self, parent: Backend) -> None:
+        assert isinstance(parent, RedisBackend)
+        self.floors: Floors = parent.floors.inherited()
+
+    # --- connections
+
+    def listen(self, listener: Listener, timeout_seconds: float) -> None:
+        self._inbox.open(listener, timeout_seconds)
+
+    def tell_switch(
+        self,
+        on_switch: Callable[[], object],
+        wake_by: Callable[[float], object],  # noqa: ARG002
+    ) -> None:
+        self._tell_switch = on_switch
+
+    def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:  # noqa: ARG002
+        self._inbox.wait(wakeup, timeout_seconds)
+
+    def was_disconnected(self) -> bool:
+        return self.connections.was_disconnected()
+
+    def maintain(self, now: float) -> float | None:
+        due = self.connections.trim(now), self._end_suspicion(now)
+        return min((at for at in due if at is not None), default=None)
+
+    def close(self, timeout_seconds: float) -> None:
+        self._inbox.close(timeout_seconds)  # event loops close theirs
+        self.connections.close()
+        self.connector.close()
+        self._on_close()
+
+    def forget_connections(self) -> None:
+        for inbox in list(self._inboxes.values()):
+            inbox.forget()
+        self.connections.forget()
+
+    def _ask(
+        self,
+        targets: Sequence[_Target],
+        make: _Make[_Target],
+        read: _Read[_Target],
+        timeout_seconds: float,
+        repeated: set[_Target] | None = None,
+    ) -> list[Any]:
+        """Call a script for each target, and return what ``read`` makes of the answers.
+
+        There is one exchange for each :data:`CHUNK` of them. ``make`` packs the call for a target
+        and a "not after" in µs of the server's clock. If a packet was late, the answer tells the
+        server's time, and the question is asked again. The targets whose call was sent more than
+        once on a broken connection are added to ``repeated``.
+        """
+        answers: dict[_Target, _Answer | Exception] = {}
+        for first in range(0, len(targets), CHUNK):
+            unanswered = targets[first : first + CHUNK]
+            for _ in range(MAX_LATE):
+                asked_at = now_seconds()
+                not_after_us = self.server_us(asked_at + timeout_seconds)
+                pack = partial(_pack_all, make, unanswered, not_after_us)
+                talk = partial(Wire.ask_lines, count=len(unanswered))
+                try:
+                    replies, sent = self.connections.converse(
+                        pack(), timeout_seconds, asked_at, 1, talk, pack
+                    )
+                except FencedLockError as error:
+                    # The other targets get the same error, because each would wait as long for it.
+                    return [answers.get(target, error) for target in targets]
+                if sent > 1 and repeated is not None:
+                    repeated.update(unanswered)
+                for target, reply in zip(unanswered, replies, strict=True):
+                    answer = self._read_or_error(read, target, reply, asked_at)
+                    if answer is not None:
+                        answers[target] = answer
+                unanswered = [target for target in unanswered if target not in answers]
+                if not unanswered:
+                    break
+                timeout_seconds = left_of(timeout_seconds, asked_at)
+            answers.update({target: clock_jumps() for target in unanswered})
+        return [answers[target] for target in targets]
+
+    def _read_or_error(
+        self, read: _Read[_Target], target: _Target, reply: Any, asked_at: float
+    ) -> _Answer | Exception | None:
+        if type(reply) is not bytes:
+            error: Exception = self.refused(reply)
+            return error
+        try:
+            return read(target, reply, asked_at)
+        except FencedLockError as error:
+            return error
+
+
+def _pack_all(make: _Make[_Target], targets: Sequence[_Target], not_after_us: int) -> bytes:
+    return b"".join([make(target, not_after_us) for target in targets])
+
+
+def _bound(target: Claim | Hold) -> RedisLock:
+    bound: Any = target.bound
+    return bound if isinstance(bound, RedisLock) else bound.present

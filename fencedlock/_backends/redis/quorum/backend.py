@@ -1,0 +1,355 @@
+"""The operations on many locks of a quorum, and the messages and beats of its servers."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor
+from functools import partial
+from typing import Any
+
+from fencedlock._backends.redis.lock import Floors
+from fencedlock._backends.redis.quorum.lock import (
+    SPLIT_SECONDS,
+    QuorumLock,
+    raise_if_few,
+)
+from fencedlock._backends.redis.quorum.nodes import Node, ask_all, finish, have_most_answered
+from fencedlock._backends.redis.quorum.votes import Standing, Vote
+from fencedlock._backends.redis.wire import Connector
+from fencedlock._backends.thread_calls import ThreadCalls
+from fencedlock._core.backend import (
+    Backend,
+    BackendSettings,
+    ClaimAnswer,
+    Gone,
+    Listener,
+    NotOurs,
+    RenewAnswer,
+    Renewed,
+    Waiting,
+)
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import make_mutex
+
+AHEAD_US = 2000
+"""How far a proposed token is ahead of the clocks, so that all servers accept it as it is."""
+
+
+REGAIN_SECONDS = 0.05
+"""The first pause before a holder tries again to get a server that another claim has."""
+
+Answers = dict[Hold, list[RenewAnswer]]
+"""The answers of the servers to the renewals of some holds."""
+
+
+class QuorumBackend(Backend):
+    """Implements :class:`fencedlock._core.backend.Backend` on several servers."""
+
+    has_batches: bool = True
+
+    def __init__(self, clients: Sequence[Any], settings: BackendSettings, client_id: str) -> None:
+        nodes = [Node(Connector(client), settings, client_id) for client in clients]
+        self.request_timeout_seconds: float = settings.socket_timeout_seconds
+        self.lock_delay_seconds: float = 0.0
+        self.max_lease_seconds: float = nodes[0].max_lease_seconds
+        self.quarantine_seconds: float | None = nodes[0].quarantine_seconds
+        self.floors: Floors = Floors()
+        self._nodes = nodes
+        self._client_id = client_id
+        self._mutex = make_mutex()
+        self._votes: weakref.WeakValueDictionary[str, Vote] = weakref.WeakValueDictionary()
+        self._listener: Listener | None = None
+        self._beat_holds: Callable[[], object] = lambda: None
+        self._wake_by: Callable[[float], object] = lambda _at: None
+        self._looks: dict[str, float] = {}
+        """Claims that only some servers have granted, with the local time to look at them."""
+        for node in nodes:
+            node.floors = self.floors
+
+    def _propose(self) -> None:
+        now = now_seconds()
+        self.floors.lift_all(max([node.server_us(now) for node in self._nodes]) + AHEAD_US)
+
+    # --- messages: this is the Listener of the servers
+
+    def notify(self, claim_id: str, token: int, abandoned: bool, share: object = None) -> None:  # noqa: ARG002
+        """Record that one server has granted the lock to a waiting claim."""
+        with self._mutex:
+            vote = self._votes.get(claim_id)
+            if vote is None or vote.claim.id != claim_id or vote.ended:
+                return
+            now, ballot = now_seconds(), vote.ballot()
+            vote.claim.notified(token, abandoned, now)
+            decides = vote.claim.must_ask or ballot is None or ballot.standing(now) is Standing.WON
+            vote.claim.must_ask = False
+            if not decides:  # the other servers are about to say the same
+                self._looks[vote.whole_id] = now + SPLIT_SECONDS
+        if decides:
+            self._looks.pop(vote.whole_id, None)
+            self.look_again(vote.whole_id)
+        else:
+            self.maintain_by(now + SPLIT_SECONDS)
+
+    def look_again(self, claim_id: str) -> None:
+        """Have a claim, or all claims of an owner, ask again."""
+        vote = self._votes.get(claim_id)
+        if self._listener is not None:
+            self._listener.look_again(claim_id if vote is None else vote.whole_id)
+        else:  # the client has never waited, so it has only holds
+            self._beat_holds()
+
+    def reconnected(self) -> None:
+        """Have all waiting claims send a beat."""
+        if self._listener is not None:
+            self._listener.reconnected()
+
+    def maintain_by(self, at: float) -> None:
+        """Have :meth:`maintain` called at this local time."""
+        self._wake_by(at)
+
+    # --- the operations of many locks
+
+    def bind_lock(self, name: str) -> QuorumLock:
+        return QuorumLock(
+            self._nodes, name, self._client_id, self._votes, self._mutex, self._propose
+        )
+
+    def beat(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimAnswer | Exception]:
+        asked_at = now_seconds()
+        ballots = [_bound(claim).ballot_of(claim) for claim in claims]
+
+        def beat(place: int, node: Node) -> None:
+            node.raise_if_young()
+            with self._mutex:
+                votes = [ballot.votes[place] for ballot in ballots]
+                waiting = {
+                    vote: vote.claim
+                    for vote in votes
+                    if vote.claim.issued is not None or vote.claim.grant is not None
+                }
+                known = {vote: claim.grant for vote, claim in waiting.items()}
+            answers = node.beat(list(waiting.values()), timeout_seconds) if waiting else []
+            node.raise_if_young()
+            with self._mutex:
+                for (vote, claim), answer in zip(waiting.items(), answers, strict=True):
+                    if isinstance(answer, Exception):
+                        raise answer
+                    if vote.claim is claim and not vote.ended:
+                        vote.take(answer, known[vote], now_seconds())
+
+        results = self._ask_nodes(beat, timeout_seconds)
+        try:
+            raise_if_few(self._nodes, results)
+        except FencedLockError as error:
+            return [error for _ in claims]
+        now = now_seconds()
+        with self._mutex:
+            # A claim has to ask if it has some servers, or has lost its place at one.
+            return [
+                Gone()
+                if ballot.standing(now) is not Standing.WAITS
+                or any(vote.claim.issued is None and vote.earlier for vote in ballot.votes)
+                # It asks again when it meant to, because it may have no place at any server.
+                else Waiting(asked_at, 0, claim.recheck_at)
+                for claim, ballot in zip(claims, ballots, strict=True)
+            ]
+
+    def renew(
+        self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
+    ) -> list[RenewAnswer | Exception]:
+        for hold in holds:
+            hold.tell()
+        answers: Answers = {hold: [] for hold in holds}
+
+        def renew(place: int, node: Node) -> None:
+            self._renew_at(place, node, answers, timeout_seconds, exact)
+
+        def is_enough(_results: Sequence[Any]) -> bool:
+            return None not in [self._verdict(hold, answers[hold]) for hold in holds]
+
+        results = self._ask_nodes(renew, timeout_seconds, is_enough)
+        return [self._renewed(hold, answers[hold], results) for hold in holds]
+
+    def _renew_at(
+        self, place: int, node: Node, answers: Answers, timeout_seconds: float, exact: bool
+    ) -> None:
+        """Renew holds at one server, and try to get it for those that do not have it."""
+        with self._mutex:
+            votes = {hold: _bound(hold).ballot_of(hold.claim).votes[place] for hold in answers}
+            mine = {
+                hold: _bound(hold).hold_at(hold, vote)
+                for hold, vote in votes.items()
+                if vote.claim.grant is not None and not vote.is_lost
+            }
+        renewed = node.renew(list(mine.values()), timeout_seconds, exact=exact) if mine else []
+        now = now_seconds()
+        if mine:
+            node.learn_run()  # it may have restarted with the hold, or without it
+        for (hold, at_node), answer in zip(mine.items(), renewed, strict=True):
+            if isinstance(answer, Exception):
+                raise answer
+            with self._mutex:
+                answers[hold].append(answer)
+                votes[hold].renewed(at_node, answer, now, node.run_id)
+        if mine:
+            node.served()
+        for hold, vote in votes.items():
+            if hold in mine and not (vote.ended or vote.is_lost):
+                _bound(hold).agree(vote, hold.granted, timeout_seconds)
+            if vote.claim.grant is None and not (vote.ended or vote.is_lost):
+                self._join(place, hold, vote, answers[hold], timeout_seconds)
+
+    def _join(
+        self,
+        place: int,
+        hold: Hold,
+        vote: Vote,
+        answers: list[RenewAnswer],
+        timeout_seconds: float,
+    ) -> None:
+        """Try to get a server for a hold that does not have it, because it was away before.
+
+        The server counts only if the hold was still valid when it answered. Otherwise another claim
+        may have had the lock in between.
+        """
+        if now_seconds() >= hold.deadline:
+            vote.is_lost = True
+            return
+        with self._mutex:
+            if vote.claim.issued is not None:
+                vote.begin_anew()  # its place in the queue would outlive the grant
+        answer = finish(_bound(hold).ask_at(place, vote, False, timeout_seconds))
+        if isinstance(answer, tuple):
+            with self._mutex:
+                if now_seconds() < hold.deadline:
+                    answers.append(Renewed(answer[1]))
+                else:
+                    vote.begin_anew()
+                    vote.is_lost = True
+        else:
+            self._regain_soon(hold, vote)
+
+    def _regain_soon(self, hold: Hold, vote: Vote) -> None:
+        """Have the next beat of a hold sent earlier, because another claim has a server of its.
+
+        Waiters give a single server up soon. Until the hold has it, no other server may fail.
+        """
+        vote.regain_seconds = min(2 * vote.regain_seconds or REGAIN_SECONDS, hold.lease_seconds / 3)
+        at = now_seconds() + vote.regain_seconds
+        self._looks[hold.claim_id.rpartition("/")[0]] = at  # which means the owner's holds
+        self.maintain_by(at)
+
+    def _verdict(self, hold: Hold, answers: Sequence[RenewAnswer]) -> RenewAnswer | None:
+        """Return what most servers say to a renewal, or None if they do not agree yet."""
+        with self._mutex:
+            ballot = _bound(hold).ballot_of(hold.claim)
+            renewed = [answer for answer in answers if isinstance(answer, Renewed)]
+            if len(renewed) >= ballot.majority:
+                return Renewed(ballot.deadline_of(ballot.grants(now_seconds())))
+            lost = sum(vote.is_lost for vote in ballot.votes)
+            return NotOurs() if lost > len(self._nodes) - ballot.majority else None
+
+    def _renewed(
+        self, hold: Hold, answers: Sequence[RenewAnswer], results: Sequence[Any]
+    ) -> RenewAnswer | Exception:
+        verdict = self._verdict(hold, answers)
+        if verdict is not None:
+            return verdict
+        try:
+            raise_if_few(self._nodes, results)
+        except FencedLockError as error:
+            return error
+        return BackendUnavailableError(
+            f"{sum(isinstance(answer, Renewed) for answer in answers)} of the "
+            f"{len(self._nodes)} lock servers have renewed the lease"
+        )
+
+    def _ask_nodes(
+        self,
+        ask: Callable[[int, Node], object],
+        timeout_seconds: float,
+        is_enough: Callable[[Sequence[Any]], bool] = have_most_answered,
+    ) -> list[Any]:
+        calls = [partial(ask, place, node) for place, node in enumerate(self._nodes)]
+        return ask_all(self._nodes, calls, timeout_seconds, is_enough)
+
+    def lock_names(self, prefix: str) -> Iterator[str]:
+        seen: set[str] = set()
+        errors: list[Exception] = []
+        for node in self._nodes:
+            try:
+                for name in node.lock_names(prefix):
+                    if name not in seen:
+                        seen.add(name)
+                        yield name
+            except BackendError as error:
+                errors.append(error)
+        raise_if_few(self._nodes, [*errors, *[None] * (len(self._nodes) - len(errors))])
+
+    def saw(self, name: str, token: int, now: float) -> None:
+        # The time of a server that has never answered is not known.
+        known = [node for node in self._nodes if node.ahead_us]
+        (known or self._nodes)[0].saw(name, token, now)
+
+    # Each question is made by threads anyway.
+    def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> ThreadCalls:  # noqa: ARG002
+        return ThreadCalls(self, threads)
+
+    def inherit(self, parent: Backend) -> None:
+        assert isinstance(parent, QuorumBackend)
+        self.floors = parent.floors.inherited()
+        for node in self._nodes:
+            node.floors = self.floors
+
+    # --- connections
+
+    def listen(self, listener: Listener, timeout_seconds: float) -> None:
+        self._listener = listener
+        self._ask_nodes(lambda _, node: node.listen(self, timeout_seconds), timeout_seconds)
+
+    def tell_switch(
+        self, on_switch: Callable[[], object], wake_by: Callable[[float], object]
+    ) -> None:
+        # No other server takes over: one that was replaced has forgotten its locks.
+        self._beat_holds, self._wake_by = on_switch, wake_by
+
+    def was_disconnected(self) -> bool:
+        return True in [node.was_disconnected() for node in self._nodes]
+
+    def maintain(self, now: float) -> float | None:
+        for claim_id, at in self._looks.copy().items():
+            if at <= now and self._looks.pop(claim_id, None) is not None:
+                self.look_again(claim_id)
+        due = [node.maintain(now) for node in self._nodes]
+        return min((at for at in (*due, *self._looks.values()) if at is not None), default=None)
+
+    def ping(self, timeout_seconds: float) -> None:
+        raise_if_few(
+            self._nodes,
+            self._ask_nodes(lambda _, node: node.ping(timeout_seconds), timeout_seconds),
+        )
+
+    def check_settings(self, timeout_seconds: float) -> list[str]:
+        found = []
+        for node in self._nodes:
+            where = node.connector.where
+            found += [f"{where}: {each}" for each in node.check_settings(timeout_seconds / 4)]
+        return found
+
+    def close(self, timeout_seconds: float) -> None:
+        for node in self._nodes:
+            node.close(timeout_seconds)
+
+    def forget_connections(self) -> None:
+        for node in self._nodes:
+            node.forget_connections()
+
+
+def _bound(target: Claim | Hold) -> QuorumLock:
+    assert isinstance(target.bound, QuorumLock)
+    return target.bound

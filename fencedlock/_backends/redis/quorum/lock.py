@@ -1,0 +1,588 @@
+"""One lock at all servers of a quorum."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, MutableMapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from fencedlock._backends.redis.lock import RedisLock
+from fencedlock._backends.redis.quorum.nodes import (
+    MIN_GRACE_SECONDS,
+    UNDECIDED,
+    LockAtServer,
+    Node,
+    Steps,
+    StillAskingError,
+    ask_all,
+    have_most_answered,
+    is_clear,
+)
+from fencedlock._backends.redis.quorum.votes import (
+    Ballot,
+    Standing,
+    Vote,
+    id_of_whole,
+    id_parts,
+    key_of,
+)
+from fencedlock._core.backend import (
+    RELEASED,
+    Busy,
+    ClaimAnswer,
+    Detail,
+    Gone,
+    Grant,
+    LockInfo,
+    NotOurs,
+    ReleaseAnswer,
+    Waiter,
+    Waiting,
+    not_on_quorum,
+)
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._errors import BackendUnavailableError
+from fencedlock._platform.clock import now_seconds
+
+FIRST_SECONDS = 0.5
+"""How long the first claim of a client waits for the servers to tell their time."""
+
+SPLIT_SECONDS = 0.004
+"""The longest pause before a claim looks again, when several claims have some of the servers."""
+
+MAX_SPLITS = 10
+"""How often a single try looks again for that reason."""
+
+LAST_SECONDS = 0.1
+"""How long the last servers have to say who holds the lock when most have said it."""
+
+AGAIN_SECONDS = 1.0
+"""The longest time after which a waiter asks the servers again that have not answered."""
+
+
+class QuorumLock:
+    """Implements :class:`fencedlock._core.backend.BoundLock` at the servers of a quorum."""
+
+    __slots__ = ("_client_id", "_locks", "_mutex", "_nodes", "_propose", "_votes", "name")
+
+    begin = Ballot
+
+    def __init__(
+        self,
+        nodes: Sequence[Node],
+        name: str,
+        client_id: str,
+        votes: MutableMapping[str, Vote],
+        mutex: AbstractContextManager[bool],
+        propose: Callable[[], None],
+    ) -> None:
+        self.name: str = name
+        self._nodes = nodes
+        self._locks: list[LockAtServer] = [node.bind_lock(name) for node in nodes]
+        self._client_id = client_id
+        self._votes = votes
+        """The votes by the ids of waiting claims at single servers, for messages."""
+        self._mutex = mutex
+        self._propose = propose
+        """Raises the floor of tokens to one that is new for all servers, so that they agree."""
+
+    # --- claims at single servers
+
+    def ballot_of(self, claim: Claim) -> Ballot:
+        """Return the votes for a claim."""
+        ballot: Ballot = claim.ticket
+        if not ballot.votes:
+            parts = id_parts(claim.id, self._client_id, self._server_us())
+            votes = [Vote(ballot, claim, lock, parts) for lock in self._locks]
+            with self._mutex:  # whoever closes the client may have made and ended them meanwhile
+                ballot.votes = ballot.votes or votes
+        return ballot
+
+    def _server_us(self) -> int:
+        """Return the latest time by the clocks of the servers.
+
+        If none tells it, that is the time of this host. By a wrong one, the claim would stand at a
+        wrong place of the queue.
+        """
+        times = self._times_us()
+        if not times:
+            ask_all(
+                self._nodes,
+                [partial(node.ask_time, FIRST_SECONDS) for node in self._nodes],
+                FIRST_SECONDS,
+                lambda _: bool(self._times_us()),
+            )
+            times = self._times_us()
+        return max(times, default=time.time_ns() // 1000)
+
+    def _times_us(self) -> list[int]:
+        """Return the times by the clocks of the servers that have told them."""
+        now = now_seconds()
+        # A generator that is left early runs once more when it is freed, where Python drops the
+        # exception of a signal handler. So there is none where the thread of a caller may be.
+        return [node.server_us(now) for node in self._nodes if node.ahead_us]
+
+    def hold_at(self, hold: Hold, vote: Vote) -> Hold:
+        """Return a hold as the server of this vote knows it."""
+        claim, grant = vote.claim, vote.claim.grant
+        assert grant is not None
+        found = Hold(claim, grant[0], grant[1], False, hold.handle, {})
+        found.operation, found.depth = hold.operation, hold.depth
+        found.lease_seconds = hold.lease_seconds
+        return found
+
+    def ask_at(
+        self, place: int, vote: Vote, join: bool, timeout_seconds: float
+    ) -> Steps[ClaimAnswer]:
+        """Ask one server for the lock, and record its answer.
+
+        Raises BackendUnavailableError, also if the server may have forgotten who has the lock.
+        """
+        node, lock, ballot = self._nodes[place], self._locks[place], vote.ballot()
+        if vote.earlier or not node.is_ready():
+            yield None
+            node.withdraw_left(timeout_seconds)
+            node.raise_if_young()
+            self._withdraw_earlier(vote, lock, timeout_seconds)
+        with self._mutex:
+            if vote.is_asking or vote.ended:
+                raise StillAskingError("the question before this one has no answer yet")
+            vote.is_asking, vote.run_id, asked = True, node.run_id, vote.claim
+            asked.may_exist, known = True, asked.grant
+            if join:
+                self._votes[asked.id] = vote
+        try:
+            answer = yield from lock.ask_for(asked, join, timeout_seconds)
+            if not node.counts():  # the question may have been repeated after a restart
+                yield None
+                node.raise_if_young()
+            node.served()
+        finally:
+            vote.is_asking = False
+        with self._mutex:
+            is_wanted = vote.claim is asked and not vote.ended
+            if is_wanted:
+                vote.take(answer, known, now_seconds())
+            is_being_ended = vote.claim is asked and vote.ended
+        if is_being_ended:
+            pass  # whoever ends it withdraws it after that, so that a release comes first
+        elif not is_wanted:
+            # The claim was given up meanwhile, perhaps before the question was sent.
+            yield None
+            lock.withdraw(asked, timeout_seconds)
+        elif ballot is not None and ballot.token:
+            yield None
+            self.agree(vote, ballot.token, timeout_seconds)
+        return answer
+
+    def _withdraw_earlier(self, vote: Vote, lock: RedisLock, timeout_seconds: float) -> None:
+        for earlier in list(vote.earlier):
+            lock.withdraw(earlier, timeout_seconds)
+            with self._mutex:
+                if earlier in vote.earlier:
+                    vote.earlier.remove(earlier)
+
+    # --- acquire
+
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+        ballot, asked_at = self.ballot_of(claim), now_seconds()
+        give_up_at = asked_at + timeout_seconds
+        for _ in range(MAX_SPLITS):
+            results = self._ask(ballot, join, give_up_at)
+            grant = self.grant_of(ballot, give_up_at)
+            if grant is not None:
+                return grant
+            now = now_seconds()
+            opens_at = self._opens_at(results, now)
+            if claim.patient and opens_at:
+                reason = str(error_of_few(self._nodes, results))
+                if join:
+                    return Waiting(asked_at, 0, opens_at, no_service=reason)
+                return Busy(no_service=reason)
+            raise_if_few(self._nodes, results)
+            with self._mutex:
+                standing = ballot.standing(now)
+                is_busy = ballot.rival or [
+                    each for each in results if isinstance(each, (Busy, Waiting, Gone))
+                ]
+                reason = "" if is_busy else "too few lock servers have confirmed the grant in time"
+                again_at = ballot.doubtful_until(now) or self._settle(claim, standing, results, now)
+            if join:
+                return Waiting(asked_at, 0, again_at, ballot.rival, reason)
+            # Other claims may be about to end, like one that was released a moment ago.
+            if ballot.is_outvoted(now) or again_at >= give_up_at:
+                break
+            time.sleep(max(0.0, min(again_at - now, SPLIT_SECONDS)))
+        return Busy(ballot.rival, reason)
+
+    def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[Any]:
+        """Ask all servers that have not granted the lock to this claim."""
+        now = now_seconds()
+        won = ballot.won(now)
+        if len(won) >= ballot.majority and not ballot.after_leases(now):
+            return []  # messages have told it
+        self._propose()
+        left = max(0.01, give_up_at - now)
+
+        def call_for(place: int, vote: Vote) -> Callable[[], object] | Steps[ClaimAnswer] | None:
+            # Once the claim has a server again, the holder may have released the others too.
+            if vote.rests_until > now and not won:
+                earlier = partial(self._withdraw_earlier, vote, self._locks[place], left)
+                return earlier if vote.earlier else None
+            return None if vote.is_won(now) else self.ask_at(place, vote, join, left)
+
+        calls = [call_for(place, vote) for place, vote in enumerate(ballot.votes)]
+
+        def is_enough(results: Sequence[Any]) -> bool:
+            return (
+                have_most_answered(results) or len(ballot.grants(now_seconds())) >= ballot.majority
+            )
+
+        def grace_seconds() -> float:
+            return LAST_SECONDS if ballot.after_leases(now_seconds()) else MIN_GRACE_SECONDS
+
+        return ask_all(self._nodes, calls, left, is_enough, grace_seconds=grace_seconds)
+
+    def _opens_at(self, results: Sequence[Any], now: float) -> float:
+        """Return the local time at which servers that have restarted make up a majority.
+
+        Somebody of whom they have forgotten may have the lock until then. Return 0 if most servers
+        count already, or if too few of them answer.
+        """
+        usable = sum(
+            result is not UNDECIDED and not isinstance(result, Exception) for result in results
+        )
+        missing = len(self._nodes) // 2 + 1 - usable
+        young = sorted(node.counts_from for node in self._nodes if node.counts_from > now)
+        return young[missing - 1] if 0 < missing <= len(young) else 0.0
+
+    def _settle(
+        self, claim: Claim, standing: Standing, results: Sequence[Any], now: float
+    ) -> float:
+        """Give up single servers if that helps. Return the local time at which to ask again."""
+        ballot: Ballot = claim.ticket
+        was_split, ballot.is_split = ballot.is_split, standing is not Standing.WAITS
+        if ballot.is_split:
+            for vote in ballot.votes:
+                vote.rests_until = 0.0  # there is no holder that it could be left to
+            # Most splits end by messages that are on their way.
+            if standing is Standing.YIELDS and was_split:
+                for vote in ballot.won(now):
+                    vote.begin_anew()
+            return now + random.uniform(SPLIT_SECONDS / 4, SPLIT_SECONDS)  # noqa: S311
+        if won := ballot.won(now):
+            # The holder has most servers, but may lose one of them. Its next beat takes this one.
+            for vote in won:
+                vote.begin_anew()
+                vote.rests_until = now + claim.lease_seconds / 2
+            return now
+        if [result for result in results if isinstance(result, Gone)]:
+            return now  # to take a new place there, before others overtake this claim
+        rechecks = sorted(result.recheck_at for result in results if isinstance(result, Waiting))
+        needed = ballot.majority - len(ballot.won(now))
+        again_at = rechecks[needed - 1] if len(rechecks) >= needed else now + AGAIN_SECONDS
+        if len(rechecks) < len(ballot.votes) - len(ballot.won(now)):
+            again_at = min(again_at, now + AGAIN_SECONDS)
+        return again_at
+
+    def grant_of(self, ballot: Ballot, give_up_at: float) -> Grant | None:
+        """Return the grant, if most servers have granted the lock and know its token.
+
+        The token is the highest that any of them has issued. Any later majority contains a server
+        that knows it, which issues a higher one.
+        """
+        now = now_seconds()
+        with self._mutex:
+            grants, doubtful_until = ballot.grants(now), ballot.doubtful_until(now)
+        if len(grants) < ballot.majority or doubtful_until:
+            return None
+        token = max(grants)[0]
+        agreed = [grant for grant in grants if grant[0] == token]
+        if len(agreed) < ballot.majority:
+            left = max(0.01, give_up_at - now)
+            calls = [
+                partial(self.agree, vote, token, left)
+                if vote.is_won(now) and vote.claim.grant not in agreed
+                else None
+                for vote in ballot.votes
+            ]
+
+            def is_enough(results: Sequence[Any]) -> bool:
+                return results.count(True) + len(agreed) >= ballot.majority
+
+            if not is_enough(ask_all(self._nodes, calls, left, is_enough)):
+                return None
+            grants = ballot.grants(now_seconds())
+        deadline = ballot.deadline_of(grants)
+        if not deadline:
+            return None
+        ballot.token = token
+        return (
+            token,
+            deadline,
+            True in [grant[2] for grant in grants],
+            True in [grant[3] for grant in grants] or len(grants) < len(ballot.votes),
+        )
+
+    def agree(self, vote: Vote, token: int, timeout_seconds: float) -> bool:
+        """Let a server know the token of a hold, if it has granted the lock with another one.
+
+        No claim was ever told of the token that is replaced, even if that is higher. Return False
+        if the server does not have the hold.
+        """
+        claim, grant = vote.claim, vote.claim.grant
+        if grant is None or grant[0] == token:
+            return grant is not None
+        assert isinstance(claim.bound, RedisLock)
+        with self._mutex:
+            if vote.claim is claim:
+                vote.lifts_to = token  # until there is an answer, whatever happens to the request
+        lifted = claim.bound.lift(claim, grant[0], token, timeout_seconds)
+        with self._mutex:
+            if vote.claim is claim:
+                vote.lifts_to = 0
+                if lifted:
+                    claim.grant = token, *grant[1:]
+                else:
+                    vote.begin_anew()
+        return lifted
+
+    # --- the end of claims
+
+    def _end(
+        self, claim: Claim, hold: Hold | None, timeout_seconds: float, attempts: int = 1
+    ) -> list[Any]:
+        """End a claim at all servers: its hold where it has one, and otherwise whatever is there.
+
+        Return the answers. An answer is None where nothing was to be ended. A server that is away
+        frees the lock when it is back.
+        """
+        ballot = self.ballot_of(claim)
+        with self._mutex:
+            for vote in ballot.votes:
+                vote.ended = vote.claim.closed = True
+
+        def end(place: int) -> Steps[ReleaseAnswer | None]:
+            lock, vote = self._locks[place], ballot.votes[place]
+            try:
+                answer = yield from self._end_at(lock, vote, hold, timeout_seconds, attempts)
+                if vote.earlier:
+                    yield None
+                    self._withdraw_earlier(vote, lock, timeout_seconds)
+            except BackendUnavailableError:
+                for left in (*vote.earlier, vote.claim):
+                    if left.may_exist:
+                        self._nodes[place].withdraw_later(left)
+                raise
+            return answer
+
+        def is_enough(results: Sequence[Any]) -> bool:
+            lost = len([result for result in results if isinstance(result, NotOurs)])
+            return is_clear(results, lost, len(results) - ballot.majority + 1)
+
+        calls = [
+            end(place) if vote.may_exist() else None for place, vote in enumerate(ballot.votes)
+        ]
+        # Where nothing is to be ended, nothing is freed. So the others have some time.
+        grace_seconds = LAST_SECONDS if None in calls else MIN_GRACE_SECONDS
+        return ask_all(self._nodes, calls, timeout_seconds, is_enough, grace_seconds=grace_seconds)
+
+    def _end_at(
+        self,
+        lock: LockAtServer,
+        vote: Vote,
+        hold: Hold | None,
+        timeout_seconds: float,
+        attempts: int,
+    ) -> Steps[ReleaseAnswer | None]:
+        """End a hold at one server. Leave anything else to be withdrawn."""
+        if vote.is_lost and not (vote.claim.ticket.unanswered or vote.is_asking):
+            return NotOurs()  # a release would hide that the hold was abandoned
+        answer: ReleaseAnswer | None = None
+        if hold is not None and vote.claim.grant is not None:
+            claim, token, was_lifted = vote.claim, vote.claim.grant[0], vote.lifts_to > 0
+            was_asking = vote.is_asking
+            answer = yield from lock.end(self.hold_at(hold, vote), timeout_seconds, attempts)
+            if isinstance(answer, NotOurs) and answer.replayed and answer.ended >= token:
+                answer = RELEASED  # by an earlier copy
+            claim.may_exist = answer is not RELEASED or was_asking
+            if isinstance(answer, NotOurs) and was_lifted:
+                # It was not lost, but has another token by now, and has to be withdrawn.
+                answer = None
+        with self._mutex:
+            if vote.claim.may_exist:
+                vote.begin_anew()
+            else:
+                vote.claim.grant = None
+        return answer
+
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
+        results = self._end(hold.claim, hold, timeout_seconds, attempts)
+        raise_if_few(self._nodes, results)
+        # Another claim can have had most servers only if so many did not know of this hold.
+        lost = [result for result in results if isinstance(result, NotOurs)]
+        if len(lost) <= len(self._nodes) - self.ballot_of(hold.claim).majority:
+            return RELEASED
+        return NotOurs(
+            ended=max(answer.ended for answer in lost),
+            replayed=True in [answer.replayed for answer in lost],
+        )
+
+    def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
+        raise_if_few(self._nodes, self._end(claim, None, timeout_seconds))
+
+    # --- inspection and repair
+
+    def _at_all(
+        self,
+        ask: Callable[[LockAtServer], Any],
+        timeout_seconds: float,
+        is_enough: Callable[[Sequence[Any]], bool] = have_most_answered,
+        grace_seconds: float = MIN_GRACE_SECONDS,
+    ) -> list[Any]:
+        """Ask all servers. Raises BackendUnavailableError if most of them do not answer."""
+        results = ask_all(
+            self._nodes,
+            [partial(ask, lock) for lock in self._locks],
+            timeout_seconds,
+            is_enough,
+            grace_seconds=grace_seconds,
+        )
+        raise_if_few(self._nodes, results)
+        return [
+            result
+            for result in results
+            if result is not UNDECIDED and not isinstance(result, Exception)
+        ]
+
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
+        majority = len(self._nodes) // 2 + 1
+
+        def look(lock: LockAtServer) -> tuple[Node, LockInfo]:
+            info = lock.inspect(timeout_seconds, detail)
+            lock.node.learn_run()
+            return lock.node, info
+
+        def is_enough(results: Sequence[Any]) -> bool:
+            _, votes = _owner_of([result[1] for result in results if isinstance(result, tuple)])
+            return is_clear(results, votes, majority)
+
+        # The rest of the lease depends on the last server too.
+        looks: list[tuple[Node, LockInfo]] = self._at_all(
+            look, timeout_seconds, is_enough, LAST_SECONDS
+        )
+        found, now = [info for _, info in looks], now_seconds()
+        owner, votes = _owner_of(found)
+        waiters = _waiters_of(found, owner if votes >= majority else "")
+        issued = max((info.issued for info in found if info.issued), default=None)
+        if votes < majority:
+            return LockInfo(self.name, False, None, None, None, 0, 0.0, issued, waiters)
+        same = [info for info in found if info.owner and id_of_whole(info.owner) == owner]
+        # Until then, nobody else gets most servers. One that has restarted grants nothing yet, and
+        # one that does not answer may know of the longest lease.
+        remaining = sorted(
+            max(info.remaining if info in same else 0.0, node.counts_from - now)
+            for node, info in looks
+        )[::-1]
+        remaining = [*remaining[:1] * (len(self._nodes) - len(looks)), *remaining]
+        return replace(
+            same[0],
+            owner=owner,
+            token=Counter(info.token for info in same).most_common(1)[0][0],
+            count=max(info.count for info in same),
+            remaining=remaining[majority - 1],
+            issued=issued,
+            waiters=waiters,
+        )
+
+    def force_release(self, token: int, timeout_seconds: float) -> bool:
+        # A server that has granted the lock late may not know the token of the hold yet.
+        found = self._at_all(
+            lambda lock: (lock, lock.inspect(timeout_seconds)),
+            timeout_seconds,
+            grace_seconds=LAST_SECONDS,
+        )
+        owners = {id_of_whole(info.owner or "") for _, info in found if info.token == token}
+        tokens = {
+            lock: info.token for lock, info in found if id_of_whole(info.owner or "") in owners
+        }
+
+        def force_release(lock: RedisLock) -> bool:
+            return lock.force_release(tokens.get(lock) or token, timeout_seconds)
+
+        def have_most_ended_it(results: Sequence[Any]) -> bool:
+            return results.count(True) > len(results) // 2
+
+        return any(self._at_all(force_release, timeout_seconds, have_most_ended_it))
+
+    def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:  # noqa: ARG002
+        raise not_on_quorum("semaphore")
+
+    def raise_floor(self, token: int, timeout_seconds: float) -> None:
+        self._at_all(lambda lock: lock.raise_floor(token, timeout_seconds), timeout_seconds)
+
+
+def _owner_of(found: Sequence[LockInfo]) -> tuple[str, int]:
+    """Return the claim that most of these servers name, and how many do."""
+    owners = Counter(id_of_whole(info.owner) for info in found if info.owner)
+    return next(iter(owners.most_common(1)), ("", 0))
+
+
+def _waiters_of(found: Sequence[LockInfo], owner: str) -> tuple[Waiter, ...]:
+    """Return who waits at most of the servers, or has some of them while nobody has most.
+
+    The earliest comes first, though it may have given up its place at a server.
+    """
+    known = Counter(
+        whole
+        for info in found
+        for whole in {
+            id_of_whole(owner or "")
+            for owner in (info.owner, *(waiter.owner for waiter in info.waiters))
+        }
+    )
+    waiters: dict[str, Waiter] = {}
+    places = [waiter for info in found for waiter in info.waiters]
+    for waiter in sorted(places, key=lambda waiter: key_of(waiter.owner)):
+        whole = id_of_whole(waiter.owner)
+        if whole != owner and known[whole] > len(found) // 2:
+            waiters.setdefault(whole, replace(waiter, owner=whole))
+    return tuple(waiters.values())
+
+
+def raise_if_few(nodes: Sequence[Node], results: Sequence[Any]) -> None:
+    """Raise an error if the servers that have answered are no majority."""
+    error = error_of_few(nodes, results)
+    if error is not None:
+        try:
+            raise error
+        finally:
+            # An error in a variable of a frame that it has passed keeps all frames alive.
+            del error
+
+
+def error_of_few(nodes: Sequence[Node], results: Sequence[Any]) -> Exception | None:
+    """Return an error if the servers that have answered are no majority.
+
+    It is that of a server, if all of them refuse for a reason that time does not mend.
+    """
+    errors = [result for result in results if isinstance(result, Exception)]
+    silent = sum(result is UNDECIDED for result in results)
+    answered = len(nodes) - len(errors) - silent
+    if answered > len(nodes) // 2:
+        return None
+    final = [error for error in errors if not isinstance(error, BackendUnavailableError)]
+    if len(final) > len(nodes) // 2:
+        return final[0]
+    reasons = "; ".join(dict.fromkeys(map(str, errors))) or "the others are silent"
+    error = BackendUnavailableError(
+        f"{answered} of the {len(nodes)} lock servers can be used, and {len(nodes) // 2 + 1} are "
+        f"needed: {reasons}"
+    )
+    error.sent = answered + silent > 0 or True in [getattr(each, "sent", True) for each in errors]
+    return error

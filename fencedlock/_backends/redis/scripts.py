@@ -1,0 +1,208 @@
+"""The Lua scripts, the keys of a lock, and how commands are packed for the wire."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from importlib import resources
+from typing import Any, Final
+from urllib.parse import unquote
+
+from fencedlock._core.checks import checked_name, encoded
+from fencedlock._core.pools import LONG_HOLD_SECONDS
+from fencedlock._runtime.cohort import BATCH_TOKENS
+
+
+def pack(*parts: str) -> bytes:
+    """Return one command in the format of Redis' protocol.
+
+    redis-py's packer, which takes arguments of any type, costs many times as much.
+    """
+    return f"*{len(parts)}\r\n{bulks(*parts)}".encode()
+
+
+KEYS: Final = 4
+"""The number of keys of a lock. See lua/keys.lua."""
+
+
+_TEXTS: dict[bytes, str] = {}
+"""The texts of all scripts by their SHA-1."""
+
+
+class Script:
+    """One script of the folder ``lua``.
+
+    It is called by its SHA-1. If the server has not loaded it, :func:`with_text` repeats the call.
+    """
+
+    def __init__(
+        self, name: str, arguments: int, constants: Mapping[str, object], keys: int
+    ) -> None:
+        self.text: str = re.sub(r"@(\w+)@", lambda match: str(constants[match[1]]), _read(name))
+        self._keys = keys
+        self._arguments = arguments
+        self.prepare()
+
+    def prepare(self) -> None:
+        """Compute :attr:`head` for the present text."""
+        sha = hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest()
+        _TEXTS[sha.encode()] = self.text
+        self.head: str = (
+            f"*{3 + self._keys + self._arguments}\r\n{bulks('EVALSHA', sha, str(self._keys))}"
+        )
+        """The beginning of a call, which the keys of a lock and the arguments follow. It is text,
+        because text is joined faster than bytes.
+        """
+
+    def pack(self, keys: str, *arguments: str) -> bytes:
+        """Return the call for a lock with these keys, which are packed already."""
+        return f"{self.head}{keys}{bulks(*arguments)}".encode()
+
+
+_BY_SHA = b"$7\r\nEVALSHA\r\n$40\r\n"
+
+
+def lacks_script(reply: Any) -> bool:
+    """Return True if the server answers that it has not loaded a script.
+
+    The reply may be a list of the replies to several commands.
+    """
+    replies = reply if type(reply) is list else [reply]
+    return "NoScriptError" in [type(each).__name__ for each in replies]
+
+
+def with_text(packed: bytes) -> bytes:
+    """Return the same commands with the text of their first script, which the server loads then."""
+    before, _, call = packed.partition(_BY_SHA)
+    return before + bulks("EVAL", _TEXTS[call[:40]]).encode() + call[42:]
+
+
+def _read(name: str) -> str:
+    """Return the text of ``name.lua``, with the text of other files in place of their includes.
+
+    What a fast path does not need is included after it.
+    """
+    text = (resources.files(__package__) / "lua" / f"{name}.lua").read_text(encoding="utf-8")
+    return re.sub(r"^--@include (\w+)$", lambda match: _read(match[1]), text, flags=re.MULTILINE)
+
+
+def whole_ms(lease_seconds: float) -> int:
+    """Return a lease in ms, as the server is asked for it.
+
+    It is rounded up, because it must not end there before it ends here.
+    """
+    return math.ceil(lease_seconds * 1000)
+
+
+def bulks(*parts: str) -> str:
+    """Return arguments in the format of the wire, each with its length in bytes."""
+    return "".join([f"${len(part.encode())}\r\n{part}\r\n" for part in parts])
+
+
+TOKEN_MEMORY_SECONDS: Final = 7 * 86400.0
+"""The least time for which the server remembers a lock's last token after its last use, unless a
+client has another setting.
+"""
+
+IDLE_SECONDS: Final = 3600.0
+"""The same for a name that was used only a few times, and was released: see lua/forgetting.lua."""
+
+
+class Scripts:
+    """The scripts of clients with the same ``token_memory_seconds``.
+
+    This is the least time for which the server remembers a lock's last token.
+    """
+
+    def __init__(self, token_memory_seconds: float, keys: int) -> None:
+        self.memory_seconds: float = token_memory_seconds
+        period_us = math.ceil(token_memory_seconds / 7 * 1e6)  # see lua/keys.lua
+        constants = {
+            "batch": BATCH_TOKENS,
+            "long_hold_us": int(LONG_HOLD_SECONDS * 1e6),
+            "idle_ms": whole_ms(IDLE_SECONDS),
+            "period_us": period_us,
+            "memory_ms": math.ceil(8 * period_us / 1000),
+        }
+        self.acquire: Script = Script("acquire", 6, constants, keys)
+        self.renew: Script = Script("renew", 6, constants, keys=1)
+        self.leave: Script = Script("release", 7, constants, keys)
+        """Releases a hold that has a successor."""
+        self.release: Script = Script("release", 4, constants, keys)
+        self.lift: Script = Script("lift", 3, constants, keys=1)
+        self.withdraw: Script = Script("withdraw", 4, constants, keys)
+        self.force_release: Script = Script("force_release", 2, constants, keys)
+        self.expire: Script = Script("expire", 3, constants, keys)
+        self.inspect: Script = Script("inspect", 0, constants, keys)
+        self.inspect_holder: Script = Script("inspect", 1, constants, keys)
+        self.raise_floor: Script = Script("raise_floor", 1, constants, keys)
+        self.list: Script = Script("list", 3, constants, keys=0)
+        self._constants, self._keys = constants, keys
+        self._pool: PoolScripts | None = None
+
+    @property
+    def pool(self) -> PoolScripts:
+        """The scripts of pools, which most programs never need."""
+        if self._pool is None:
+            self._pool = PoolScripts(self._constants, self._keys)
+        return self._pool
+
+
+class PoolScripts:
+    """The same for semaphores and read-write locks. All are made of lua/pool.lua."""
+
+    def __init__(self, constants: Mapping[str, object], keys: int) -> None:
+        def script(operation: str, arguments: int, keys: int = keys) -> Script:
+            return Script("pool", arguments, {**constants, "operation": operation}, keys)
+
+        self.acquire: Script = script("acquire", 6)
+        self.renew: Script = script("renew", 7, keys=1)
+        self.shrink: Script = script("renew", 7)
+        """Renews a hold that has released some of its permits, and hands these on."""
+        self.leave: Script = script("release", 7)
+        self.release: Script = script("release", 4)
+        self.withdraw: Script = script("withdraw", 4)
+        self.force_release: Script = script("force_release", 2)
+        self.inspect: Script = script("inspect", 0)
+
+
+_shared_scripts = lru_cache(maxsize=32)(Scripts)
+
+
+def scripts_of(token_memory_seconds: float | None = None, keys: int = KEYS) -> Scripts:
+    """Return the scripts for this setting. All clients of this process with it share them."""
+    return _shared_scripts(token_memory_seconds or TOKEN_MEMORY_SECONDS, keys)
+
+
+_NEEDS_ENCODING = re.compile(r"[%{}\x00-\x1f\x7f-\x9f]")
+_GLOB = re.compile(r"([*?\[\]^\\-])")
+
+
+def lock_key(namespace: str, name: str) -> str:
+    """Return the key of the lock's hash, which is ``namespace:{name}``.
+
+    The name is in braces so that all keys of the lock share a hash slot. Braces, the percent sign
+    and control characters in the name are percent-encoded, so two names never share a key.
+
+    Raises ConfigurationError for an invalid name.
+    """
+    return f"{namespace}:{{{encoded(checked_name(name), _NEEDS_ENCODING)}}}"
+
+
+def keys_of(key: str) -> tuple[str, ...]:
+    """Return all keys of the lock whose hash has this key, in the order of the scripts' KEYS."""
+    return tuple(f"{key}{suffix}" for suffix in ("", ":queue", ":waiters", ":withdrawn"))
+
+
+def scan_pattern(namespace: str, prefix: str) -> str:
+    """Return a glob pattern for the keys of all locks whose names begin with ``prefix``."""
+    return _GLOB.sub(r"\\\1", f"{namespace}:{{{encoded(prefix, _NEEDS_ENCODING)}") + "*"
+
+
+def name_of(namespace: str, key: str) -> str | None:
+    """Return the name of the lock whose hash or queue has this key, or None for other keys."""
+    encoded, closed, suffix = key[len(namespace) + 2 :].partition("}")
+    return unquote(encoded) if closed and suffix in ("", ":queue") else None

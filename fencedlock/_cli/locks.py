@@ -1,0 +1,256 @@
+"""``ls``, ``show``, ``top``, ``break`` and ``wait``: the commands of an operator."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import math
+import os
+import select
+import shutil
+import sys
+import termios
+import threading
+import time
+import tty
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from typing import Any
+
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import connect
+from fencedlock._api.election import LABEL
+from fencedlock._core.backend import Holder, LockInfo
+from fencedlock._core.claims import KEPT
+from fencedlock._core.pools import READ
+from fencedlock._errors import BackendUnavailableError, ConfigurationError
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._runtime.takeover import take_over
+
+LOOK_SECONDS = 0.05
+
+
+def ls(options: argparse.Namespace) -> int:
+    """Print the locks that are in use."""
+    with connect(options.url) as client:
+        found = sorted(_scan(client, options.prefix), key=lambda info: info.name)
+    print(json.dumps(list(map(_plain, found))) if options.json else "\n".join(_table(found)))
+    return 0
+
+
+def show(options: argparse.Namespace) -> int:
+    """Print the holders and the queue of one lock."""
+    with connect(options.url) as client:
+        info = client.inspect(options.name)
+    print(json.dumps(_plain(info)) if options.json else _details(info))
+    return int(not info.locked)
+
+
+def top(options: argparse.Namespace) -> int:
+    """Print the locks again and again, those with the most waiters first."""
+    with connect(options.url) as client, _keyboard() as keyboard:
+        for turn in itertools.count(1):
+            began_at = now_seconds()
+            try:
+                found = sorted(
+                    _scan(client, options.prefix),
+                    key=lambda info: (-len(info.waiters), info.held_since or 0),
+                )
+                lines = [
+                    f"{len(found)} in use, {sum(len(info.waiters) for info in found)} waiting",
+                    "",
+                    *_table(found),
+                ]
+            except BackendUnavailableError as error:
+                if turn == 1 or options.json:
+                    raise
+                lines = [str(error)]
+            lines.insert(0, f"{time.strftime('%H:%M:%S')}  {client.source}")
+            if options.json:
+                lines = [json.dumps(list(map(_plain, found)))]
+            elif sys.stdout.isatty():
+                print(end="\x1b[H\x1b[J")  # begin at the top of an empty screen
+                del lines[shutil.get_terminal_size().lines - 1 :]
+            elif turn > 1:
+                print()
+            print("\n".join(lines), flush=True)
+            pause = _pause_after(began_at, options.interval)
+            if turn == options.count or _quits_within(keyboard, pause):
+                break
+    return 0
+
+
+def _scan(client: Client, prefix: str) -> list[LockInfo]:
+    """Return the locks in use. On a terminal, show that a long search goes on."""
+    found: list[LockInfo] = []
+    done = threading.Event()
+
+    def show_progress() -> None:
+        seconds = 0
+        while not done.wait(1):
+            seconds += 1
+            words = f"searching all keys of the server: {seconds} s, {len(found)} in use so far"
+            print(f"\r{words}", end="", file=sys.stderr, flush=True)
+        if seconds:
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+    progress = threading.Thread(target=show_progress, daemon=True)
+    if sys.stderr.isatty():
+        progress.start()
+    try:
+        found.extend(client.locks(prefix))
+    finally:
+        done.set()
+        if progress.is_alive():
+            progress.join()
+    return found
+
+
+def _pause_after(began_at: float, least_seconds: float) -> float:
+    """Return how long to pause after a look, so that the server works at most a tenth for it."""
+    return max(least_seconds, 10 * (now_seconds() - began_at))
+
+
+@contextmanager
+def _keyboard() -> Iterator[int | None]:
+    """Yield the terminal's file descriptor, from which single keys can be read. None without it."""
+    if not (os.isatty(1) and _is_in_foreground(0)):
+        yield None
+        return
+    settings = termios.tcgetattr(0)
+    try:
+        tty.setcbreak(0, termios.TCSANOW)
+        yield 0
+    finally:
+        if _is_in_foreground(0):
+            termios.tcsetattr(0, termios.TCSANOW, settings)
+
+
+def _is_in_foreground(terminal: int) -> bool:
+    """Return False for a background job, which is suspended if it reads or changes the terminal."""
+    with suppress(OSError):  # it is no terminal, or has hung up
+        return os.tcgetpgrp(terminal) == os.getpgrp()
+    return False
+
+
+def _quits_within(keyboard: int | None, seconds: float) -> bool:
+    """Wait for so many seconds. Return True as soon as the user has pressed q."""
+    if keyboard is None or not _is_in_foreground(keyboard):
+        time.sleep(seconds)
+        return False
+    tty.setcbreak(keyboard, termios.TCSANOW)  # a shell undoes that while this job is suspended
+    deadline = Deadline(seconds)
+    while select.select([keyboard], [], [], deadline.left())[0]:
+        keys = os.read(keyboard, 100)
+        if not keys or b"q" in keys.lower():
+            return True
+    return False
+
+
+def break_(options: argparse.Namespace) -> int:
+    """Take a lock from the holders that the user has seen."""
+    with connect(options.url) as client:
+        info = client.inspect(options.name)
+        if info.locked and not options.yes:
+            if not (sys.stdin and sys.stdin.isatty()):
+                raise ConfigurationError("there is no terminal to ask: pass --yes")
+            print(_details(info), "Break it? [y/N] ", sep="\n", end="", file=sys.stderr, flush=True)
+            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+                return 1
+        meant = [each.token for each in info.holders] if options.token is None else [options.token]
+        broken = [
+            token for token in dict.fromkeys(meant) if client.force_release(options.name, token)
+        ]
+    if options.json:
+        print(json.dumps({"name": options.name, "broken": broken}))
+    elif broken:
+        print(*(f"ended the hold with token {token}" for token in broken), sep="\n")
+        print("A living holder works on until its next beat. A fence refuses its writes once")
+        print("it has seen the next holder's token.")
+    else:
+        print("nothing was broken: there is no such hold")
+    return int(not broken)
+
+
+def wait(options: argparse.Namespace) -> int:
+    """Wait until nobody holds the lock, without taking it."""
+    deadline = Deadline(math.inf if options.timeout < 0 else options.timeout)
+    with connect(options.url) as client:
+        while True:
+            began_at = now_seconds()
+            take_over(client._table, client._table.backend.bind_lock(options.name))
+            if not ((info := client.inspect(options.name)).locked and deadline.left()):
+                break
+            time.sleep(min(_pause_after(began_at, LOOK_SECONDS), 1.0, deadline.left()))
+    if options.json or info.locked:
+        print(json.dumps(_plain(info)) if options.json else _details(info))
+    return 75 if info.locked else 0
+
+
+def _plain(info: LockInfo) -> dict[str, Any]:
+    fields = {name: value for name, value in asdict(info).items() if name != "_holders"}
+    return {**fields, "holders": list(map(asdict, info.holders))}
+
+
+def _table(found: Sequence[LockInfo]) -> list[str]:
+    """Return a line for each lock. A name is never cut, so a long one has a line of its own."""
+    if not found:
+        return ["no lock is held or waited for"]
+    columns = max(80, shutil.get_terminal_size().columns)
+    width = min(max(4, *(len(info.name) for info in found)), (columns - 28) // 2)
+    lines = [f"{'NAME':{width}}  {'STATE':10} {'FOR':>6} {'WAIT':>5}  HOLDER"]
+    for info in found:
+        name, holder, room = _safe(info.name), _safe(info.holder or "-"), columns - width - 27
+        if len(name) > width:
+            lines, name = [*lines, name], ""
+        holder = holder if len(holder) <= room else f"{holder[: room - 3]}..."
+        lines.append(
+            f"{name:{width}}  {_state(info):10} {_age(info):>6} {len(info.waiters):5}  {holder}"
+        )
+    return lines
+
+
+def _details(info: LockInfo) -> str:
+    lines = [f"{info.name} ({info.kind}): {_state(info)}"]
+    for each in info.holders:
+        more = (
+            f", slots {list(each.slots)}"
+            if each.slots
+            else f", depth {info.count}" * (info.count > 1)
+        )
+        lines.append(f"  holder   {each.holder} (host/process/thread)")
+        lines.append(
+            f"{'':11}token {each.token}, for {_age(each)}, lease {each.remaining:.0f}s{more}"
+        )
+    lines += [f"  waiter {place} {each.holder}" for place, each in enumerate(info.waiters, 1)]
+    return "\n".join(map(_safe, lines))
+
+
+def _state(info: LockInfo) -> str:
+    if info.limit is not None:
+        return f"{sum(len(each.slots) for each in info.holders)} of {info.limit}"
+    if not info.locked:
+        return "free"
+    if info.holders[0].permits == READ:
+        return f"{len(info.holders)} reading"
+    of_lock = "detached" if info.detached else KEPT if info.owner == KEPT else "held"
+    if of_lock == "held" and f" {LABEL}" in (info.holder or ""):
+        return "leading"
+    return "writing" if info.kind == "rwlock" else of_lock
+
+
+def _age(held: LockInfo | Holder) -> str:
+    if held.held_since is None:
+        return "-"
+    seconds = max(0.0, time.time() - held.held_since)
+    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f}{unit}"
+    return f"{seconds:.1f}s"
+
+
+def _safe(text: str) -> str:
+    """Return the text without characters that would command a terminal."""
+    return text if text.isprintable() else repr(text)[1:-1]

@@ -1,0 +1,254 @@
+"""``fencedlock run``: holds locks while a command runs.
+
+This process is the *holder*. A forked watchdog (``watchdog.py``) runs the command, and stops it
+with all that it has started if the lease is about to end, or if the holder ends.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import select
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from typing import Any, NoReturn
+
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import URL_VARIABLE, connect
+from fencedlock._api.election import Retries, can_pass, label_as_candidate
+from fencedlock._api.handle import hurry_releases, seconds_to_wait
+from fencedlock._api.multi import MultiLock
+from fencedlock._cli import watchdog
+from fencedlock._cli.signals import Signals
+from fencedlock._cli.watchdog import LOOK_SECONDS, PASSED_SIGNALS, News, Order, Result, say
+from fencedlock._core.checks import checked_keep
+from fencedlock._errors import (
+    AcquireTimeoutError,
+    ConfigurationError,
+    FencedLockError,
+    LockLostError,
+)
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime import takeover
+
+LOST = 74
+"""The exit status after a loss of the lock, from sysexits.h."""
+
+FAILED = 125
+"""The exit status after any other error, as for env(1)."""
+
+GRACE_SECONDS = 5.0
+"""The default of ``--grace``, unless a third of the lease is less."""
+
+ANNOUNCE_SECONDS = 1.0
+"""The length of a wait after which a user at a terminal is told of it."""
+
+HELD_VARIABLE = "FENCEDLOCK_HELD"
+"""Has a line for each lock of the runs around a command: the holder's process id, and the lock."""
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the command under the locks, and return the exit status."""
+    try:
+        status = _run_with_watchdog(options)
+    except _Signalled as signalled:
+        status = -signalled.number
+    if status == -signal.SIGINT:
+        # After Ctrl-C, a shell ends its script only if its child has died of the signal.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+    return status if status >= 0 else 128 - status
+
+
+class _Signalled(BaseException):
+    """A signal has arrived before the command was started."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
+def _give_up(number: int) -> NoReturn:
+    raise _Signalled(number)
+
+
+def _run_with_watchdog(options: argparse.Namespace) -> int:
+    """Return the exit status, or the negative number of the signal that has ended the command."""
+    ours, theirs = socket.socketpair()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    watchdog_pid = os.fork()  # before there is a thread, or a connection
+    if not watchdog_pid:
+        try:
+            ours.close()
+            watchdog.watch(theirs, options.program)
+        finally:
+            os._exit(0)
+    theirs.close()
+    takeover.deputy_pid = watchdog_pid  # the lock is free when that has ended, and not before
+    watchdog.handle(PASSED_SIGNALS, _give_up)
+    try:
+        with connect(options.url, ttl=options.ttl) as client:
+            return _hold(client, options, ours)
+    except AcquireTimeoutError as error:
+        if options.conflict_exit_code:
+            say(str(error))
+        return int(options.conflict_exit_code)
+    except FencedLockError as error:
+        say(str(error))
+        return LOST if isinstance(error, LockLostError) else FAILED
+    finally:
+        ours.close()
+        with suppress(ChildProcessError):
+            os.waitpid(watchdog_pid, 0)
+
+
+def _lock(client: Client, name: str, ttl: float, options: argparse.Namespace) -> Any:
+    if options.permits is not None:
+        return client.Semaphore(name, options.permits, ttl=ttl).permit()
+    if options.side:
+        return getattr(client.RWLock(name, ttl=ttl), options.side)
+    lock = client.Lock(name, ttl=ttl)
+    if options.candidate is not None:  # it needs no Term, because --grace is its notice
+        label_as_candidate(lock, options.candidate)
+    return lock
+
+
+def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socket) -> int:
+    held = _held_with_ours(client, options)
+    ttl = client._table.ttl
+    if ttl < 10 * LOOK_SECONDS:
+        raise ConfigurationError(
+            "the lease is too short to stop a command in: pass --ttl 0.5 or more"
+        )
+    grace_seconds = min(GRACE_SECONDS, ttl / 3) if options.grace is None else options.grace
+    ttl = max(ttl, 3 * grace_seconds)  # so that failed renewals leave the whole grace period
+    locks = [_lock(client, name, ttl, options) for name in options.names]
+    if options.at_least:
+        locks[0]._refuse_unless_plain("--at-least")
+        checked_keep(options.at_least, "--at-least")
+    together = MultiLock(locks).within(options.timeout)
+    acquire = partial(_acquire, together, locks, options.timeout, ttl)
+    with _announced_wait(client, options.names):
+        if options.candidate is not None and options.timeout == -1:
+            _stand_by(acquire, locks[0].name)
+        else:
+            acquire()
+    assert client.recipe is not None
+    environment = {
+        URL_VARIABLE: client.recipe.url,
+        "FENCEDLOCK_NAME": locks[0].name,
+        "FENCEDLOCK_TOKEN": " ".join(map(str, together.tokens)),
+        "FENCEDLOCK_TOKEN_NUMBER": " ".join(str(token.value) for token in together.tokens),
+        "FENCEDLOCK_SLOT": " ".join(str(lock.slot) for lock in locks if hasattr(lock, "slot")),
+        HELD_VARIABLE: "\n".join(held),
+    }
+    keep_until = now_seconds() + options.at_least
+    order = Order(environment, _deadline(locks), grace_seconds, options.kill_leftovers)
+    status = _attend(to_watchdog, locks, order)
+    if status is None:
+        say(f"the command was stopped, because {_cause_of_stop(locks)}")
+        return LOST
+    for lock in locks:
+        lock.release(keep=max(0.0, keep_until - now_seconds()))
+    return status
+
+
+def _held_with_ours(client: Client, options: argparse.Namespace) -> list[str]:
+    """Return the lines of ``HELD_VARIABLE``. Raises ConfigurationError for a wait without end."""
+    lines = [line for line in os.environ.get(HELD_VARIABLE, "").splitlines() if _is_around(line)]
+    above = [line.partition(" ")[2] for line in lines]
+    ours = [f"{client.realm} {name!r}" for name in options.names]
+    if any(above.count(each) >= (options.permits or 1) for each in ours):
+        what = "the lock" if options.permits is None else "all permits"
+        raise ConfigurationError(f"a 'fencedlock run' around this one holds {what}: drop one")
+    return lines + [f"{os.getpid()} {each}" for each in ours]
+
+
+def _is_around(line: str) -> bool:
+    """Return False if that run has ended, or if this is a daemon, for which it does not wait."""
+    try:
+        return os.getsid(int(line.partition(" ")[0])) == os.getsid(0)
+    except (OSError, ValueError):
+        return False
+
+
+@contextmanager
+def _announced_wait(client: Client, names: list[str]) -> Iterator[None]:
+    """Tell a user at a terminal what the body waits for, if it takes long."""
+    timer = threading.Timer(ANNOUNCE_SECONDS, _announce, (client, names))
+    timer.daemon = True
+    if os.isatty(2):
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def _announce(client: Client, names: list[str]) -> None:
+    try:
+        for info in map(client.inspect, names):
+            if info.locked and not (info.owner or "").startswith(client.id):
+                say(f"waiting for {info.name!r}, which {info.holder!r} (host/process/thread) holds")
+    except FencedLockError as error:
+        say(f"waiting for the lock server: {error}")
+
+
+def _acquire(together: MultiLock, locks: list[Any], timeout: float, ttl: float) -> None:
+    """Acquire all locks, each with a full lease. Nothing is held after an error."""
+    deadline = now_seconds() + seconds_to_wait(True, timeout)
+    if not together.acquire(timeout=timeout):
+        raise together._not_in_time() if locks[1:] else locks[0]._not_in_time(timeout)
+    try:
+        for lock in locks:
+            if lock.remaining() < 0.9 * ttl:  # the first lease of a waiter is short
+                lock._fill_lease(deadline)
+    except FencedLockError:
+        hurry_releases(locks, deadline)
+        with suppress(FencedLockError):
+            together.release()
+        raise
+
+
+def _stand_by(acquire: Callable[[], None], name: str) -> None:
+    """Campaign through all errors of the server, which would end all candidates at once."""
+    retries = Retries(name, say)
+    while True:
+        try:
+            return acquire()
+        except FencedLockError as error:
+            if not (can_pass(error) or isinstance(error, LockLostError)):
+                raise
+            time.sleep(retries.failed(error))
+
+
+def _deadline(locks: list[Any]) -> float:
+    """Return the local time at which the first lease ends. It has passed if a lock was lost."""
+    return float(now_seconds() + min(lock.remaining() for lock in locks))
+
+
+def _cause_of_stop(locks: list[Any]) -> str:
+    for lock in locks:
+        reason = lock._held().reason
+        if reason:
+            return f"lock {lock.name!r} was lost: {reason}"
+    return "the lease was not renewed in time: the lock server did not respond, or this was paused"
+
+
+def _attend(to_watchdog: socket.socket, locks: list[Any], order: Order) -> int | None:
+    """Tell the watchdog of deadlines and signals. Return the status, or None after a loss."""
+    watchdog.adopt_orphans()
+    with closing(Signals()) as signals, suppress(OSError):
+        watchdog.handle(PASSED_SIGNALS, signals.add)
+        watchdog.send(to_watchdog, order)
+        while not select.select([to_watchdog], [], [], LOOK_SECONDS)[0]:
+            received = signals.take() or ()
+            watchdog.send(to_watchdog, News(_deadline(locks), *received))
+        return Result(*watchdog.receive(to_watchdog)).status
+    while watchdog.reap({}):  # the watchdog was killed, so its processes are ours now
+        watchdog.signal_all(signal.SIGKILL)
+    return -signal.SIGKILL

@@ -1,0 +1,292 @@
+"""The process of ``fencedlock run`` that starts the command, and stops it before the lock is free.
+
+The *holder* (``run.py``) sends it an :class:`Order`, and then :class:`News` twenty times a second.
+The watchdog has no thread and no connection to the server. So it stops the command in time even if
+the holder is killed or suspended.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import math
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime import takeover
+
+NOT_EXECUTABLE = 126
+NOT_FOUND = 127
+"""The exit statuses of env(1) for a command that can't be run."""
+
+LOOK_SECONDS = 0.05
+
+PASSED_SIGNALS = (
+    signal.SIGHUP,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGTERM,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_PARENT = 1
+_SESSION = 3
+"""Fields of ``/proc/PID/stat`` after the name of the program: see proc(5)."""
+
+
+class Order(NamedTuple):
+    """How the command is to be run."""
+
+    environment: dict[str, str]
+    deadline: float
+    """The local time at which the lease ends."""
+    grace_seconds: float
+    kills_leftovers: bool
+
+
+class News(NamedTuple):
+    """What the holder knows while the command runs."""
+
+    deadline: float
+    signal: int = 0
+    """A signal that the holder has received, or 0."""
+    was_sent_to_group: bool = False
+
+
+class Result(NamedTuple):
+    """How the command has ended."""
+
+    status: int | None
+    """Negative for a signal. None if it was stopped, or never started, for lack of a lease."""
+
+
+def send(other: socket.socket, message: Order | News | Result) -> None:
+    """Send a message to the other process. Raises OSError if that has ended."""
+    other.sendall(json.dumps(message).encode() + b"\n")
+
+
+def receive(other: socket.socket) -> list[Any]:
+    """Return the fields of the next message. Raises OSError if the other process has ended."""
+    with other.makefile("rb", buffering=0) as file:
+        line = file.readline()
+    if not line.endswith(b"\n"):
+        raise ConnectionResetError
+    fields: list[Any] = json.loads(line)
+    return fields
+
+
+def handle(numbers: Iterable[int], handler: Callable[[int], object]) -> None:
+    """Have a function called for these signals, except for those that are ignored, as by nohup."""
+    for number in numbers:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, lambda received, _frame: handler(received))
+
+
+def watch(holder: socket.socket, program: list[str]) -> None:
+    """Wait for the order, run the command, report its end, and wait until the lock is released."""
+    received: set[int] = set()
+    job_control = (signal.SIGCHLD, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+    handle((*PASSED_SIGNALS, *job_control), received.add)
+    adopt_orphans()
+    order = Order(*receive(holder))
+    status = None
+    try:
+        if now_seconds() < order.deadline - order.grace_seconds:
+            command = _start(program, os.environ | order.environment, received)
+            status = _Supervision(holder, command.pid, order).wait()
+    except OSError as error:
+        say(f"can't run {program[0]!r}: {error.strerror}")
+        status = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+    send(holder, Result(status))
+    while holder.recv(4096):
+        pass
+
+
+def say(text: str) -> None:
+    """Print a message for the user of the command, if anybody still reads the standard error."""
+    with suppress(OSError):
+        os.write(2, f"fencedlock: {text}\n".encode(errors="backslashreplace"))
+
+
+def _start(
+    program: list[str], environment: dict[str, str], received: set[int]
+) -> subprocess.Popen[bytes]:
+    def prepare() -> None:
+        _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        for number in PASSED_SIGNALS:
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, signal.SIG_DFL)
+            if number in received:  # it was sent to the group before the command was in it
+                signal.raise_signal(number)
+
+    try:
+        return subprocess.Popen(  # noqa: S603
+            program,
+            env=environment,
+            close_fds=False,
+            preexec_fn=prepare,  # noqa: PLW1509
+        )
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+    # A script without "#!" is one of the shell, as for flock(1).
+    return _start(["/bin/sh", "-c", 'exec "$@"', "sh", *program], environment, received)
+
+
+class _Supervision:
+    """Looks after one command, and the processes that it starts."""
+
+    def __init__(self, holder: socket.socket, pid: int, order: Order) -> None:
+        self._holder = holder
+        self._pid = pid
+        self._order = order
+        self._deadline = order.deadline
+        self._has_holder = True
+        self._was_asked_to_stop = False
+        self._statuses: dict[int, int] = {}
+        self._ended_at = math.inf
+        """The local time at which the command itself has ended."""
+        self._kill_at = math.inf
+        """The local time for SIGKILL, once SIGTERM has been sent to all processes."""
+        self._was_stopped = False
+
+    def wait(self) -> int | None:
+        """Return the ``status`` of the :class:`Result`."""
+        woken, waker = socket.socketpair()
+        waker.setblocking(False)
+        signal.set_wakeup_fd(waker.fileno())
+        while reap(self._statuses) and not self._act(now_seconds()):
+            sources = [woken, self._holder] if self._has_holder else [woken]
+            ready = select.select(sources, [], [], LOOK_SECONDS / 2)[0]
+            if woken in ready:
+                woken.recv(4096)
+            # After a suspension, only the latest deadline counts.
+            while self._has_holder and select.select([self._holder], [], [], 0)[0]:
+                self._read_news()
+        signal.set_wakeup_fd(-1)
+        return None if self._was_stopped else self._statuses[self._pid]
+
+    def _read_news(self) -> None:
+        try:
+            news = News(*receive(self._holder))
+        except OSError:
+            self._has_holder = False
+            return
+        self._deadline = news.deadline
+        self._was_asked_to_stop |= news.signal in _STOP_SIGNALS
+        if news.signal and self._pid not in self._statuses:
+            with suppress(OSError):  # it may be another user's now
+                self._pass_on(news)
+
+    def _pass_on(self, news: News) -> None:
+        """Send a signal to the command, unless it has received that signal itself."""
+        is_in_group = os.getpgid(self._pid) == os.getpgrp()
+        if not (news.was_sent_to_group and is_in_group):
+            os.kill(self._pid, news.signal)
+
+    def _act(self, now: float) -> bool:
+        """Send the signals that are due. Return True if the remaining processes may run on."""
+        if self._pid in self._statuses:
+            self._ended_at = min(self._ended_at, now)
+        if self._kill_at < math.inf:
+            if now >= self._kill_at:
+                signal_all(signal.SIGKILL, self._pid)
+        elif self._pid in self._statuses:
+            return self._settle_leftovers(now)
+        elif self._must_stop(now):
+            self._was_stopped = True
+            self._stop(now)
+        return False
+
+    def _must_stop(self, now: float) -> bool:
+        stop_at = self._deadline - LOOK_SECONDS - self._order.grace_seconds
+        return now >= stop_at or not self._has_holder
+
+    def _settle_leftovers(self, now: float) -> bool:
+        """Deal with what the command has left running. Return True if that may run on."""
+        if self._statuses[self._pid] < 0 or self._was_asked_to_stop or self._must_stop(now):
+            self._stop(now)
+            return False
+        # A background job may still be writing the command's output. A daemon has left the session.
+        has_jobs = any(each.session == os.getsid(0) for each in _descendants())
+        if not (has_jobs or self._order.kills_leftovers):
+            return True
+        if now < self._ended_at + self._order.grace_seconds:
+            return False
+        if self._order.kills_leftovers:
+            say("ending the processes that the command has left running")
+            self._stop(now)
+            return False
+        say("the command has left processes running, which go on without the lock")
+        return True
+
+    def _stop(self, now: float) -> None:
+        """Send SIGTERM to all processes, and choose the time for SIGKILL."""
+        self._kill_at = now + self._order.grace_seconds
+        last_moment = self._deadline - LOOK_SECONDS
+        if now < last_moment:  # otherwise the lock is lost already, and haste would not undo that
+            self._kill_at = min(self._kill_at, last_moment)
+        signal_all(signal.SIGTERM, self._pid)
+
+
+def reap(statuses: dict[int, int]) -> bool:
+    """Note the statuses of the children that have ended. Return True if there are others."""
+    with suppress(ChildProcessError):
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                return True
+            statuses.setdefault(pid, os.waitstatus_to_exitcode(status))
+    return False
+
+
+class _Process(NamedTuple):
+    pid: int
+    session: int
+
+
+def _descendants() -> Iterator[_Process]:
+    """Yield the descendants of this process, parents first. Only Linux tells them."""
+    children: dict[int, list[_Process]] = {}
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, LookupError):
+            status = takeover._status(int(folder.name))
+            process = _Process(int(folder.name), int(status[_SESSION]))
+            children.setdefault(int(status[_PARENT]), []).append(process)
+    family = children.pop(os.getpid(), [])
+    while family:
+        process = family.pop(0)
+        family += children.pop(process.pid, [])
+        yield process
+
+
+def signal_all(number: int, *known: int) -> None:
+    """Send a signal to all descendants of this process. Outside of Linux, only to the known."""
+    for pid in [each.pid for each in _descendants()] if sys.platform == "linux" else known:
+        with suppress(OSError):
+            os.kill(pid, number)
+
+
+def adopt_orphans() -> None:
+    """Become the parent of descendants whose parents end. Only Linux has that."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def _prctl(option: int, value: int) -> None:
+    if sys.platform == "linux":
+        import ctypes
+
+        ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value), 0, 0, 0)

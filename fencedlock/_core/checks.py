@@ -1,0 +1,128 @@
+"""The checks of names and times that users pass. They apply to every backend."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from urllib.parse import quote
+
+from fencedlock._errors import ConfigurationError
+from fencedlock._token import split_slot
+
+MAX_NAME_BYTES = 4096
+
+_NEVER_IN_NAMESPACES = re.compile(r"[%{}\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+def checked_name(name: str) -> str:
+    """Return the name if it can be the name of a lock. Raises ConfigurationError otherwise."""
+    if not isinstance(name, str):
+        words = f"a lock's name must be a str, not {type(name).__name__}: {name!r}"
+        if hasattr(name, "__fspath__"):
+            words += (
+                ". No file is locked, and two spellings of a path would be two locks: pass "
+                "os.path.realpath(path)"
+            )
+        raise ConfigurationError(words)
+    if not name:
+        raise ConfigurationError(
+            "a lock's name must not be empty: name the thing that it protects, for example "
+            "'orders/42'"
+        )
+    try:
+        size = len(name.encode())
+    except UnicodeEncodeError as error:
+        raise ConfigurationError(
+            f"a lock's name must be encodable as UTF-8, and {name!r} is not: {error.reason}"
+        ) from None
+    if size > MAX_NAME_BYTES:
+        raise ConfigurationError(
+            f"a lock's name must not be longer than {MAX_NAME_BYTES} bytes in UTF-8, and this one "
+            f"has {size}: use a digest"
+        )
+    if "#" in name and split_slot(name).slot is not None:
+        raise ConfigurationError(
+            f"the name {name!r} ends in '#slot' and a number, which is reserved for the tokens of "
+            "a semaphore's permits: choose another name"
+        )
+    return name
+
+
+def checked_namespace(namespace: str) -> str:
+    """Return the namespace if a key can begin with it. Raises ConfigurationError otherwise."""
+    if not isinstance(namespace, str) or not namespace or _NEVER_IN_NAMESPACES.search(namespace):
+        raise ConfigurationError(
+            "namespace must be a non-empty str, encodable as UTF-8, without braces, percent signs "
+            f"and control characters, not {namespace!r}"
+        )
+    return namespace
+
+
+def encoded(name: str, needs_encoding: re.Pattern[str]) -> str:
+    """Return the name with the characters that the pattern finds percent-encoded.
+
+    Two different names never get the same key, provided that the pattern finds ``%`` too.
+    """
+    return needs_encoding.sub(lambda match: quote(match[0], safe=""), name)
+
+
+MIN_TTL_SECONDS = 0.1
+
+
+MAX_TTL_SECONDS = 366 * 24 * 3600.0
+"""The longest lease, in seconds. The shortest is ``MIN_TTL_SECONDS``."""
+
+
+def checked_ttl(ttl: float) -> float:
+    """Return the length of a lease in seconds as a float.
+
+    Raises ConfigurationError if it is not a valid length.
+    """
+    return checked_seconds("ttl", ttl, MIN_TTL_SECONDS, MAX_TTL_SECONDS)
+
+
+def checked_seconds(name: str, seconds: float, least: float, most: float) -> float:
+    """Return the value of a setting as a float.
+
+    Raises ConfigurationError if it is not a number of seconds within these bounds.
+    """
+    if (
+        isinstance(seconds, bool)
+        or not isinstance(seconds, (int, float))
+        or not least <= seconds <= most
+    ):
+        raise ConfigurationError(
+            f"{name} must be a number of seconds from {least:g} to {most:.0f}, not {seconds!r}"
+        )
+    return float(seconds)
+
+
+def checked_max_hold(max_hold: float | None, lease_seconds: float) -> float | None:
+    """Return the longest time, in seconds, for which a hold is renewed. None if there is no limit.
+
+    Raises ConfigurationError if it is no number of seconds, or shorter than the lease.
+    """
+    if max_hold is None:
+        return None
+    return checked_seconds("max_hold", max_hold, lease_seconds, MAX_TTL_SECONDS)
+
+
+def checked_keep(keep: float, setting: str = "keep") -> float:
+    """Return for how many seconds a lock stays closed after its release.
+
+    Raises ConfigurationError if it is no number of seconds.
+    """
+    return checked_seconds(setting, keep, 0.0, MAX_TTL_SECONDS)
+
+
+def refuse_unknown(
+    called: str, given: Iterable[str], known: Collection[str], advice: Mapping[str, str]
+) -> None:
+    """Raise TypeError for a keyword argument that is not known, and say what may be meant."""
+    for name in given:
+        if name not in known:
+            import difflib
+
+            similar = difflib.get_close_matches(name, known, 1)
+            hint = f"did you mean {similar[0]}=?" if similar else f"it takes {', '.join(known)}"
+            raise TypeError(f"{called}() has no argument {name!r}: {advice.get(name, hint)}")

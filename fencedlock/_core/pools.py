@@ -1,0 +1,187 @@
+"""The rules of a *pool*: a name that several claims may hold at once.
+
+Semaphores and read-write locks are pools. Their claims wait, renew and end as those of a lock do,
+and carry a :class:`Demand` in addition. The kind and the limit of a name are those of its present
+holders and waiters. ``_backends/redis/lua/pool.lua`` is the twin of the rules here. Decisions 20
+and 21 have the reasons.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from fencedlock._core.backend import Holder, LockInfo, Waiter
+from fencedlock._errors import KindConflictError
+
+READ = 0
+"""The ``permits`` of a claim that shares the name with everybody but a writer."""
+
+WRITE = -1
+"""The ``permits`` of a claim that holds the name alone."""
+
+LONG_HOLD_SECONDS = 5.0
+"""The age from which a hold is not worth waiting for: see :func:`may_overtake`."""
+
+
+@dataclass(slots=True)
+class Limit:
+    """The limit of one semaphore object. Its claims share it, so waiting claims see a change."""
+
+    value: int
+    was_changed: bool = False
+
+    def set(self, value: int) -> None:
+        """Change the limit for all later requests."""
+        self.was_changed = self.was_changed or value != self.value
+        self.value = value
+
+
+class Demand(NamedTuple):
+    """What a claim asks of a pool."""
+
+    permits: int
+    limit: Limit = Limit(0)
+    sponsor: str = ""
+    """The id of a hold that lets this reader skip the queue: see :func:`is_sponsored`."""
+    parents: tuple[str, ...] = ()
+    """The ids of the holds inside which the claim was made, and which may be waiting for it."""
+
+    @property
+    def kind(self) -> str:
+        """``semaphore`` or ``rwlock``."""
+        return kind_of(self.permits)
+
+    def __str__(self) -> str:
+        return ",".join([str(self.permits), str(self.limit.value), self.sponsor, *self.parents])
+
+    @classmethod
+    def read(cls, text: str) -> Demand:
+        """Parse the result of ``str(demand)``. Raises ValueError."""
+        permits, limit, sponsor, *parents = text.split(",")
+        return cls(int(permits), Limit(int(limit)), sponsor, tuple(parents))
+
+    def waiter(self, claim_id: str, holder: str, remaining: float) -> Waiter:
+        """Describe a claim that waits with this demand."""
+        return Waiter(claim_id, holder, remaining, self.permits, self.limit.value, self.parents)
+
+
+class Share(NamedTuple):
+    """What a grant of a pool has besides its own number."""
+
+    joined: int
+    """The token of the readers that this reader has joined. 0 if the grant has its own token."""
+    limit: int
+    """The limit under which the permits were granted."""
+    slots: tuple[int, ...]
+
+    def __str__(self) -> str:
+        return ",".join(map(str, (self.joined, self.limit, *self.slots)))
+
+    @classmethod
+    def read(cls, text: str) -> Share:
+        """Parse the result of ``str(share)``. Raises ValueError."""
+        joined, limit, *slots = map(int, text.split(","))
+        return cls(joined, limit, tuple(slots))
+
+    def holder(
+        self, claim_id: str, who: str, *, grant: int, permits: int, remaining: float, since: float
+    ) -> Holder:
+        """Describe the hold that has this share, and still has so many permits of it."""
+        return Holder(
+            owner=claim_id,
+            holder=who,
+            token=self.joined or grant,
+            remaining=remaining,
+            held_since=since,
+            grant=grant,
+            permits=permits,
+            slots=self.slots[:permits],
+            limit=self.limit,
+        )
+
+
+def kind_of(permits: int) -> str:
+    """Return the kind of pool on which a claim has these permits."""
+    return "semaphore" if permits > 0 else "rwlock"
+
+
+def fits(permits: int, held: Collection[int], limit: int) -> bool:
+    """Return True if a claim may hold together with holders that have the permits ``held``."""
+    if permits == WRITE:
+        return not held
+    return WRITE not in held and sum(held) + permits <= limit
+
+
+def may_overtake(waiter: Waiter, older: Collection[int], limit: int) -> bool:
+    """Return True if a claim with this limit need not stay behind a waiter that does not fit.
+
+    ``older`` has the permits of the holds that began before the waiter arrived, or more than
+    :data:`LONG_HOLD_SECONDS` ago. While those alone keep the waiter out, it does not block claims
+    with a larger limit. Otherwise it does, so that a stream of short holds can't starve it.
+    """
+    return limit > waiter.limit and not fits(waiter.permits, older, waiter.limit)
+
+
+def is_sponsored(demand: Demand, holders: Sequence[Holder]) -> bool:
+    """Return True if a reader enters at once, because the queue waits for its sponsor anyway.
+
+    The sponsor is another reader. While there is a writer, only the writer can be the sponsor.
+    """
+    writers = [each for each in holders if each.permits == WRITE]
+    return any(each.owner == demand.sponsor for each in writers or holders)
+
+
+def free_slots(permits: int, holders: Sequence[Holder]) -> tuple[int, ...]:
+    """Return the lowest slots that none of these holders has, one for each permit."""
+    taken = {slot for each in holders for slot in each.slots}
+    free = itertools.filterfalse(taken.__contains__, itertools.count())
+    return tuple(itertools.islice(free, max(0, permits)))
+
+
+def is_deadlocked(info: LockInfo) -> bool:
+    """Return True if the queue waits for the holders, and each holder has work in the queue."""
+    parents = {parent for waiter in info.waiters for parent in waiter.parents}
+    if not info.holders or any(each.owner not in parents for each in info.holders):
+        return False
+    first = info.waiters[0]
+    return not fits(first.permits, [each.permits for each in info.holders], first.limit)
+
+
+def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> LockInfo:
+    """Return the state of a pool. The fields that a lock has too describe the oldest holder."""
+    held = tuple(sorted(holders, key=lambda each: each.grant))
+    users: list[Holder | Waiter] = [*held, *waiters]
+    kind = kind_of(users[0].permits) if users else "lock"
+    limit = max(each.limit for each in users) if kind == "semaphore" else None
+    if not held:
+        return LockInfo(
+            name, False, None, None, None, 0, 0.0, None, tuple(waiters), kind=kind, limit=limit
+        )
+    return LockInfo(
+        name=name,
+        locked=True,
+        owner=held[0].owner,
+        holder=held[0].holder,
+        token=held[0].token,
+        count=1,
+        remaining=held[0].remaining,
+        issued=held[-1].token,
+        waiters=tuple(waiters),
+        held_since=held[0].held_since,
+        kind=kind,
+        limit=limit,
+        _holders=held,
+    )
+
+
+def refusal(name: str, demand: Demand | None, kind: str) -> KindConflictError:
+    """Return the error for a claim on a name that is in use as another kind."""
+    wanted = "lock" if demand is None else demand.kind
+    return KindConflictError(
+        f"{name!r} is of the kind {kind} while its present holders and waiters use it: try again "
+        f"when they have finished, or give this {wanted} another name",
+        lock=name,
+    )

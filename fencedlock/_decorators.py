@@ -1,0 +1,447 @@
+"""``@exclusive`` runs a function under a lock. ``@requires`` and ``assert_held`` check for one."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext
+from importlib import import_module
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeGuard,
+    TypeVar,
+    Unpack,
+    overload,
+)
+
+from fencedlock._api.handle import Handle, seconds_to_wait
+from fencedlock._api.locks import FairLock
+from fencedlock._api.pools import MAX_VALUE, Semaphore, checked_count
+from fencedlock._core.checks import checked_keep
+from fencedlock._errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.process import become_own
+from fencedlock._runtime.client_state import holds_named
+from fencedlock._runtime.holding import raise_if_lost
+from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._runtime.owners import current_owner
+from fencedlock._token import FencingToken
+
+if TYPE_CHECKING:
+    from fencedlock._api.client import Client
+
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+_BUSY = ("wait", "skip", "raise", "retry")
+
+_permits_of_calls: weakref.WeakSet[Handle] = weakref.WeakSet()
+"""The permits that ``@limited`` has made. Others may be handed on, so they are never shared."""
+
+
+class LimitOptions(TypedDict, total=False):
+    """The other arguments of :func:`limited`."""
+
+    timeout: float | None
+    client: Client | None
+    ttl: float | None
+    max_hold: float | None
+
+
+class Options(LimitOptions, total=False):
+    """The other arguments of :func:`exclusive`."""
+
+    at_least: float
+
+
+class Skipping(Protocol):
+    """A decorator after which a function may return None."""
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap,unused-ignore]
+        self, function: Callable[_P, Coroutine[Any, Any, _R]], /
+    ) -> Callable[_P, Coroutine[Any, Any, _R | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[_P, _R], /) -> Callable[_P, _R | None]: ...
+
+
+@overload
+def exclusive(name: str, *, busy: Literal["skip"], **options: Unpack[Options]) -> Skipping: ...
+
+
+@overload
+def exclusive(
+    name: str, *, busy: Literal["wait", "raise", "retry"] = "wait", **options: Unpack[Options]
+) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]: ...
+
+
+def exclusive(
+    name: str,
+    *,
+    busy: Literal["wait", "skip", "raise", "retry"] = "wait",
+    timeout: float | None = None,
+    at_least: float = 0.0,
+    client: Client | None = None,
+    ttl: float | None = None,
+    max_hold: float | None = None,
+) -> Any:
+    """Return a decorator for functions of which one call runs at a time, across all hosts.
+
+    Each call holds the :class:`FairLock` of this name, for a coroutine function that of
+    ``fencedlock.asyncio``. So a function that calls itself re-enters the lock, and a body can check
+    :func:`assert_held`. ``name`` may contain names of the function's parameters in braces, as in
+    ``"reports/{day}"``. They are replaced by the arguments of the call.
+
+    ``busy`` says what a call does while another one runs. It waits, ``"skip"`` returns None without
+    running the function, and ``"raise"`` raises AcquireTimeoutError. ``timeout`` is the time in
+    seconds for which the call waits before that. Without it, ``"wait"`` waits for ever, and the
+    others make one attempt. A ``"wait"`` that times out raises AcquireTimeoutError. In a task
+    of Celery, ``"retry"`` sends the task back to its queue, by the settings for its retries.
+
+    ``at_least`` keeps the lock closed until so many seconds after the function has begun, also if
+    it raises. So of several cron jobs whose clocks differ by less than that, only one runs. If the
+    caller holds the lock already, it is the caller's release that opens it.
+    ``client``, ``ttl`` and ``max_hold`` are those of the lock. Without ``client``, the default
+    client at the time of the call is used.
+
+    A call raises LockLostError after the function has returned, if the lease was lost meanwhile.
+
+    Raises ConfigurationError if an argument is not valid, if the name contains something else than
+    parameters, or if the function is a generator, whose body would run without the lock. A call
+    raises it if another decorator in between has hidden that, or a coroutine function, and, before
+    the function runs, for ``at_least`` on a quorum, which does not have it.
+    """
+    raise_if_no_name(name, "exclusive")
+    at_least_seconds = checked_keep(at_least, "at_least") if at_least else 0.0
+    settings: dict[str, Any] = {
+        "client": client,
+        "ttl": ttl,
+        "max_hold": max_hold,
+        "at_least_seconds": at_least_seconds,
+    }
+
+    def make(name: str, is_async: bool) -> Any:
+        return (_task_lock() if is_async else _ThreadLock)(name, **settings)
+
+    return _decorator(name, make, busy, timeout)
+
+
+@overload
+def limited(
+    name: str, value: int, *, busy: Literal["skip"], **options: Unpack[LimitOptions]
+) -> Skipping: ...
+
+
+@overload
+def limited(
+    name: str,
+    value: int,
+    *,
+    busy: Literal["wait", "raise", "retry"] = "wait",
+    **options: Unpack[LimitOptions],
+) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]: ...
+
+
+def limited(
+    name: str,
+    value: int,
+    *,
+    busy: Literal["wait", "skip", "raise", "retry"] = "wait",
+    timeout: float | None = None,
+    client: Client | None = None,
+    ttl: float | None = None,
+    max_hold: float | None = None,
+) -> Any:
+    """Return a decorator for functions of which ``value`` calls run at a time, across all hosts.
+
+    Each call holds a permit of the :class:`Semaphore` of this name. A call whose thread or task is
+    already inside such a call shares that permit. Other tasks and threads need permits of their
+    own, and get WouldDeadlockError if every holder waits for one of them. The other arguments and
+    the errors are those of :func:`exclusive`.
+    """
+    raise_if_no_name(name, "limited")
+    checked_count("value", value, 0, MAX_VALUE)
+
+    def make(name: str, is_async: bool) -> Any:
+        cls = import_module("fencedlock.asyncio").Semaphore if is_async else Semaphore
+        permit = cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
+        for hold in enclosing_holds(name):
+            is_callers = hold.acquirer is current_owner() and hold.handle() in _permits_of_calls
+            if is_callers and hold.bound is permit._settings.resource.bound:
+                raise_if_lost(permit._settings.state, hold)
+                return _SharedPermit()
+        _permits_of_calls.add(permit)
+        return permit
+
+    return _decorator(name, make, busy, timeout)
+
+
+class _SharedPermit(nullcontext[None]):
+    """Takes the place of a permit for a call that runs under the permit of its caller."""
+
+    def within(self, _timeout: float) -> _SharedPermit:
+        return self
+
+
+def _decorator(
+    name: str, make: Callable[[str, bool], Any], busy: str, timeout: float | None
+) -> Any:
+    """Return a decorator that runs each call under the handle that ``make`` returns."""
+    timeout_seconds = _checked_timeout(busy, timeout)
+
+    def decorate(function: Callable[_P, _R]) -> Callable[_P, _R]:
+        if isinstance(function, (staticmethod, classmethod)):
+            return type(function)(decorate(function.__func__))
+        raise_if_generator(function, "acquire the lock")
+        name_of = template(name, function)
+        if is_coroutine_function(function):
+
+            @functools.wraps(function)
+            async def await_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
+                lock, has_begun = make(name_of(*args, **kwargs), True), False
+                try:
+                    async with lock if timeout_seconds is None else lock.within(timeout_seconds):
+                        has_begun = True
+                        return await function(*args, **kwargs)
+                except AcquireTimeoutError as error:
+                    if has_begun or not _skips(busy, error):
+                        raise
+                    return None
+
+            return await_alone  # type: ignore[return-value]
+
+        @functools.wraps(function)
+        def call_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
+            lock, has_begun = make(name_of(*args, **kwargs), False), False
+            try:
+                with lock if timeout_seconds is None else lock.within(timeout_seconds):
+                    has_begun = True
+                    return _raise_if_unfinished(function, function(*args, **kwargs))
+            except AcquireTimeoutError as error:
+                if has_begun or not _skips(busy, error):
+                    raise
+                return None
+
+        return call_alone
+
+    return decorate
+
+
+def _skips(busy: str, error: AcquireTimeoutError) -> bool:
+    """Return True if a call that was not let in returns None. May raise Celery's Retry."""
+    task = getattr(sys.modules.get("celery"), "current_task", None) if busy == "retry" else None
+    if task:
+        raise task.retry(exc=error)
+    return busy == "skip"
+
+
+def _raise_if_unfinished(function: Callable[..., Any], result: Any) -> Any:
+    """Return the result of a call, or raise ConfigurationError if the body has not run yet."""
+    # What contextlib.contextmanager has made of a generator returns an object that has it.
+    body = getattr(result, "gen", None) if type(result).__module__ == "contextlib" else result
+    code = getattr(body, "gi_code", None) or getattr(body, "ag_code", None)
+    is_own = code is not None and code is getattr(inspect.unwrap(function), "__code__", None)
+    if not (is_own or inspect.iscoroutine(body)):
+        return result
+    if inspect.iscoroutine(body) or inspect.isgenerator(body):
+        body.close()
+    raise ConfigurationError(
+        f"the body of {getattr(function, '__qualname__', function)} runs after the call has "
+        "returned, and would run without the lock: put @exclusive next to the function, below its "
+        "other decorators, or acquire the lock in its body"
+    )
+
+
+def _checked_timeout(busy: str, timeout: float | None) -> float | None:
+    """Return for how many seconds a call waits, None for ever. Raises ConfigurationError."""
+    if busy not in _BUSY:
+        raise ConfigurationError(f"busy must be one of {', '.join(_BUSY)}, not {busy!r}")
+    if timeout is None:
+        return None if busy == "wait" else 0.0
+    try:
+        seconds_to_wait(True, timeout)
+    except (ValueError, OverflowError, TypeError) as error:
+        raise ConfigurationError(f"timeout must be a time in seconds: {error}") from error
+    return None if timeout == -1 else timeout
+
+
+class _Kept(Handle):
+    """Stays closed until a time, if that comes after the last release."""
+
+    def __init__(self, name: str, *, at_least_seconds: float = 0.0, **settings: Any) -> None:
+        super().__init__(name, **settings)
+        if at_least_seconds:
+            self._settings.state.refuse_on_quorum("@exclusive(at_least=...)")
+        self._at_least_seconds = at_least_seconds
+        self._keep_until = 0.0
+
+    def _entered(self) -> Any:
+        lock: Any = super()
+        self._keep_until = now_seconds() + self._at_least_seconds
+        return lock._entered()
+
+    def release(self, *, keep: float = 0.0) -> Any:
+        lock: Any = super()
+        left = self._keep_until - now_seconds()
+        return lock.release(keep=left if left > 0 and lock.depth == 1 else keep)
+
+
+class _ThreadLock(_Kept, FairLock):
+    pass
+
+
+@functools.cache
+def _task_lock() -> Callable[..., Any]:
+    """Return the class of the locks of coroutine functions. Few programs have them."""
+    from fencedlock.asyncio import FairLock as FairTaskLock
+
+    class TaskLock(_Kept, FairTaskLock):
+        pass
+
+    return TaskLock
+
+
+def assert_held(name: str) -> FencingToken:
+    """Return the caller's token for the lock of this name, by any client, or raise NotOwnedError.
+
+    The caller is this thread or the current task, or the thread that runs the task's loop. A
+    :class:`fencedlock.Lock` counts if any handle of this process holds it. Raises LockLostError if
+    the lease has ended. No network I/O.
+    """
+    become_own()
+    owner = current_owner()
+    lost: LockLostError | None = None
+    holds = holds_named(name)
+    # Whoever has lost its own hold must not get the token of another handle.
+    own = [each for each in holds if (each[1].acquirer or each[1].owner) is owner]
+    for resource, hold in own or [each for each in holds if each[1].permits < 1]:
+        is_ours = hold.owner in (owner, owner.thread) or hold.owner.kind == "handle"
+        if is_ours and resource.is_callers(hold):
+            try:
+                raise_if_lost(resource.state, hold)
+            except LockLostError as error:
+                lost = error  # another client may hold it
+            except NotOwnedError:
+                pass  # another thread has just released it
+            else:
+                return hold.fencing_token
+    if lost is not None:
+        try:
+            raise lost
+        finally:
+            # An error in a variable of a frame that it has passed keeps all frames alive.
+            del lost
+    raise NotOwnedError(
+        f"this {owner.kind} does not hold lock {name!r}, and what it calls must run under it",
+        lock=name,
+    )
+
+
+def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
+    """Return a decorator for functions that must run while the caller holds a lock.
+
+    ``name`` may contain names of the function's parameters in braces, as in ``"orders/{id}"``. They
+    are replaced by the arguments of the call. A call without the lock raises what
+    :func:`assert_held` raises. The check of a coroutine function is made when its body begins.
+
+    Raises ConfigurationError if the name contains something else than parameters, or if the
+    function is a generator.
+    """
+    raise_if_no_name(name, "requires")
+
+    def decorate(function: Callable[_P, _R]) -> Callable[_P, _R]:
+        if isinstance(function, (staticmethod, classmethod)):
+            return type(function)(decorate(function.__func__))
+        raise_if_generator(function, "call assert_held()")
+        name_of = template(name, function)
+        if is_coroutine_function(function):
+
+            @functools.wraps(function)
+            async def check_and_await(*args: _P.args, **kwargs: _P.kwargs) -> Any:
+                assert_held(name_of(*args, **kwargs))
+                return await function(*args, **kwargs)
+
+            return check_and_await  # type: ignore[return-value]
+
+        @functools.wraps(function)
+        def check_and_call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+            assert_held(name_of(*args, **kwargs))
+            return function(*args, **kwargs)
+
+        return check_and_call
+
+    return decorate
+
+
+def raise_if_no_name(name: object, decorator: str) -> None:
+    """Raise ConfigurationError if a decorator got something else than the name of a lock."""
+    if not isinstance(name, str):
+        raise ConfigurationError(
+            f"@{decorator} needs the name of a lock, as in @{decorator}('orders/{{id}}')"
+        )
+
+
+def is_coroutine_function(
+    function: Callable[..., object],
+) -> TypeGuard[Callable[..., Awaitable[Any]]]:
+    """Return True if a call returns a coroutine, also if the function is an object."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
+        getattr(function, "__call__", None)  # noqa: B004 - this is not to find out if it is callable
+    )
+
+
+def raise_if_generator(function: Callable[..., object], advice: str) -> None:
+    """Raise ConfigurationError, with this advice, if a decorator got a generator function."""
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise ConfigurationError(
+            f"{function.__qualname__} is a generator, whose body runs after the call has returned: "
+            f"{advice} in its body"
+        )
+
+
+def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
+    """Return a function that makes the name of a lock from the arguments of a call.
+
+    Raises ConfigurationError if the name has a field that is no parameter of the function.
+    """
+    signature = inspect.signature(function)
+
+    def name_of(*args: Any, **kwargs: Any) -> str:
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return name.format(**bound.arguments)
+
+    try:
+        name.format(**dict.fromkeys(signature.parameters, _ANYTHING))
+    except (LookupError, ValueError) as error:
+        raise ConfigurationError(
+            f"the name {name!r} must have only parameters of {function.__qualname__}{signature} in "
+            "braces, and {{ }} for braces"
+        ) from error
+    return name_of
+
+
+class _Anything:
+    """Has every attribute and item, so that a template may use those of an argument."""
+
+    def __getattr__(self, name: str) -> _Anything:
+        return self
+
+    def __getitem__(self, key: object) -> _Anything:
+        return self
+
+    def __format__(self, spec: str) -> str:
+        return ""
+
+
+_ANYTHING = _Anything()

@@ -1,0 +1,60 @@
+"""The errors as this library raises and catches them.
+
+Each is a subclass of the error of the same name that users know, which is in ``errors.py``.
+
+A signal handler may raise anything in the middle of our code. That exception belongs to the
+program, and has to leave the library unchanged, even if it is a ``fencedlock.LockLostError`` of a
+watchdog. It does, because it is no instance of the classes that the library catches.
+
+There is one exception: a handler that calls this library, and lets the error of that call pass. The
+call that it has interrupted may take the error for its own.
+"""
+
+from fencedlock import errors as public_errors
+
+StaleTokenError = public_errors.StaleTokenError
+"""This is the public class, because a program's own store raises it too."""
+
+
+class FencedLockError(public_errors.FencedLockError):
+    """The base class of all errors that this library raises."""
+
+
+class NotOwnedError(FencedLockError, public_errors.NotOwnedError):
+    """The calling thread does not hold the lock."""
+
+
+class LockLostError(FencedLockError, public_errors.LockLostError):
+    """The lease ended before the holder released the lock."""
+
+
+class AcquireCancelledError(FencedLockError, public_errors.AcquireCancelledError):
+    """A Cancellation, or closing the client, ended an acquisition."""
+
+
+class AcquireTimeoutError(FencedLockError, public_errors.AcquireTimeoutError):
+    """The lock was not free in time."""
+
+
+class WouldDeadlockError(FencedLockError, public_errors.WouldDeadlockError):
+    """The caller would wait for a lock that its own thread holds."""
+
+
+class ConfigurationError(FencedLockError, public_errors.ConfigurationError):
+    """A setting is missing or wrong."""
+
+
+class KindConflictError(ConfigurationError):
+    """The name is in use as another kind: a lock, a semaphore or a read-write lock."""
+
+
+class BackendError(FencedLockError, public_errors.BackendError):
+    """The server answered with an error."""
+
+
+class BackendUnavailableError(BackendError, public_errors.BackendUnavailableError):
+    """The server gave no answer in time, or can't serve requests now."""
+
+
+class BackendMisconfiguredError(BackendError, public_errors.BackendMisconfiguredError):
+    """The server's settings, or the rights of its user, do not permit what a lock needs."""

@@ -1,0 +1,1 @@
+"""Clocks, signals, threads and processes. Nothing here knows about locks."""

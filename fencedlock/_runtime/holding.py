@@ -1,0 +1,599 @@
+"""What becomes of a hold: its release, and before that nested calls, renewals and its loss.
+
+A lock that nobody else wants needs only :func:`release`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from fencedlock._core.backend import DETACHED, RELEASED, NotOurs, ReleaseAnswer, Renewed
+from fencedlock._core.claims import (
+    HELD_TOO_LONG_REASON,
+    KEPT,
+    LOST,
+    NOT_OURS_REASON,
+    NOTICE_REASON,
+    Hold,
+    LeaseEvent,
+    LeaseState,
+)
+from fencedlock._core.waiting import pause_seconds
+from fencedlock._errors import (
+    BackendError,
+    BackendUnavailableError,
+    FencedLockError,
+    LockLostError,
+    NotOwnedError,
+)
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import Event, make_mutex
+from fencedlock._platform.process import in_child
+from fencedlock._runtime.client_state import ClientState, HandleSettings
+from fencedlock._runtime.owners import TaskOwner
+from fencedlock._runtime.reporting import logger
+from fencedlock._runtime.statistics import add_time
+
+_HELD, _LOST, _RELEASED = LeaseState.HELD, LeaseState.LOST, LeaseState.RELEASED
+# Reentrant, because a destructor that the garbage collector runs inside may use a lock too.
+_changing = make_mutex()
+in_child("mutexes", _changing._at_fork_reinit)
+_NEVER = float("inf")
+Hold.changing = _changing
+
+
+def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> None:
+    """End the hold, by its last release. Raises LockLostError if the lease had ended before.
+
+    With ``keep_seconds``, nobody gets the lock before that time is over.
+    """
+    state = settings.state
+    if hold.state is not _HELD or now_seconds() >= hold.deadline:
+        raise_unless_none(unless_checked(hold, release_lost(state, hold)))
+    try:
+        claim = hold.claim
+        if not end_here(hold, keep_seconds):
+            return  # it was lost, or whoever closes the client has it, and releases it
+        if claim.lines is not None and claim.lines.pass_on(hold):
+            state.heartbeat.discard(hold)
+            return
+        if hold.patience is None:
+            seconds = (
+                settings.request_seconds
+                if hold.lease_seconds == settings.lease_seconds
+                else state.request_seconds(hold.lease_seconds)  # renew(ttl) has changed the lease
+            )
+            answer = claim.bound.release(hold, seconds, 2)
+        elif seconds := hold.patience.left():
+            answer = claim.bound.release(hold, seconds, 1)
+            hold.patience.restart()
+        else:
+            release_in_background(state, hold, None)
+            return
+        # After the release, because somebody else waits for that.
+        state.heartbeat.discard(hold)
+    except BaseException as error:
+        release_in_background(state, hold, error)
+        if not isinstance(error, FencedLockError):
+            raise
+        return
+    if answer is not RELEASED:
+        raise_unless_none(unless_checked(hold, error_of_answer(state, hold, answer)))
+    if hold.told_at_risk:
+        tell_safe(state, hold)
+
+
+def end_here(hold: Hold, keep_seconds: float = 0.0) -> bool:
+    """Take a hold from its owner, as released. Return False if another thread has done so."""
+    siblings, owner = hold.siblings, hold.claim.owner
+    if owner.thread is not None:
+        taken = siblings.pop(owner.id, None)
+        if type(owner) is TaskOwner:
+            owner.forget(hold)
+    else:
+        # Another thread may have released it, and a third one may have the next hold.
+        with hold.changing:
+            taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is hold else None
+    if taken is not hold:
+        return False
+    if hold.state is not _LOST:  # twin of Hold.happened, because each release runs this
+        hold.state = _RELEASED
+    if hold.timed is not None:
+        add_time(hold.timed[0], now_seconds() - hold.timed[1])
+    if keep_seconds:
+        hold.leave_to(KEPT, keep_seconds, now_seconds())
+    return True
+
+
+def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
+    """End the hold here, but not on the server, where it lasts for this time. Return its secret."""
+    with detaching(state, hold, lease_seconds) as secret:
+        answer = hold.bound.release(hold, state.request_seconds(hold.lease_seconds), 2)
+        raise_unless_none(error_of_answer(state, hold, answer))
+    return secret
+
+
+@contextmanager
+def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[str]:
+    """End the hold here, and have the body of the statement detach it on the server.
+
+    After any exception the background releases the lock, because nobody knows the secret.
+    """
+    if hold.state is not _HELD or now_seconds() >= hold.deadline:
+        try:
+            raise_unless_none(release_lost(state, hold))
+        except LockLostError:
+            hold.is_detached = True  # so that a statement around this call releases nothing
+            raise
+    try:
+        if not end_here(hold):
+            name = hold.bound.name
+            raise NotOwnedError(f"somebody else releases lock {name!r} just now", lock=name)
+        hold.is_detached, secret = True, secrets.token_urlsafe(32)
+        hold.leave_to(detached_by(secret), lease_seconds, now_seconds())
+        forget(state, hold)
+        yield secret
+    except NotOwnedError:
+        raise
+    except BaseException:
+        forget(state, hold)
+        for token in sorted({hold.granted, hold.token}):  # it has the second one once detached
+            _clean_up(state, hold, partial(hold.bound.force_release, token))
+        raise
+
+
+def is_secret(text: str) -> bool:
+    """Return True if this may be what :func:`detach` returns."""
+    return isinstance(text, str) and re.fullmatch(r"[\w-]{43}", text, re.ASCII) is not None
+
+
+def detached_by(secret: str) -> str:
+    """Return the owner on the server of the hold that was detached with this secret."""
+    if not isinstance(secret, str):
+        raise TypeError(f"the secret of a detached lock is a str, not {type(secret).__name__}")
+    return DETACHED + hashlib.sha256(secret.encode(errors="surrogatepass")).hexdigest()
+
+
+def unless_checked(hold: Hold, error: LockLostError | None) -> LockLostError | None:
+    """Return the error of a release. If a fence has accepted the token, only log it.
+
+    An error would look as if the work had failed, and a retry would do it twice.
+    """
+    if error is None or not hold.checked:
+        return error
+    logger.warning("%s", error)
+    return None
+
+
+def raise_unless_none(error: LockLostError | None) -> None:
+    """Raise the error, if there is one."""
+    try:
+        if error is not None:
+            raise error
+    finally:
+        # An error in a variable of a frame that it has passed keeps all frames alive.
+        del error
+
+
+def release_in_background(state: ClientState, hold: Hold, error: BaseException | None) -> None:
+    """Have the background release a hold, after a release that ended with this error."""
+    forget(state, hold)
+    if not hold.passed_to:
+        release_later(state, hold)
+    elif (following := state.claims.get(hold.passed_to)) is not None:
+        following.wake()
+    if isinstance(error, FencedLockError):
+        text = "the release of lock %r had no answer; trying again until its lease ends: %s"
+        logger.warning(text, hold.bound.name, error)
+
+
+def error_of_answer(state: ClientState, hold: Hold, answer: ReleaseAnswer) -> LockLostError | None:
+    """Return the error of a release that the server has answered so. None if the hold is over.
+
+    "Not ours" to the first copy of the request means that the hold was taken from us. To a later
+    copy it may mean that the first one ended the hold, or that the lease ran out while we asked,
+    which harms nobody because the body was done. Whoever closes the client may have released it.
+    """
+    if answer is RELEASED:
+        return None
+    assert isinstance(answer, NotOurs)
+    is_over = answer.ended >= hold.granted or (
+        now_seconds() >= hold.deadline and not hold.successor
+    )
+    if (answer.replayed or state.closed) and is_over:
+        return None
+    report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, NOT_OURS_REASON)
+    return lost_error(hold)
+
+
+def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
+    """Forget a hold that is to be released, if its lease has ended. Return the error for that.
+
+    Raises NotOwnedError if the hold was released. No I/O.
+    """
+    try:
+        raise_if_lost(state, hold)
+    except LockLostError as error:
+        forget(state, hold)
+        if hold.claim.ticket.unanswered:  # an old packet may still be under way
+            release_later(state, hold)
+        elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
+            # The server may not know how short the lease was, or beats without an answer have
+            # renewed it.
+            _clean_up(state, hold, partial(hold.bound.force_release, hold.granted))
+        return error
+    return None
+
+
+def release_later(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat release the hold."""
+    _clean_up(state, hold, partial(hold.bound.release, hold))
+
+
+def release_unused(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat release a hold that was passed to a claim in vain, and tell of a loss."""
+
+    def release(timeout_seconds: float) -> None:
+        is_first, hold.is_returned = not hold.is_returned, True
+        answer = hold.bound.release(hold, timeout_seconds)
+        if is_first:
+            error_of_answer(state, hold, answer)
+
+    _clean_up(state, hold, release)
+
+
+def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
+    """Have the heartbeat release the hold by this action, until its lease has ended."""
+    expires_at = state.expires_at(hold)
+    state.heartbeat.clean_up(
+        f"the release of lock {hold.bound.name!r}",
+        action,
+        lambda: max(expires_at(), hold.lasts_until, hold.closed_until),
+        hold.bound,
+    )
+
+
+def forget(state: ClientState, hold: Hold) -> None:
+    """Record that the owner is done with the hold, however it ended."""
+    if hold.siblings.get(hold.owner.id) is hold:
+        end_here(hold)  # another thread, which closes the client, may do the same
+    hold.happened(LeaseEvent.RELEASED)
+    if hold.claim.lines is not None:
+        hold.claim.lines.leave(hold.claim)
+    state.heartbeat.discard(hold)
+    if hold.told_at_risk:
+        tell_safe(state, hold)
+
+
+def release_dropped(state: ClientState, hold: Hold) -> None:
+    """Take away one level for a ``with`` statement whose end was interrupted before it began.
+
+    The heartbeat calls this.
+    """
+    if not hold.wants_beats() or hold.siblings.get(hold.owner.id) is not hold:
+        return
+    if hold.depth > 1:
+        set_depth(state, hold, hold.depth - 1)
+    elif end_here(hold):
+        forget(state, hold)
+        release_later(state, hold)
+
+
+def release_collected(state: ClientState, hold: Hold) -> None:
+    """Release a hold whose last handle was collected. The heartbeat calls this."""
+    if hold.wants_beats():
+        text = "the last handle of held lock %r was collected; it is released"
+        logger.warning(text, hold.bound.name)
+        forget(state, hold)
+        release_later(state, hold)
+
+
+def lost_event(hold: Hold) -> Event:
+    """Return the event that is set when the lease of the hold is lost, always the same one."""
+    with hold.changing:
+        event = hold.lost_signal
+        if event is None:
+            event = hold.lost_signal = Event()
+        if hold.state is LeaseState.LOST:
+            event.set()
+        return event
+
+
+def raise_if_lost(state: ClientState, hold: Hold) -> None:
+    """Raise LockLostError if the lease has ended, by the local clock or by the server's answer.
+
+    Raises NotOwnedError if the hold was released. No I/O.
+    """
+    now = now_seconds()
+    if hold.state is not LeaseState.LOST and now >= hold.deadline:
+        report_deadline_passed(state, hold, now)
+    if hold.state is LeaseState.LOST:
+        raise lost_error(hold)
+    if hold.state is LeaseState.RELEASED:
+        raise NotOwnedError(
+            f"cannot release un-acquired lock ({hold.bound.name!r})", lock=hold.bound.name
+        )
+
+
+def lost_error(hold: Hold) -> LockLostError:
+    """Return the error for a lost hold."""
+    reason, likely, causes = hold.reason.partition(". Likely causes")
+    token = hold.fencing_tokens[0]
+    return LockLostError(
+        f"lock {hold.bound.name!r} was lost while held (token {token.value}): {reason}. Review "
+        "writes that did not check the token; what was committed after a check of this token "
+        f"stands: do not repeat it{likely}{causes}",
+        lock=hold.bound.name,
+        token=token,
+        owner=hold.claim_id,
+    )
+
+
+def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> None:
+    """Record that the lease has ended without a release, and tell the log and ``on_lost``."""
+    if not _tell_lost(state, hold, event, reason):
+        return
+    state.heartbeat.discard(hold)
+    if hold.claim.lines is not None:
+        hold.claim.lines.leave(hold.claim)
+    if state.statistics is not None:
+        state.statistics._lost(hold)
+    logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
+    if reason == NOT_OURS_REASON and hold.unconfirmed is not None:
+        _report_batch(state, hold)
+    if event is LeaseEvent.OWNER_DIED:
+        hold.siblings.pop(hold.owner.id, None)
+    if event in (LeaseEvent.OWNER_DIED, LeaseEvent.DEADLINE_PASSED):
+        # On the server, the lease may have been renewed by a beat whose answer was lost, or go on
+        # for other holds.
+        end: Callable[[float], object] = partial(hold.bound.force_release, hold.granted)
+        if state.backend.lock_delay_seconds:
+            hold.leave_to(LOST, state.backend.lock_delay_seconds, now_seconds())
+            end = partial(hold.bound.release, hold)
+        state.heartbeat.clean_up(
+            f"the end of lost lock {hold.bound.name!r}", end, state.expires_at(hold), hold.bound
+        )
+
+
+def _tell_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> bool:
+    """Set ``lost`` and call ``on_lost``. Return False if the event changes nothing."""
+    call = _callback(state, hold, "on_lost")
+    with hold.changing:
+        if not hold.happened(event, reason):
+            return False
+        state.losses += 1
+        hold.told_at_risk = False
+        if call is not None and not hold.has_notice:
+            what = f"the lock was lost: {reason}"
+            state.calls.add("on_lost", hold.bound.name, what, lambda: call(reason))
+    return True
+
+
+def report_notice(state: ClientState, hold: Hold) -> None:
+    """Tell a leader, its ``on_lost`` and the log that the lease is about to end."""
+    now = now_seconds()
+    if now >= hold.deadline:  # the process stood still
+        report_deadline_passed(state, hold, now)
+        return
+    reason = HELD_TOO_LONG_REASON if now > hold.renew_until else NOTICE_REASON
+    call = _callback(state, hold, "on_lost")
+    with hold.changing:
+        if not hold.give_notice(reason):
+            return
+        if call is not None:
+            state.calls.add("on_lost", hold.bound.name, reason, partial(call, reason))
+    text = "the leader of election %r has to stop within %.1f s: %s"
+    logger.warning(text, hold.bound.name, hold.deadline - now, reason)
+
+
+def _report_batch(state: ClientState, last: Hold) -> None:
+    """Tell of the holds before a lost one, which were released without asking the server."""
+    tokens, hold = [last.token], last.unconfirmed
+    while hold is not None:
+        reason = f"token {hold.token} may have been lost before its release: {NOT_OURS_REASON}"
+        _tell_lost(state, hold, LeaseEvent.RELEASE_REFUSED, reason)
+        tokens, hold = [hold.token, *tokens], hold.unconfirmed
+    text = "lock %r may have had another holder beside each of these tokens of one batch: %s"
+    logger.warning(text, last.bound.name, ", ".join(map(str, tokens)))
+
+
+def report_owner_ended(state: ClientState, hold: Hold) -> None:
+    """Record that the thread or task of a hold has ended, which makes the hold lost."""
+    kind = hold.owner.kind
+    advice = "" if kind == "handle" else f" (a Lock belongs to its handle, and outlives a {kind})"
+    report_lost(state, hold, LeaseEvent.OWNER_DIED, f"its {kind} ended without a release{advice}")
+
+
+def beat_failed(state: ClientState, hold: Hold) -> None:
+    """Record that a beat was not answered or refused, and tell ``on_at_risk`` of the first one."""
+    if state.statistics is not None:
+        state.statistics._count("renewal_failures", hold.bound.name)
+    call = None if hold.told_at_risk else _callback(state, hold, "on_at_risk")
+    with hold.changing:
+        hold.happened(LeaseEvent.BEAT_FAILED)
+        if hold.has_notice:
+            return
+        if call is not None and hold.state is LeaseState.UNKNOWN and not hold.told_at_risk:
+            what = "its beats are not answered"
+            state.calls.add(
+                "on_at_risk", hold.bound.name, what, lambda: call(hold.remaining(now_seconds()))
+            )
+            hold.told_at_risk = True
+
+
+def beat_answered(state: ClientState, hold: Hold, answer: Renewed, operation: int) -> None:
+    """Record an answer to a beat or a nested operation, and tell ``on_safe`` if one had failed."""
+    hold.extend(answer.deadline, operation)
+    if state.statistics is not None:
+        state.statistics._count("renewals", hold.bound.name)
+    if hold.told_at_risk:
+        tell_safe(state, hold)
+
+
+def tell_safe(state: ClientState, hold: Hold) -> None:
+    """Tell ``on_safe`` that a hold of which ``on_at_risk`` was told is safe again, or released."""
+    call = _callback(state, hold, "on_safe")
+    with hold.changing:
+        if hold.told_at_risk and hold.state in (LeaseState.HELD, LeaseState.RELEASED):
+            if call is not None:
+                state.calls.add("on_safe", hold.bound.name, "its beats are answered again", call)
+            hold.told_at_risk = False
+
+
+def _callback(state: ClientState, hold: Hold, kind: str) -> Callable[..., object] | None:
+    """Return the callback of this kind, of the handle or else of the client, with the lock.
+
+    Return None if there is none. The caller must not have the mutex in which the state changes.
+    """
+    handle = hold.handle()
+    callback = getattr(handle and handle._callbacks, kind, None) or getattr(state.callbacks, kind)
+    if callback is None:
+        return None
+    if handle is None and not state.closed:
+        # The handle that took the lock is gone, and another one keeps the lock alive.
+        make_handle = state.make_handle()
+        handle = make_handle and make_handle(hold.bound.name)
+    return None if handle is None else handle._caller(callback, hold)
+
+
+def report_deadline_passed(state: ClientState, hold: Hold, now: float) -> None:
+    """Record that the deadline of the lease has passed, which makes the hold lost."""
+    state.heartbeat.log_standstill()
+    too_long = now > hold.renew_until
+    reason = HELD_TOO_LONG_REASON if too_long else "its lease ended before a beat was answered"
+    report_lost(state, hold, LeaseEvent.DEADLINE_PASSED, reason)
+
+
+def acquire_nested(state: ClientState, hold: Hold) -> None:
+    """Add one level for a nested acquire, without I/O. Raises LockLostError if the lease has ended.
+
+    The lease is ours by the local clock, so the server need not be asked. It learns of the depth
+    soon, if that lasts.
+    """
+    try:
+        raise_if_lost(state, hold)
+    except LockLostError as error:
+        error.add_note("release() it, and then acquire it anew")
+        raise
+    depth = hold.depth
+    try:
+        set_depth(state, hold, depth + 1)
+        if hold.renew_until != _NEVER:
+            _prove_life(state, hold)
+    except BaseException:  # an interrupt, so this acquire did not happen
+        hold.change_depth(depth)
+        raise
+
+
+def _prove_life(state: ClientState, hold: Hold) -> None:
+    """Have a lease extended that has reached its ``max_hold``, because its holder works."""
+    now, third = now_seconds(), hold.lease_seconds / 3
+    if hold.deadline - now < 2 * third:
+        hold.renew_until = max(hold.renew_until, now + third)
+        state.heartbeat.add(hold, 0.0)
+
+
+def release_nested(state: ClientState, hold: Hold) -> None:
+    """Take away one level for a nested release, without I/O.
+
+    Raises LockLostError if the lease has ended, so that a loss is reported at once and not only at
+    the last release. The level is taken away in this case too.
+    """
+    depth = hold.depth - 1
+    try:
+        if not hold.checked:
+            raise_if_lost(state, hold)
+        set_depth(state, hold, depth)
+    except BaseException:
+        hold.change_depth(depth)
+        raise
+
+
+def set_depth(state: ClientState, hold: Hold, depth: int) -> None:
+    """Set the depth, and have the server learn of it soon."""
+    if hold.change_depth(depth):
+        state.heartbeat.tell_soon(hold)
+
+
+def tell_depth(state: ClientState, hold: Hold) -> None:
+    """Have the server know the depth of the hold now, if it answers."""
+    if not hold.is_told and hold.state is LeaseState.HELD:
+        try:
+            _tell(state, hold, state.request_seconds(hold.lease_seconds))
+        except FencedLockError:
+            pass  # a beat tells it later
+
+
+def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float = _NEVER) -> None:
+    """Extend the lease now, and give it this length from now on.
+
+    If the renewal is part of an acquisition, ``deadline`` is the local time of its timeout.
+    Raises LockLostError, and BackendError if the server refuses or does not answer.
+    """
+    state.raise_if_past_quarantine(lease_seconds)
+    raise_if_lost(state, hold)
+    timeout_seconds = state.request_seconds(min(hold.lease_seconds, lease_seconds))
+    if deadline != _NEVER and hold.claim.patient:
+        timeout_seconds = state.seconds_to_ask(hold.claim, deadline)
+    try:
+        hold.change_lease(lease_seconds, now_seconds())
+        _tell(state, hold, timeout_seconds, deadline, manual=True)
+    except LockLostError:
+        raise
+    except BaseException as error:
+        state.heartbeat.add(hold, 0.0)
+        if isinstance(error, BackendError):
+            error.lock, error.token, error.owner = (
+                hold.bound.name,
+                hold.fencing_tokens[0],
+                hold.claim_id,
+            )
+        raise
+    state.heartbeat.add(hold, hold.pace_seconds / 3)
+
+
+def _tell(
+    state: ClientState,
+    hold: Hold,
+    timeout_seconds: float,
+    deadline: float = _NEVER,
+    *,
+    manual: bool = False,
+) -> None:
+    """Send the depth and the lease of a hold, and learn whether it stands.
+
+    A manual renewal asks as often as there is time. Other operations ask twice, because the next
+    beat tells the server. Nothing is repeated after ``deadline``. Raises LockLostError,
+    BackendError.
+    """
+    operation, failures, give_up_at = hold.operation, 0, now_seconds() + timeout_seconds
+    while True:
+        (answer,) = state.backend.renew([hold], timeout_seconds, exact=manual)
+        failures += 1
+        if not isinstance(answer, BackendUnavailableError) or now_seconds() >= deadline:
+            break
+        if deadline != _NEVER:
+            timeout_seconds = state.seconds_to_ask(hold.claim, deadline)
+        if failures == 1:
+            continue
+        left = give_up_at - now_seconds()
+        if left <= 0 or not manual:
+            break
+        time.sleep(min(left, pause_seconds(failures)))
+    if isinstance(answer, Renewed):
+        beat_answered(state, hold, answer, operation)
+    elif isinstance(answer, Exception):
+        try:
+            raise answer
+        finally:
+            # An error in a variable of a frame that it has passed keeps all frames alive.
+            del answer
+    else:
+        report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+        raise lost_error(hold)

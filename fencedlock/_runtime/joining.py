@@ -1,0 +1,203 @@
+"""Finds out whether a thread or a task is waiting for the result of the calling one.
+
+Python has no public interface for that, so this module reads the callbacks of futures and the
+frames of threads. It finds nothing if their private names change. Only stalled waiters call it.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any, NamedTuple, TypeVar
+
+from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.process import in_child
+from fencedlock._runtime.owners import Owner, TaskOwner, ThreadOwner, current_owner
+
+_T = TypeVar("_T")
+
+_JOINED_VARIABLE = {
+    "Future.result": "self",
+    "Future.exception": "self",
+    "Thread.join": "self",
+    "wait": "fs",
+    "as_completed": "fs",
+    "BaseEventLoop.run_until_complete": "future",
+    "ApplyResult.wait": "self",
+    "IMapIterator.next": "self",
+}
+"""The functions in which a thread waits for other work, and the variable that has this work."""
+
+_MODULES = ("threading", "concurrent.futures.", "asyncio.", "multiprocessing.pool")
+
+_BLOCKING_MODULES = ("threading", "selectors")
+"""The modules of the innermost frame of a thread that waits for other work.
+
+Other threads are not examined, because a thousand of them may be waiting for locks.
+"""
+
+
+@dataclass(frozen=True)
+class _Thread:
+    """All that a thread does until it ends."""
+
+    ident: int | None
+
+
+@dataclass(frozen=True)
+class _PoolJob:
+    """A job of ``multiprocessing.pool.ThreadPool``, whose worker knows only its number."""
+
+    number: int
+
+
+class _Stack(NamedTuple):
+    """What the frames of one thread have told."""
+
+    work: list[object]
+    """What ends only after the thread has gone on: itself, and its job."""
+    joined: set[object]
+    """What the thread is waiting for."""
+
+
+def waiting_for_caller(owners: Collection[Owner]) -> set[Owner]:
+    """Return those of the threads and tasks that are known to wait for the caller's result."""
+    caller = current_owner()
+    others = [each for each in owners if each is not caller and each.alive()]
+    if not others:
+        return set()
+    own_ident = threading.get_ident()
+    idents = {each.ident for each in others if isinstance(each, ThreadOwner)}
+    stacks = _read_stacks({own_ident, *idents})
+    held_up: set[object] = set()
+    pending = [caller.task] if isinstance(caller, TaskOwner) else stacks.pop(own_ident).work
+    while pending:
+        _add_with_futures(pending, held_up)
+        waiting = [ident for ident, stack in stacks.items() if not held_up.isdisjoint(stack.joined)]
+        pending = [work for ident in waiting for work in stacks.pop(ident).work]
+    return {each for each in others if _work_of_owner(each) in held_up}
+
+
+def _work_of_owner(owner: Owner) -> object:
+    if isinstance(owner, TaskOwner):
+        return owner.task
+    return _Thread(owner.ident) if isinstance(owner, ThreadOwner) else owner
+
+
+def _add_with_futures(work: Iterable[object], held_up: set[object]) -> None:
+    """Add this work to the set, and all futures and tasks that wait for it."""
+    pending = list(work)
+    while pending:
+        each = pending.pop()
+        if each not in held_up:
+            held_up.add(each)
+            pending += _futures_behind(each)
+
+
+class _Collector:
+    """Pauses the garbage collector while the frames of other threads are read.
+
+    Python 3.11 may collect garbage in the middle of making an object for such a frame. A destructor
+    can then let that thread run, which freezes or crashes the interpreter (CPython issue 106883).
+    """
+
+    def __init__(self) -> None:
+        self._mutex = make_mutex()
+        self._is_paused = False
+
+    def without(self, read: Callable[[], _T]) -> _T:
+        """Call the function while no garbage is collected."""
+        with self._mutex:
+            if not gc.isenabled():
+                return read()
+            try:
+                self._is_paused = True
+                gc.disable()
+                return read()
+            finally:
+                self._resume()
+
+    def become_child(self) -> None:
+        """End the pause of a thread that the forked child does not have."""
+        self._mutex._at_fork_reinit()
+        self._resume()
+
+    def _resume(self) -> None:
+        if self._is_paused:
+            gc.enable()
+            self._is_paused = False
+
+
+_collector = _Collector()
+in_child("mutexes", _collector.become_child)
+
+
+def _read_stacks(idents: Collection[int]) -> dict[int, _Stack]:
+    """Return the stacks of these threads, and of all that may be waiting for other work."""
+
+    def read() -> dict[int, _Stack]:
+        # Without the GIL, reading the frames of another thread can crash the interpreter.
+        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+        frames = sys._current_frames() if has_gil else {}
+        frames[threading.get_ident()] = sys._getframe(1)
+        return {
+            ident: _Stack(list(_work_of_thread(ident, frame)), set(_joined_in(frame)))
+            for ident, frame in frames.items()
+            if ident in idents or frame.f_globals.get("__name__") in _BLOCKING_MODULES
+        }
+
+    return _collector.without(read)
+
+
+def _work_of_thread(ident: int, innermost: FrameType) -> Iterator[object]:
+    """Yield a thread, and the job that it runs for a thread pool."""
+    yield _Thread(ident)
+    for frame in _standard_frames(innermost):
+        function = frame.f_code.co_qualname
+        # Another thread may have finished its job by now, and dropped these variables.
+        if function == "_WorkItem.run" and (item := frame.f_locals.get("self")) is not None:
+            yield item.future
+        elif function == "worker" and (number := frame.f_locals.get("job")) is not None:
+            yield _PoolJob(number)
+
+
+def _futures_behind(work: object) -> Iterator[object]:
+    """Yield the futures and tasks that the standard library wakes when this work is done."""
+    callbacks = [callback for callback, _context in getattr(work, "_callbacks", None) or ()]
+    for callback in [*callbacks, *getattr(work, "_done_callbacks", ())]:
+        bound_to = getattr(callback, "__self__", None)
+        targets = [bound_to, getattr(bound_to, "_on_completed_fut", None)]  # a task, a TaskGroup
+        function = getattr(callback, "func", callback)
+        if str(getattr(function, "__module__", "")).startswith(_MODULES):  # gather, wait, to_thread
+            targets += getattr(callback, "args", ())
+            for cell in getattr(function, "__closure__", None) or ():
+                with suppress(ValueError):  # the cell is empty
+                    targets.append(cell.cell_contents)
+        yield from (each for each in targets if hasattr(each, "add_done_callback"))
+
+
+def _joined_in(innermost: FrameType) -> Iterator[object]:
+    """Yield the futures, jobs and threads for which the thread of this frame is waiting."""
+    for frame in _standard_frames(innermost):
+        variable = _JOINED_VARIABLE.get(frame.f_code.co_qualname)
+        joined: Any = None if variable is None else frame.f_locals.get(variable)
+        if isinstance(joined, set):
+            yield from list(joined)
+        elif isinstance(joined, threading.Thread):
+            yield _Thread(joined.ident)
+        elif hasattr(joined, "add_done_callback"):
+            yield joined
+        elif hasattr(joined, "_job"):
+            yield _PoolJob(joined._job)
+
+
+def _standard_frames(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").startswith(_MODULES):
+            yield frame
+        frame = frame.f_back

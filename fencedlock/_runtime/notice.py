@@ -1,0 +1,50 @@
+"""Tells a leader to stop while a third of its lease is left, if the lease can't be renewed."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+
+from fencedlock._core.claims import Hold
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import Event
+from fencedlock._platform.threads import Worker
+from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.holding import lost_event, report_notice
+
+MAX_SLEEP_SECONDS = 0.25
+"""A longer sleep could miss that ``renew`` has shortened the lease, or that the host was suspended.
+"""
+
+
+class NoticeTimer:
+    """Watches the lease of one term.
+
+    It has a thread of its own, because the heartbeat may be waiting for a request that hangs.
+    """
+
+    def __init__(self, state: ClientState, hold: Hold) -> None:
+        self._state = state
+        self._hold = hold
+        self._released = Event()
+
+    def start(self) -> None:
+        """Start the thread, unless the lease has no end, as in ``memory://``."""
+        lost_event(self._hold).call(self)
+        if self._hold.deadline == math.inf:
+            return
+        with suppress(RuntimeError):  # no thread can be started in an exit handler
+            Worker(self._watch, "fencedlock-notice").start()
+
+    def release(self) -> None:
+        """End the thread, because the term is over or its ``lost`` event was set."""
+        self._released.set()
+
+    def _watch(self) -> None:
+        while self._hold.wants_beats():
+            seconds = self._hold.notice_at() - now_seconds()
+            if seconds <= 0:
+                report_notice(self._state, self._hold)
+                return
+            if self._released.wait(min(seconds, MAX_SLEEP_SECONDS)):
+                return

@@ -1,0 +1,324 @@
+"""Owners and ids. Threads are told apart even if the system uses the id of an old thread again."""
+
+from __future__ import annotations
+
+import _thread
+import itertools
+import os
+import secrets
+import socket
+import struct
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any
+
+from fencedlock._core.claims import Hold
+from fencedlock._errors import ConfigurationError
+from fencedlock._platform.process import in_child
+
+MAX_TASK_NAME = 40
+"""The number of characters of a task's name that others are told."""
+
+
+@cache
+def _host() -> str:
+    return ascii(socket.gethostname())[1:-1]
+
+
+class _Life:
+    """An object that only the local storage of one thread refers to. It ends with the thread."""
+
+    __slots__ = ("__weakref__",)
+
+
+class Dropped(weakref.ref[partial[None]]):
+    """A weak reference that goes to the heartbeat if an ``__exit__`` is dropped without having run.
+
+    It is the ``__exit__`` of a ``with`` statement.
+    """
+
+    __slots__ = ("hold",)
+
+    hold: Hold | None
+    """The hold that the statement has entered. None before that, and after the statement has left
+    it.
+    """
+
+
+class Owner:
+    """Whoever claims and holds locks: one thread of one process, one task, or one handle.
+
+    The object may exist longer than the thread or task, for example in the frames of a traceback.
+    :meth:`alive` tells.
+    """
+
+    __slots__ = ("entering", "holder", "id", "thread")
+
+    kind: str
+    """What it is, in a word."""
+    is_candidate: bool = False
+    """True if its holds are the terms of an election."""
+
+    def __init__(self, holder: str) -> None:
+        self.entering: Dropped | None = None
+        """The reference for the ``with`` statement that this owner is about to enter."""
+        self.id: int = next(_numbers)
+        self.holder: str = holder
+        """Host, process id and native thread id, for people to read.
+
+        The name of a task follows. The text is ASCII, so its length in bytes is its length.
+        """
+        self.thread: Owner | None = self
+        """The owner for the thread in which it runs. None for a handle, which any thread uses."""
+
+    def alive(self) -> bool:
+        """Return False once the owner has ended."""
+        raise NotImplementedError
+
+    def name(self) -> str:
+        """Return how an error calls it."""
+        raise NotImplementedError
+
+
+class ThreadOwner(Owner):
+    """One thread of one process."""
+
+    __slots__ = ("_life", "_native_id", "ident")
+
+    kind = "thread"
+
+    def __init__(self, life: _Life) -> None:
+        self._native_id = threading.get_native_id()
+        super().__init__(f"{_host()}/{os.getpid()}/{self._native_id}")
+        self._life = weakref.ref(life)
+        self.ident: int = _thread.get_ident()
+
+    def alive(self) -> bool:
+        return self._life() is not None
+
+    def name(self) -> str:
+        for thread in threading.enumerate():
+            if getattr(thread, "native_id", None) == self._native_id:
+                return f"thread {thread.name!r}"
+        return f"the thread with native id {self._native_id}"
+
+
+class TaskOwner(Owner):
+    """One task of an event loop."""
+
+    __slots__ = ("_at_end", "_name", "_task")
+
+    kind = "task"
+
+    def __init__(self, task: Any) -> None:
+        self._name: str = task.get_name()
+        self._task = weakref.ref(task)
+        self._at_end: dict[Hold, Callable[[Hold], object]] | None = None
+        shown = ascii(self._name)[1:-1].replace(" ", "_")[:MAX_TASK_NAME]
+        thread = this_thread.owner
+        super().__init__(f"{thread.holder}/{shown}")
+        self.thread: Owner | None = thread
+
+    @property
+    def task(self) -> object:
+        """The task, or None once it was collected."""
+        return self._task()
+
+    def alive(self) -> bool:
+        task = self._task()
+        if task is None or task.done() or task.get_loop().is_closed():
+            return False
+        return task.get_loop().is_running() or (self.thread is not None and self.thread.alive())
+
+    def at_end(self, hold: Hold, report: Callable[[Hold], object]) -> None:
+        """Call ``report`` when the task ends, if it still has this hold then."""
+        if self._at_end is None:
+            self._at_end, task = {}, self._task()
+            if task is not None:
+                task.add_done_callback(self._ended)
+        self._at_end[hold] = report
+
+    def forget(self, hold: Hold) -> None:
+        """Note that the task does not have this hold any more."""
+        if self._at_end:
+            self._at_end.pop(hold, None)
+
+    def _ended(self, _task: object) -> None:
+        holds, self._at_end = self._at_end or {}, None
+        for hold, report in holds.copy().items():
+            report(hold)
+
+    def name(self) -> str:
+        return f"task {self._name!r}"
+
+
+class HandleOwner(Owner):
+    """A handle that owns what is acquired through it, in whatever thread."""
+
+    __slots__ = ("_handle", "note")
+
+    kind = "handle"
+
+    def __init__(self, handle: object) -> None:
+        super().__init__(this_thread.owner.holder)
+        self.thread: Owner | None = None
+        self._handle = weakref.ref(handle)
+        self.note: str = ""
+        """What others read after the holder: a blank and an ASCII text, or nothing."""
+
+    def here(self) -> HandleOwner:
+        """Return this owner, after noting for people that the calling thread acquires for it."""
+        self.holder: str = current_owner().holder + self.note
+        return self
+
+    def alive(self) -> bool:
+        return self._handle() is not None
+
+    def name(self) -> str:
+        return "another handle"
+
+
+class CandidateOwner(HandleOwner):
+    """The owner of a term of an election."""
+
+    __slots__ = ()
+
+    is_candidate: bool = True
+
+
+_numbers = itertools.count(1)
+
+
+class _ThisThread(threading.local):
+    """Makes an owner for each thread that uses it, because thread ids are used again."""
+
+    def __init__(self) -> None:
+        self.begin()
+
+    def begin(self) -> None:
+        """Make a new owner for this thread. The only thread of a forked child needs one."""
+        self._life = _Life()
+        self.owner: Owner = ThreadOwner(self._life)
+
+
+this_thread: _ThisThread = _ThisThread()
+"""``this_thread.owner`` is the owner of the calling thread."""
+
+
+def _first_look() -> Any:
+    """Return the running event loop of this thread. There is none until asyncio is imported.
+
+    From then on, asyncio's own function takes the place of this one.
+    """
+    global _current_task, _get_running_loop
+    if not hasattr(sys.modules.get("asyncio"), "run"):  # it may be half imported
+        return None
+    _current_task = sys.modules["asyncio.tasks"].current_task
+    _get_running_loop = sys.modules["asyncio.events"]._get_running_loop
+    return _get_running_loop()
+
+
+_get_running_loop: Callable[[], Any] = _first_look
+_current_task: Callable[[Any], Any]
+_owners_of_tasks: weakref.WeakKeyDictionary[Any, Owner] = weakref.WeakKeyDictionary()
+"""The owners of tasks of a class that takes no attributes."""
+
+
+def current_owner() -> Owner:
+    """Return the owner that calls: the current task if an event loop runs, otherwise the thread.
+
+    All tasks of a loop share a thread. If the thread were the owner, they would re-enter each
+    other's locks.
+    """
+    loop = _get_running_loop()
+    if loop is not None:
+        task = _current_task(loop)
+        if task is not None:
+            return _owner_of(task)
+    return this_thread.owner
+
+
+def _owner_of(task: Any) -> Owner:
+    owner: Owner | None = getattr(task, "_fencedlock_owner", None) or _owners_of_tasks.get(task)
+    if owner is None:
+        owner = TaskOwner(task)
+        _set_owner(task, owner)
+    return owner
+
+
+def _set_owner(task: Any, owner: Owner) -> None:
+    try:
+        task._fencedlock_owner = owner
+    except AttributeError:
+        _owners_of_tasks[task] = owner
+
+
+@contextmanager
+def acting_for(owner: Owner) -> Iterator[None]:
+    """Let the running task acquire and release for another one, which has asked it to."""
+    task = _current_task(_get_running_loop())
+    before = _owner_of(task)
+    _set_owner(task, owner)
+    try:
+        yield
+    finally:
+        _set_owner(task, before)
+
+
+def new_client_id() -> str:
+    """Return a new client id: 64 random bits in hexadecimal.
+
+    The ids of the claims of the client begin with it.
+    """
+    return secrets.token_hex(8)
+
+
+def new_claim_id(client_id: str, owner_id: int) -> str:
+    """Return a new claim id: the id of the client, the id of the owner, and a random number.
+
+    A message that tells of a grant has to contain the id, so it must not be possible to guess it.
+    The time is mixed in because a snapshot of a virtual machine that is resumed twice repeats the
+    random numbers.
+    """
+    while True:
+        try:
+            return f"{client_id}/{owner_id}/{_random_numbers.pop() ^ time.time_ns():x}"
+        except IndexError:
+            # One call to the system for each id would take longer than the rest of this function.
+            _random_numbers.extend(struct.unpack("256Q", os.urandom(2048)))
+
+
+_random_numbers: list[int] = []
+"""Random numbers of 64 bits that no id contains yet."""
+
+in_child("owners", _random_numbers.clear)
+in_child("owners", this_thread.begin)
+
+
+_socket_at_import = socket.socket
+_local_at_import = threading.local
+_start_at_import = _thread.start_new_thread
+
+
+def raise_if_patched_too_late() -> None:
+    """Raise ConfigurationError if gevent or eventlet patched the standard library after our import.
+
+    If they patch it before the import, this library uses their ``threading.local`` and their locks,
+    and each greenlet is an owner of its own. If they patch it after the import, all greenlets of a
+    thread would be one owner and could enter each other's locks.
+    """
+    if (
+        socket.socket is not _socket_at_import
+        or threading.local is not _local_at_import
+        or _thread.start_new_thread is not _start_at_import
+    ) and ("gevent.monkey" in sys.modules or "eventlet" in sys.modules):  # and not pytest-socket
+        raise ConfigurationError(
+            "the standard library was patched (by gevent or eventlet) after fencedlock was "
+            "imported, so greenlets could not be told apart: call gevent.monkey.patch_all() or "
+            "eventlet.monkey_patch() before the import, as the first lines of the program"
+        )

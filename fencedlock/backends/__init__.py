@@ -1,1 +1,0 @@
-"""Backends for lock servers, which implement the protocols of :mod:`fencedlock.core.backend`."""

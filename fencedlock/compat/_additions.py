@@ -1,0 +1,128 @@
+"""What a drop-in adds to the methods of its original: a token, renewal, and a bridge.
+
+It is an object beside the lock, because programs subclass the originals and use any private name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from redis.exceptions import RedisError
+
+from fencedlock._platform.clock import Deadline
+from fencedlock._token import FencingToken
+from fencedlock.compat._bridge import Bridge, Standing
+from fencedlock.compat._grants import Grant, Grants, grant_for
+from fencedlock.compat._keys import Key, text_of
+from fencedlock.compat._renewals import Job, TaskRenewal, ThreadRenewal
+from fencedlock.compat._steps import result_of, shielded
+
+_NATIVE_HALF_LOST = "the native lock of its bridge has ended"
+
+
+class Additions:
+    """The state of one lock object. It must not refer to that object, so that it is freed at once.
+
+    ``local`` stores what belongs to the latest acquisition. It is thread-local if the original's
+    token is. ``not_owned`` is the original's exception for a lock that the caller does not hold.
+    """
+
+    def __init__(
+        self, name: object, local: Any, not_owned: type[Exception], bridge: Bridge | None
+    ) -> None:
+        self._name = name
+        self._local = local
+        self._not_owned_class = not_owned
+        self._bridge = bridge
+        self._grants = Grants()
+
+    def token(self) -> FencingToken:
+        """Return the caller's fencing token."""
+        return self._grants.token(getattr(self._local, "grant", None), self._not_owned)
+
+    async def complete(self, key: Key, deadline: Deadline, try_key: Callable[[], Any]) -> bool:
+        """Get a token for a key that was just acquired. See :meth:`Bridge.complete`."""
+        if self._bridge is None:
+            grant: Grant | None = await grant_for(key)
+        else:
+            grant = await self._bridge.complete(key, deadline, try_key)
+        if grant is not None:
+            self._grants.add(grant)
+            self._local.grant = grant
+        return grant is not None
+
+    def start_renewal(self, key: Key, seconds: float) -> None:
+        """Renew until the release, or until the lock object or the only owning thread is gone."""
+        job = Job(text_of(key.name), seconds, partial(_renew, key, seconds, self._bridge))
+        self._local.renewal = TaskRenewal(job) if key.is_async else ThreadRenewal(job)
+
+    async def release(self, key: Key, release_key: Callable[[], Any]) -> None:
+        """Call the original's release, and end what was added."""
+        grant = self._grant_of(key)
+        renewal = None if grant is None else getattr(self._local, "renewal", None)
+        steps = self._release(key, release_key, grant, renewal)
+        # The original sends its request before its first suspension, so a cancelled task releases.
+        suspends_first = key.is_async and (renewal or self._bridge)
+        try:
+            await (shielded(steps) if suspends_first else steps)
+        except self._not_owned_class:
+            self._grants.end(grant)
+            raise
+        self._grants.end(grant)
+
+    async def _release(
+        self,
+        key: Key,
+        release_key: Callable[[], Any],
+        grant: Grant | None,
+        renewal: ThreadRenewal | TaskRenewal | None,
+    ) -> None:
+        if renewal is not None:
+            await renewal.stop()
+        if self._bridge is None:
+            await result_of(release_key())
+        elif not await self._bridge.release(key, release_key, is_acquirer=grant is not None):
+            raise self._not_owned(_NATIVE_HALF_LOST)
+
+    # --- only for bridges
+
+    @property
+    def bridge(self) -> Bridge:
+        """The native half."""
+        assert self._bridge is not None
+        return self._bridge
+
+    async def follow(self, key: Key) -> Standing:
+        """See :meth:`Bridge.follow`."""
+        return await self.bridge.follow(key, is_acquirer=self._grant_of(key) is not None)
+
+    async def extend(self, key: Key, extend_key: Callable[[], Any]) -> None:
+        """Call a method of the original that changes the expiry, and do the same natively."""
+        try:
+            await result_of(extend_key())
+        except (RedisError, self._not_owned_class):
+            with suppress(RedisError):  # only the response may have been lost
+                await self.follow(key)
+            raise
+        # KEY_GONE is no error: an expiry of 0 can delete the key, and the original reports success.
+        if await self.follow(key) is Standing.NATIVE_HALF_LOST:
+            raise self._not_owned(_NATIVE_HALF_LOST)
+
+    def _grant_of(self, key: Key) -> Grant | None:
+        grant: Grant | None = getattr(self._local, "grant", None)
+        return grant if grant is not None and grant.is_of(key.holder) else None
+
+    def _not_owned(self, reason: str) -> Exception:
+        error = self._not_owned_class(f"lock {text_of(self._name)!r} is not owned: {reason}")
+        vars(error)["lock_name"] = self._name  # as in redis-py, whose 5.0 has no argument for it
+        return error
+
+
+async def _renew(key: Key, seconds: float, bridge: Bridge | None) -> bool:
+    is_held = await key.seconds_left(renew_to=seconds) is not None
+    if bridge is None:
+        return is_held
+    return await bridge.follow(key, is_acquirer=True) is Standing.HELD

@@ -1,0 +1,348 @@
+"""Holds a native lock for exactly as long as the key of another library's lock is held.
+
+The key decides. The native half is a detached hold with the key's expiry, so it belongs to no
+process, and whoever may extend or release the key can do the same for it. Whoever has the key may
+end the native half of an earlier bridge. A bridge that has to wait gives up the half that it has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from enum import Enum, auto
+from functools import partial
+from typing import Any, ClassVar, TypeVar
+
+import redis
+
+from fencedlock._api import locks
+from fencedlock._api.client import Client
+from fencedlock._core.backend import LockInfo
+from fencedlock._core.checks import MAX_TTL_SECONDS, MIN_TTL_SECONDS
+from fencedlock._core.claims import ExpiringLock
+from fencedlock._errors import (
+    BackendError,
+    BackendUnavailableError,
+    ConfigurationError,
+    LockLostError,
+)
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.process import become_own
+from fencedlock.asyncio import Lock as TaskLock
+from fencedlock.asyncio._session import session_of
+from fencedlock.compat._grants import Grant
+from fencedlock.compat._keys import Key, bytes_of, is_redis_error, text_of
+from fencedlock.compat._steps import result_of
+
+_T = TypeVar("_T")
+
+_LABEL = " bridge="
+"""Follows the holder of a native half, with a digest of the key's value."""
+
+LEASE_SECONDS = 3.0
+"""The lease of the native half until it is detached: the delay if a process dies in that moment."""
+
+SLACK_SECONDS = 0.1
+"""By how much the native half may outlast the key before it is shortened."""
+
+GRACE_SECONDS = 0.1
+"""How long a bridge whose turn has come in the native queue tries to get the key.
+
+Other bridges take the key for a moment before they find the native lock busy.
+"""
+
+POLL_SECONDS = 0.002
+
+
+class Standing(Enum):
+    """What has become of a bridge's two halves. Unless it is HELD, neither is left."""
+
+    HELD = auto()
+    KEY_GONE = auto()
+    NATIVE_HALF_LOST = auto()
+
+
+class Bridge:
+    """The native half of one lock, for threads."""
+
+    _lock_class: ClassVar[Any] = locks.Lock
+
+    def __init__(self, client: Client, name: object) -> None:
+        self._client = client
+        self._name = text_of(name)
+        self._bound()  # raises ConfigurationError now instead of with the key acquired
+
+    async def complete(
+        self, key: Key, deadline: Deadline, try_key: Callable[[], Any]
+    ) -> Grant | None:
+        """Add the native half to a key that was just acquired.
+
+        If a native lock is in the way, release the key, wait in the native queue, and then call
+        ``try_key``. Return None, with neither half held, if that fails or the deadline passes.
+        """
+        lock = self._lock_class(self._name, client=self._client, ttl=LEASE_SECONDS)
+        lock._handle_owner.note = _note_of(key)
+        has_key = True  # without it, a release could end the hold of another user of this value
+        try:
+            with _as_redis_errors():
+                while has_key:
+                    if lock.owned() or await self._try_native(lock, key):
+                        with suppress(LockLostError):
+                            return await self._detach(lock, key)
+                        continue
+                    await result_of(key.release())
+                    has_key = False
+                    if await _wait_for(lock, deadline):
+                        has_key = await self._retake(try_key)
+                return None
+        except BaseException:
+            if has_key:
+                await key.give_up()
+            raise
+        finally:
+            if lock.owned():
+                with suppress(LockLostError):
+                    await result_of(lock.release())
+
+    async def _try_native(self, lock: Any, key: Key) -> bool:
+        """Acquire the native lock unless somebody else holds it or waits for it."""
+        while not await result_of(lock.acquire(blocking=False)):
+            info = await self._inspect()
+            # The key is checked after the inspection, so that half is not of a later holder.
+            if _is_half(info) and await key.seconds_left() is not None:
+                await self._call(self._bound().force_release, info.token)
+            elif info.locked or info.waiters:
+                return False
+        return True
+
+    async def _retake(self, try_key: Callable[[], Any]) -> bool:
+        deadline = Deadline(GRACE_SECONDS)
+        while not await result_of(try_key()):
+            if not deadline.left():
+                return False
+            await self._sleep(POLL_SECONDS)
+        return True
+
+    async def _detach(self, lock: Any, key: Key) -> Grant:
+        """Give the native hold the expiry of the key, and a token. Raises LockLostError.
+
+        Both halves are held when the token is issued, so it is above all earlier ones of either.
+        """
+        token = await key.issue_token(at_least=int(lock.token))
+        left = None if token is None else await key.seconds_left()
+        if token is None or left is None:
+            return Grant(key.holder, None)  # as if the original's response had come late
+        lock._held().raise_token(int(token))
+        await result_of(lock.detach(ttl=_lease_for(left)))
+        return Grant(key.holder, token)
+
+    async def follow(self, key: Key, *, is_acquirer: bool) -> Standing:
+        """Give the native half the expiry of the key, and return whether the holder has the lock.
+
+        If one half is gone, the other one is ended. ``is_acquirer`` says that this object has
+        acquired both halves. Otherwise the key may come from a program without a bridge.
+        """
+        with _as_redis_errors():
+            info = await self._inspect()
+            left = await key.seconds_left()
+            if left is None:
+                if _is_half_of(info, key):
+                    await self._end(info, is_abandoned=True)
+                return Standing.KEY_GONE
+            if _is_half_of(info, key):
+                is_held = await self._set_expiry(info, key, left)
+            else:
+                is_held = not _is_lost(info, key, is_acquirer=is_acquirer)
+        if is_held:
+            return Standing.HELD
+        await result_of(key.release())
+        return Standing.NATIVE_HALF_LOST
+
+    async def _set_expiry(self, info: LockInfo, key: Key, left: float) -> bool:
+        """Return False if a half has ended meanwhile."""
+        lease = _lease_for(left)
+        if lease <= info.remaining <= lease + SLACK_SECONDS:
+            return True
+        while await self._call(self._bound().expire_detached, info.token, lease):
+            # Another thread may have extended both halves before that request arrived.
+            left_now = await key.seconds_left()
+            if left_now is None:
+                await self._end(info, is_abandoned=True)
+                break
+            if _lease_for(left_now) <= lease:
+                return True
+            lease = _lease_for(left_now)
+        return False
+
+    async def release(self, key: Key, release_key: Callable[[], Any], *, is_acquirer: bool) -> bool:
+        """Call ``release_key``, and end the native half if the key is gone then.
+
+        Return False if the native half had been lost before. If the key is still held after an
+        error, both halves stay, and the release can be repeated.
+        """
+        try:
+            info = await self._inspect()
+        except BackendError:
+            await self._release_unseen(key, release_key)
+            return True
+        if not _is_half_of(info, key):
+            await result_of(release_key())
+            return not _is_lost(info, key, is_acquirer=is_acquirer)
+        try:
+            await result_of(release_key())
+        except BaseException:
+            if await _is_gone(key):
+                await self._end(info, is_abandoned=True)
+            raise
+        await self._end(info, is_abandoned=False)
+        return True
+
+    async def _release_unseen(self, key: Key, release_key: Callable[[], Any]) -> None:
+        """Release the key while the native client fails, and the native half in the background."""
+        left = await key.seconds_left()
+        newest = await key.issue_token()  # a later hold with the same value has a greater token
+        await result_of(release_key())
+        bound = self._bound()
+
+        def end(timeout_seconds: float) -> None:
+            info = bound.inspect(timeout_seconds)
+            if newest and info.token and _is_half_of(info, key) and info.token <= int(newest):
+                bound.expire_detached(info.token, 0.0, timeout_seconds)
+
+        self._end_later(end, _lease_for(left or 0.0))
+
+    async def is_held_natively(self) -> bool:
+        """Return True if a native lock holds the name."""
+        with _as_redis_errors():
+            return _is_native(await self._inspect())
+
+    async def reset(self, delete_key: Callable[[], Any]) -> None:
+        """Call ``delete_key``, and end the native hold that there was before, whoever has it."""
+        with _as_redis_errors():
+            info = await self._inspect()
+        await result_of(delete_key())
+        if info.locked:
+            await self._end(info, is_abandoned=True)
+
+    async def _end(self, info: LockInfo, *, is_abandoned: bool) -> None:
+        """End a native half whose key is gone. If that fails, the background goes on trying."""
+        assert info.token is not None
+        bound = self._bound()
+        end: Callable[[float], object] = partial(bound.expire_detached, info.token, 0.0)
+        if is_abandoned:
+            end = partial(bound.force_release, info.token)
+        try:
+            await self._call(end)
+        except BaseException as error:
+            self._end_later(end, info.remaining)
+            if not isinstance(error, BackendError):
+                raise
+
+    def _end_later(self, end: Callable[[float], object], seconds_left: float) -> None:
+        expires_at = now_seconds() + seconds_left
+        what = f"the release of lock {self._name!r}"
+        self._client._table.heartbeat.clean_up(what, end, lambda: expires_at, self._bound())
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this class
+
+    async def _inspect(self) -> LockInfo:
+        return await self._call(self._bound().inspect)
+
+    async def _call(self, operation: Callable[..., _T], *arguments: object) -> _T:
+        """Call an operation of the bound lock, whose last argument is the timeout."""
+        return operation(*arguments, self._client._table.backend.request_timeout_seconds)
+
+    def _bound(self) -> ExpiringLock:
+        become_own()
+        self._client._table.raise_if_closed()
+        bound = self._client._table.backend.bind_lock(self._name)
+        if not isinstance(bound, ExpiringLock):
+            raise ConfigurationError(
+                f"the bridge of lock {self._name!r} can't use etcd or a quorum: give it a client "
+                "of a single Redis server, of Sentinel or of a cluster"
+            )
+        return bound
+
+
+class AsyncBridge(Bridge):
+    """The native half of one lock, for tasks."""
+
+    _lock_class: ClassVar[Any] = TaskLock
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def _call(self, operation: Callable[..., _T], *arguments: object) -> _T:
+        table = self._client._table
+        seconds = table.backend.request_timeout_seconds
+        result: _T = await session_of(table).in_thread(
+            self._bound(), operation, *arguments, seconds
+        )
+        return result
+
+
+async def _wait_for(lock: Any, deadline: Deadline) -> bool:
+    seconds = deadline.left()
+    timeout = -1 if seconds > threading.TIMEOUT_MAX else seconds
+    return seconds > 0 and await result_of(lock.acquire(timeout=timeout))
+
+
+async def _is_gone(key: Key) -> bool:
+    """Return True if the server says that the holder does not have the key."""
+    try:
+        return await key.seconds_left() is None
+    except Exception as error:
+        if not is_redis_error(error):
+            raise
+        return False
+
+
+def _lease_for(seconds_left: float) -> float:
+    """Return the native lease for a key. Redis keeps a key during the ms in which it expires."""
+    seconds = MAX_TTL_SECONDS if math.isinf(seconds_left) else seconds_left + 0.001
+    return min(max(seconds, MIN_TTL_SECONDS), MAX_TTL_SECONDS)
+
+
+def _note_of(key: Key) -> str:
+    """Return the label of a holder. The value itself would let any reader release the key."""
+    return _LABEL + hashlib.sha256(bytes_of(key.holder)).hexdigest()[:16]
+
+
+def _is_half(info: LockInfo) -> bool:
+    """Return True if the lock is the complete native half of any bridge."""
+    return info.detached and _LABEL in (info.holder or "")
+
+
+def _has_note_of(info: LockInfo, key: Key) -> bool:
+    return (info.holder or "").endswith(_note_of(key))
+
+
+def _is_half_of(info: LockInfo, key: Key) -> bool:
+    return info.detached and _has_note_of(info, key)
+
+
+def _is_native(info: LockInfo) -> bool:
+    return info.locked and _LABEL not in (info.holder or "")
+
+
+def _is_lost(info: LockInfo, key: Key, *, is_acquirer: bool) -> bool:
+    """Return True if a holder that has no native half must not go on with the key alone."""
+    is_being_acquired = _has_note_of(info, key)
+    return _is_native(info) or (is_acquirer and not is_being_acquired)
+
+
+@contextmanager
+def _as_redis_errors() -> Iterator[None]:
+    """Raise the errors that the program expects in place of those of native locks."""
+    try:
+        yield
+    except BackendUnavailableError as error:
+        raise redis.ConnectionError(str(error)) from error
+    except BackendError as error:
+        raise redis.ResponseError(str(error)) from error

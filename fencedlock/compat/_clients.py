@@ -1,0 +1,105 @@
+"""The native clients that bridges use: one for each server that a redis-py client talks to."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+import redis
+
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import connect
+from fencedlock._errors import ConfigurationError
+from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.process import in_child
+
+_OPTIONS = ("host", "port", "path", "db", "username", "password", "credential_provider", "ssl_")
+"""How the names of the connection options begin that say which server is meant, and as whom."""
+
+_clients: dict[str, Client] = {}
+_mutex = make_mutex()
+in_child("mutexes", _mutex._at_fork_reinit)
+
+
+def client_of(server: Any) -> Client:
+    """Return the client that bridges use for the server of a redis-py client.
+
+    Args:
+        server: A ``redis.Redis``, ``redis.asyncio.Redis`` or ``redis.RedisCluster``, or the master
+            of a blocking ``Sentinel``. A client of fakeredis gets a ``memory://`` client.
+
+    Returns:
+        A client with the default settings. All redis-py clients with the same address share it.
+
+    Raises:
+        ConfigurationError: It is an asyncio client for a cluster or for Sentinel.
+    """
+    identity = _identity_of(server)
+    with _mutex:
+        if identity not in _clients or _clients[identity].closed:
+            _clients[identity] = connect(_target_of(server, identity))
+        return _clients[identity]
+
+
+def client_of_bridge(lock: Any, server: Any) -> Client:
+    """Return the native client of a bridge: its ``client`` attribute, or that of its server."""
+    if isinstance(lock.client, Client):
+        return lock.client
+    # A subclass of the original may keep its redis-py client under that name, in each instance.
+    if lock.client is not None and "client" not in vars(lock):
+        raise ConfigurationError(
+            f"the client attribute of {type(lock).__name__} must be what fencedlock.connect() "
+            f"returns, not a {type(lock.client).__name__}"
+        )
+    return client_of(server)
+
+
+def refuse_client(lock: object) -> None:
+    """Raise ConfigurationError if a lock that is no bridge was given a native client."""
+    if isinstance(getattr(lock, "client", None), Client):
+        raise ConfigurationError(
+            f"{type(lock).__name__} has a client attribute, but only a bridge excludes native "
+            "locks: make it a subclass of BridgeLock or AsyncBridgeLock"
+        )
+
+
+def _identity_of(server: Any) -> str:
+    """Return a text that is the same for clients of the same server, also if they are made anew."""
+    if hasattr(server, "nodes_manager"):
+        nodes = sorted(server.nodes_manager.startup_nodes)
+        return repr((nodes, _address_in(server.get_connection_kwargs())))
+    pool = server.connection_pool
+    address = _address_in(pool.connection_kwargs)
+    if hasattr(pool, "sentinel_manager"):
+        return repr((pool.sentinel_manager, pool.service_name, address))
+    if not _is_fake(pool):
+        return repr((pool.connection_class.__name__, address))
+    shared = pool.connection_kwargs.get("server")
+    place = [address.get(name) for name in ("host", "port", "path")]
+    return repr(("fakeredis", id(shared) if shared else place, address.get("db")))
+
+
+def _target_of(server: Any, identity: str) -> Any:
+    """Return what ``connect`` takes for this server."""
+    pool: Any = getattr(server, "connection_pool", None)
+    if pool is not None and _is_fake(pool):
+        return f"memory://fakeredis-{hashlib.sha256(identity.encode()).hexdigest()}"
+    if not isinstance(server, (redis.asyncio.Redis, redis.asyncio.RedisCluster)):
+        return server
+    blocking_class = pool and getattr(redis, pool.connection_class.__name__, None)
+    if blocking_class is None or hasattr(pool, "sentinel_manager"):
+        raise ConfigurationError(
+            "a bridge can't find the server of this kind of asyncio client: subclass the bridge, "
+            "and set its attribute client = fencedlock.connect(URL)"
+        )
+    address = _address_in(pool.connection_kwargs)
+    return redis.Redis(connection_pool=redis.ConnectionPool(blocking_class, **address))
+
+
+def _address_in(options: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name.startswith(_OPTIONS)}
+
+
+def _is_fake(pool: Any) -> bool:
+    packages = {cls.__module__.partition(".")[0] for cls in pool.connection_class.__mro__}
+    return "fakeredis" in packages

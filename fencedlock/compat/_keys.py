@@ -1,0 +1,139 @@
+"""The key of another library's lock, and the fencing tokens of its holders."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from importlib import resources
+from itertools import count
+from typing import Any
+
+from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
+
+from fencedlock._runtime.reporting import logger
+from fencedlock._token import FencingToken
+from fencedlock.compat._steps import result_of, shielded
+
+TOKEN_KEY = "fencedlock:last-token"  # noqa: S105 - a name
+"""The key that remembers the last token of all drop-in locks on a server."""
+
+MEMORY_MS = 15 * 3600 * 1000
+"""How long that key outlasts its last use: more than a clock in a wrong time zone is ahead."""
+
+_ISSUE_TOKEN = (resources.files(__package__) / "issue_token.lua").read_bytes()
+_TIME_LEFT = (resources.files(__package__) / "time_left.lua").read_bytes()
+_NO_EXPIRY = -1
+_NOT_OURS = -2
+
+_without_token_key: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The clients whose server never lets them use the token key beside the key of a lock."""
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """The key of a lock as one holder sees it. All requests go through the program's own client."""
+
+    server: Any
+    """The blocking or asyncio client of redis-py."""
+    name: Any
+    holder: Any
+    """The value of the key while this holder has it: redis-py's token, python-redis-lock's id."""
+    token_key: str
+    release: Callable[[], Any]
+    """Releases the key as the original library does, and raises nothing if it is not held."""
+    is_async: bool = False
+
+    async def issue_token(self, at_least: int = 0) -> FencingToken | None:
+        """Return a token that is greater than those of all earlier holders. None if not held."""
+        script = self.server.register_script(_ISSUE_TOKEN)
+        arguments = [self.holder, at_least, MEMORY_MS]
+        value = None
+        if self.server not in _without_token_key:
+            try:
+                value = await result_of(script([self.name, self._token_key()], arguments))
+            except Exception as error:
+                # A cluster also refuses two keys while it moves their slot.
+                if not _is_a(error, "ResponseError", "ClusterError"):
+                    raise
+                if _is_lasting(error):
+                    _without_token_key.add(self.server)
+                    _warn_once(self.token_key)
+        if value is None:
+            value = await result_of(script([self.name], arguments))
+        return FencingToken(text_of(self.name), int(value)) if value else None
+
+    async def seconds_left(self, *, renew_to: float = 0.0) -> float | None:
+        """Return how long the holder still has the key, or None if it does not have the key.
+
+        If fewer than ``renew_to`` seconds are left, the key is renewed to that time first.
+        """
+        script = self.server.register_script(_TIME_LEFT)
+        left_ms: int = await result_of(script([self.name], [self.holder, int(renew_to * 1000)]))
+        if left_ms == _NOT_OURS:
+            return None
+        return math.inf if left_ms == _NO_EXPIRY else left_ms / 1000
+
+    async def give_up(self) -> None:
+        """Release the key if the server can be reached, because an acquisition has failed."""
+        try:
+            await (shielded(self.release()) if self.is_async else result_of(self.release()))
+        except Exception as error:
+            if not is_redis_error(error):
+                raise
+
+    def _token_key(self) -> str:
+        """Return the token key. A cluster has one in each slot."""
+        if not _is_a(self.server, "RedisCluster", "ValkeyCluster"):
+            return self.token_key
+        return f"{self.token_key}:{{{_hash_tags()[self.server.keyslot(self.name)]}}}"
+
+
+def is_redis_error(error: BaseException) -> bool:
+    """Return True for an error of the client, and False for that of a signal handler."""
+    return _is_a(error, "RedisError", "RedisClusterException", "ValkeyError")
+
+
+def bytes_of(value: object) -> bytes:
+    """Return a key or a value as redis-py sends it."""
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    return (value if isinstance(value, str) else repr(value)).encode(errors="backslashreplace")
+
+
+def text_of(name: object) -> str:
+    """Return the name that the tokens and the native lock of this key have."""
+    return bytes_of(name).decode(errors="backslashreplace")
+
+
+def _is_a(value: object, *names: str) -> bool:
+    """Compare classes by their names, because valkey-py has its own copies of redis-py's."""
+    return not {cls.__name__ for cls in type(value).__mro__}.isdisjoint(names)
+
+
+def _is_lasting(refusal: Exception) -> bool:
+    """Return True if an ACL forbids one of two keys, or if a proxy keeps them on two servers."""
+    is_forbidden = _is_a(refusal, "NoPermissionError") and "key" in str(refusal)
+    return is_forbidden or _is_a(refusal, "ClusterCrossSlotError")
+
+
+@cache
+def _warn_once(token_key: str) -> None:
+    logger.warning(
+        "the Redis server refuses the key %r, so fencing tokens fall if its clock is set back: "
+        "allow that key, or set the token_key attribute of the lock class to one that is allowed",
+        token_key,
+    )
+
+
+@cache
+def _hash_tags() -> dict[int, int]:
+    """Return the smallest number that hashes to each slot of a cluster."""
+    tags: dict[int, int] = {}
+    numbers = count()
+    while len(tags) < REDIS_CLUSTER_HASH_SLOTS:
+        number = next(numbers)
+        tags.setdefault(key_slot(b"%d" % number), number)
+    return tags

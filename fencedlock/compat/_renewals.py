@@ -1,0 +1,86 @@
+"""Renews the key of a redis-py lock in the background, if its class asks for that."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import weakref
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from fencedlock._runtime.reporting import logger
+from fencedlock.compat._keys import is_redis_error
+from fencedlock.compat._steps import finish, start_task
+
+RENEWALS_PER_TIMEOUT = 4
+"""So the lock survives two failed requests in a row."""
+
+
+class Job(NamedTuple):
+    """What is to be renewed. It must not refer to the lock, so that the lock can be collected."""
+
+    name: str
+    timeout_seconds: float
+    renew: Callable[[], Awaitable[bool]]
+    """Renews the lock, and returns False if it is not held any more."""
+
+    async def run_once(self) -> bool:
+        """Renew the lock. Return False if it is lost."""
+        try:
+            is_held = await self.renew()
+        except Exception as error:
+            if not is_redis_error(error):
+                raise
+            logger.warning("lock %r could not be renewed; trying again: %s", self.name, error)
+            return True
+        if not is_held:
+            logger.warning("lock %r was lost: it has expired or was deleted", self.name)
+        return is_held
+
+
+class ThreadRenewal:
+    """A thread that renews a lock until it is stopped, or until this object is collected."""
+
+    def __init__(self, job: Job) -> None:
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(
+            target=_renew_in_thread,
+            args=(job, self._stopped, weakref.ref(self)),
+            name="fencedlock-renewal",
+            daemon=True,
+        )
+        self._thread.start()
+
+    async def stop(self) -> None:
+        """Return when no more requests are sent."""
+        # A forked child has no such thread, and a finalizer may release the lock in any thread.
+        if self._thread.is_alive():
+            self._stopped.set()
+            if self._thread is not threading.current_thread():
+                self._thread.join()
+
+
+def _renew_in_thread(job: Job, stopped: threading.Event, owner: Callable[[], object]) -> None:
+    while not stopped.wait(job.timeout_seconds / RENEWALS_PER_TIMEOUT):
+        if owner() is None or not finish(job.run_once()):
+            return
+
+
+class TaskRenewal:
+    """The same with a task, because an asyncio client belongs to its event loop."""
+
+    def __init__(self, job: Job) -> None:
+        self._task = start_task(_renew_in_task(job, weakref.ref(self)))
+
+    async def stop(self) -> None:
+        """Return when no more requests are sent."""
+        # It is repeated, because wait_for() in Python 3.11 can swallow a cancellation.
+        while self._task.get_loop() is asyncio.get_running_loop() and self._task.cancel():
+            await asyncio.wait([self._task], timeout=0.1)
+
+
+async def _renew_in_task(job: Job, owner: Callable[[], object]) -> None:
+    while True:
+        await asyncio.sleep(job.timeout_seconds / RENEWALS_PER_TIMEOUT)
+        if owner() is None or not await job.run_once():
+            return

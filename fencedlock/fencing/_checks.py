@@ -1,0 +1,146 @@
+"""The argument checks, errors and bookkeeping that all fences share."""
+
+from __future__ import annotations
+
+from fencedlock._core.pools import READ
+from fencedlock._errors import ConfigurationError, StaleTokenError
+from fencedlock._runtime.client_state import all_states, holds_named
+from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._token import MAX_TOKEN, FencingToken, slot_name, split_slot
+
+MAX_RESOURCE_BYTES = 2600
+"""The most bytes in UTF-8 that the name of a lock or resource may have.
+
+PostgreSQL can index no longer ones: its limit is 2704 bytes with overhead. MySQL's InnoDB can index
+longer ones.
+"""
+
+
+NO_TRANSACTION = (
+    "the check was made outside of a transaction, where it protects nothing: {begin}, check the "
+    "token first in it, then read and write"
+)
+
+
+def checked_resource(token: FencingToken, resource: str | None) -> str:
+    """Return the resource that the token is presented for: the lock's name, if none is given.
+
+    The slots of a semaphore are held concurrently, so each slot has its own fence for a resource.
+    For a permit's token, the result ends in the token's slot.
+
+    Raises TypeError if ``token`` is not a FencingToken, and ConfigurationError if a name can't be
+    that of a resource.
+    """
+    _refuse_several(token)
+    if not isinstance(token, FencingToken):
+        raise TypeError(
+            "a fence checks the whole FencingToken of a lock ('with lock as token:', lock.token, "
+            f"or FencingToken.parse(text)), not {type(token).__name__}: {token!r:.80}"
+        )
+    _check_value(token.value)
+    _check_name("lock", token.lock)
+    if resource is None:
+        return token.lock
+    _check_name("resource", resource)
+    slot = split_slot(token.lock).slot
+    if slot is not None:
+        resource = slot_name(split_slot(resource).name, slot)
+        _check_name("resource", resource)
+    return resource
+
+
+def refuse_shared_by_slots(token: FencingToken, what: str, name: object) -> None:
+    """Raise ConfigurationError for a permit's token, unless ``name`` ends in the token's slot.
+
+    This is for objects and documents that contain their own fence, which has room for one token.
+    """
+    semaphore, slot = split_slot(token.lock)
+    if slot is not None and split_slot(str(name)).slot != slot:
+        raise ConfigurationError(
+            f"{what} {name!r} remembers only one token, so it would refuse other valid permits of "
+            f"semaphore {semaphore!r}: protect it with a lock, or use one {what} for each slot, "
+            "with a name that ends in token.lock",
+            lock=token.lock,
+            token=token,
+        )
+
+
+def _refuse_several(token: object) -> None:
+    if isinstance(token, tuple | list) and any(isinstance(each, FencingToken) for each in token):
+        raise TypeError(
+            f"a fence checks one FencingToken at a time, not a {type(token).__name__} of them: "
+            "check each one before you read ('for token in tokens:')"
+        )
+
+
+def _check_value(value: int) -> None:
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MAX_TOKEN:
+        raise TypeError(
+            f"a token's value must be an int from 0 to {MAX_TOKEN}, not {value!r:.80}: present "
+            "the token of a lock"
+        )
+
+
+def _check_name(what: str, name: str) -> None:
+    if not isinstance(name, str):
+        raise TypeError(
+            f"the name of a {what} must be a str, not {type(name).__name__}: {name!r:.80}"
+        )
+    try:
+        size = len(name.encode())
+    except UnicodeEncodeError as error:
+        raise ConfigurationError(
+            f"a {what}'s name must be encodable as UTF-8, and {name!r} is not: {error.reason}"
+        ) from None
+    if not 0 < size <= MAX_RESOURCE_BYTES or "\0" in name:
+        raise ConfigurationError(
+            f"for a store a {what}'s name must have 1 to {MAX_RESOURCE_BYTES} bytes in UTF-8, "
+            f"and no NUL: use a digest of {name!r:.80}"
+        )
+
+
+def stale_token(token: FencingToken, resource: str, stored: int | None) -> StaleTokenError:
+    """Return the error for a token that is lower than the highest one the resource has seen."""
+    count_refusal(token)
+    seen = "a higher one" if stored is None else str(stored)
+    return StaleTokenError(
+        f"token {token.value} of lock {token.lock!r} is stale: resource {resource!r} has seen "
+        f"{seen}, so somebody else has held the lock since. Roll back, and do not retry with this "
+        "token: acquire the lock again. (If tokens that were just acquired are refused too, the "
+        "lock server was changed: see Client.raise_floor)",
+        presented=int(token),
+        stored=stored,
+        lock=token.lock,
+        token=token,
+    )
+
+
+def other_lock(token: FencingToken, resource: str, lock_name: str) -> ConfigurationError:
+    """Return the error for a token of another lock than the resource's.
+
+    Tokens of two locks have no order.
+    """
+    error = ConfigurationError(
+        f"resource {resource!r} is guarded by lock {lock_name!r}, and this token is of lock "
+        f"{token.lock!r}: tokens of two locks have no order. Leave out resource=, or take the same "
+        "lock everywhere. (Was the lock renamed? Set lock_name in the resource's row of fences, "
+        "while nobody writes)"
+    )
+    error.lock, error.token = token.lock, token
+    return error
+
+
+def count_refusal(token: FencingToken) -> None:
+    """Count a stale token in the statistics of this process."""
+    for state in all_states:
+        if state.statistics is not None:
+            state.statistics._count("stale_tokens", split_slot(token.lock).name)
+
+
+def accepted(token: FencingToken) -> None:
+    """Note that a store has accepted the token, so that its release does not raise after a loss."""
+    name = split_slot(token.lock).name
+    for _, hold in holds_named(name):
+        # Readers share their token, and a check by one of them says nothing about the others' work.
+        if hold.permits != READ or hold in enclosing_holds(name)[-1:]:
+            hold.note_accepted(token)

@@ -1,0 +1,273 @@
+"""Guards that refuse writes after SQLite has rolled a checked transaction back by itself.
+
+SQLite does that for ``ON CONFLICT ROLLBACK``, ``RAISE(ROLLBACK)``, an interrupt, a full disk and
+other errors. The guards need no list of these: they notice that the transaction is gone although no
+statement has ended it. Decision 22 explains why there are two guards.
+"""
+
+from __future__ import annotations
+
+import gc
+import re
+import sqlite3
+import threading
+import weakref
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from enum import Enum, auto
+from functools import partial
+
+from fencedlock._core.claims import Hold, LeaseState
+from fencedlock._errors import ConfigurationError
+from fencedlock._platform.threads import START_SECONDS, Worker
+from fencedlock._runtime.client_state import holds_named
+from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._runtime.reporting import logger
+from fencedlock._token import FencingToken, split_slot
+
+_STATEMENT = re.compile(
+    r"""(?: [\s;\ufeff] | --[^\n]* | /\*.*?\*/ )*+
+    (?: (?P<rollback_to> rollback \s+ (?:transaction \s+)? to )
+      | (?P<rollback> rollback )
+      | (?P<commit> commit | end )
+      | (?P<begin> begin )
+      | (?P<release> release )
+      | (?P<write> (?:with\b.*?\b)? (?:insert | update | delete | replace) | create | drop | alter )
+    )\b""",
+    re.VERBOSE | re.IGNORECASE | re.DOTALL,
+)
+
+
+def _kind_of(sql: str) -> str | None:
+    """Return the name of the statement's group in ``_STATEMENT``, or None if it has none."""
+    match = _STATEMENT.match(sql)
+    return None if match is None else match.lastgroup
+
+
+def _undone(token: FencingToken) -> str:
+    return (
+        f"the SQLite transaction that checked token {token} has ended, probably because an error "
+        "rolled it back: roll back, and run the whole transaction again, beginning with its check"
+    )
+
+
+class FrameworkGuard:
+    """Guards one transaction of SQLAlchemy or Django, whose hooks can raise errors."""
+
+    def __init__(self, connection: sqlite3.Connection, token: FencingToken) -> None:
+        self.connection: sqlite3.Connection = connection
+        self._token = token
+        self._has_ended = False
+
+    def before_statement(self, sql: str) -> None:
+        """Raise ConfigurationError if the statement would continue without the check."""
+        kind = _kind_of(sql)
+        if self._has_ended or kind == "rollback_to":
+            return
+        if self.connection.in_transaction:
+            self._has_ended = kind in ("commit", "rollback")
+        elif kind in ("begin", "rollback"):
+            self._has_ended = True
+        else:
+            raise ConfigurationError(_undone(self._token), lock=self._token.lock, token=self._token)
+
+
+class _State(Enum):
+    CHECKED = auto()
+    UNDONE = auto()
+    """SQLite has rolled the transaction back."""
+    REFUSING = auto()
+    """A write has followed, and the connection is read-only."""
+
+
+class _Callback(partial[None]):
+    """The trace callback of a guard."""
+
+    guard: TraceGuard
+
+
+_last_removed = threading.local()
+"""Keeps a callback alive that removes itself: sqlite3 holds no reference to it during a call."""
+
+
+class TraceGuard:
+    """Guards one transaction of sqlite3, through the callback that precedes each statement.
+
+    The callback can't raise errors. It makes a write fail by making the connection read-only.
+    """
+
+    def __init__(self, connection: sqlite3.Connection, token: FencingToken, resource: str) -> None:
+        self._connection = connection
+        self._token = token
+        self._resource = split_slot(resource).name
+        self._holds = [_hold_of(token)]
+        self._state = _State.CHECKED
+        self._last_kind: str | None = None
+        self._has_begun = False
+        """Whether the guard has opened a transaction of its own."""
+        listener = self._listen()
+        next(listener)
+        self._callback = _Callback(listener.send)
+        self._callback.guard = self
+        self._previous = _swap_trace_callback(connection, self._callback)
+
+    @classmethod
+    def before_check(cls, connection: sqlite3.Connection, resource: str) -> None:
+        """Let a check begin a new transaction, if the previous one was rolled back.
+
+        Raises ConfigurationError for a check of another resource while the previous locks are still
+        held, because it would let the caller continue without the check that was rolled back.
+        """
+        guard = cls._of(connection)
+        if guard is None or (guard._state is _State.CHECKED and connection.in_transaction):
+            return
+        is_held = any(hold and hold.state is not LeaseState.RELEASED for hold in guard._holds)
+        has_committed = guard._state is _State.CHECKED and guard._last_kind == "release"
+        if is_held and not has_committed and split_slot(resource).name != guard._resource:
+            guard._refuse()
+            token = guard._token
+            raise ConfigurationError(_undone(token), lock=token.lock, token=token)
+        guard._end(begins_anew=True)
+
+    @classmethod
+    def after_check(
+        cls, connection: sqlite3.Connection, token: FencingToken, resource: str
+    ) -> None:
+        """Guard the open transaction until it ends."""
+        guard = cls._of(connection)
+        if guard is None:
+            cls(connection, token, resource)
+        else:
+            guard._holds.append(_hold_of(token))
+
+    @staticmethod
+    def _of(connection: sqlite3.Connection) -> TraceGuard | None:
+        referents = gc.get_referents(connection)
+        return next((each.guard for each in referents if isinstance(each, _Callback)), None)
+
+    def _listen(self) -> Generator[None, str, None]:
+        # sqlite3 discards the exceptions of a callback, including those of signal handlers. A
+        # function could be interrupted before its "try", but a generator resumes inside of it.
+        while True:
+            try:
+                while True:
+                    self._before_statement((yield))
+            except GeneratorExit:
+                return
+            except BaseException:
+                logger.exception("a statement under token %s was interrupted", self._token)
+                with suppress(AttributeError):  # the guard has just ended
+                    self._connection.interrupt()
+
+    def _before_statement(self, sql: str) -> None:
+        if self._previous is not None:
+            with suppress(Exception):  # as sqlite3 does
+                self._previous(sql)
+        kind = _kind_of(sql)
+        follows_release = self._last_kind == "release"
+        self._last_kind = kind
+        if self._state is _State.CHECKED and not self._connection.in_transaction:
+            if follows_release:  # releasing the outermost savepoint commits
+                self._end()
+                return
+            self._state = _State.UNDONE
+        if kind in ("commit", "rollback"):
+            self._end()
+        elif self._state is not _State.CHECKED:
+            self._after_rollback(sql, kind)
+
+    def _after_rollback(self, sql: str, kind: str | None) -> None:
+        implicit_begin = f"BEGIN {self._connection.isolation_level}"
+        is_released = all(hold and hold.state is LeaseState.RELEASED for hold in self._holds)
+        if kind == "begin" and sql != implicit_begin:
+            self._end(begins_anew=True)
+        elif self._state is _State.UNDONE and is_released:
+            self._end()
+        elif kind == "write":
+            self._refuse()
+
+    def _refuse(self) -> None:
+        # The guard's own statements are traced too. Those calls fail because the generator is
+        # running, so the callback is taken away for them.
+        self._connection.set_trace_callback(None)
+        try:
+            if self._state is not _State.REFUSING:
+                self._state = _State.REFUSING
+                self._connection.execute("PRAGMA query_only = ON")
+                logger.error("writes are refused: %s", _undone(self._token))
+            if not self._connection.in_transaction:
+                # Outside of a transaction, rollback() runs no statement, and would go unnoticed.
+                self._connection.execute("BEGIN")
+                self._has_begun = True
+        finally:
+            self._connection.set_trace_callback(self._callback)
+
+    def _end(self, *, begins_anew: bool = False) -> None:
+        _last_removed.callback = self._callback
+        self._connection.set_trace_callback(self._previous)
+        if self._state is _State.REFUSING:
+            self._connection.execute("PRAGMA query_only = OFF")
+        if begins_anew and self._has_begun and self._connection.in_transaction:
+            self._connection.execute("ROLLBACK")
+        del self._connection  # so that it closes when the application drops it
+
+
+_open_to_threads: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
+"""What is known of each connection, by its statement cache: it has no weak references itself."""
+
+
+def is_open_to_threads(connection: sqlite3.Connection) -> bool:
+    """Return True if several threads may use the connection, so that it must get no TraceGuard.
+
+    SQLite calls a callback while it holds the connection's mutex, and the callback needs the GIL.
+    Another thread may hold the GIL while it waits for that mutex, which would freeze the process.
+    """
+    cache = next((each for each in gc.get_referents(connection) if _is_cache(each)), None)
+    if cache is None:
+        return _admits_another_thread(connection)
+    if cache not in _open_to_threads:
+        _open_to_threads[cache] = _admits_another_thread(connection)
+    return _open_to_threads[cache]
+
+
+def _is_cache(referent: object) -> bool:
+    return isinstance(getattr(referent, "__wrapped__", None), sqlite3.Connection)
+
+
+def _admits_another_thread(connection: sqlite3.Connection) -> bool:
+    """Use the connection in a new thread, because sqlite3 does not tell ``check_same_thread``."""
+    refused = threading.Event()
+
+    def try_it() -> None:
+        try:
+            sqlite3.Connection.cursor(connection).close()
+        except sqlite3.ProgrammingError:
+            refused.set()
+
+    with suppress(RuntimeError):  # no thread can be started
+        probe = Worker(try_it, "fencedlock-sqlite")
+        probe.start()
+        probe.ended.wait(START_SECONDS)
+    return not refused.is_set()
+
+
+def _hold_of(token: FencingToken) -> Hold | None:
+    """Return the hold of the token, or None unless this process has exactly one."""
+    name = split_slot(token.lock).name
+    holds = [hold for _, hold in holds_named(name) if token in hold.fencing_tokens]
+    # Readers share their token, so the caller's own hold is the one that counts.
+    holds = [hold for hold in enclosing_holds(name) if hold in holds][-1:] or holds
+    return holds[0] if len(holds) == 1 else None
+
+
+def _swap_trace_callback(
+    connection: sqlite3.Connection, callback: _Callback
+) -> Callable[[str], object] | None:
+    """Set the trace callback, and return the previous one.
+
+    sqlite3 has no getter. The previous callback is the object that the connection lets go of.
+    """
+    before = gc.get_referents(connection)
+    connection.set_trace_callback(callback)
+    after = {id(each) for each in gc.get_referents(connection)}
+    return next((each for each in before if id(each) not in after), None)

@@ -1,0 +1,165 @@
+"""The hooks and fixtures for pytest. ``run.py`` does the work.
+
+This file is installed as the module ``pytest_fencedlock``, because pytest loads it in every project
+of the environment. An import of fencedlock at that time would precede gevent's patches. For the
+same reason this file has to load under any version of pytest, and do nothing until it is used.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import uuid
+from collections.abc import Callable, Generator, Iterator
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+import pytest
+
+if TYPE_CHECKING:
+    from fencedlock._api.client import Client
+    from fencedlock.testing._run import Run
+
+_IS_SUPPORTED = hasattr(pytest, "StashKey") and (
+    "wrapper" in inspect.signature(pytest.hookimpl.__call__).parameters
+)
+
+_clients: dict[pytest.Config, Client] = {}
+"""The value of ``fencedlock_client`` while it is set up."""
+
+
+def _wrapper(*, tryfirst: bool = False) -> Callable[[Callable[..., object]], Any]:
+    """Declare a hook wrapper. Under a pluggy that has none, the hook is left out."""
+    if not _IS_SUPPORTED:
+        return lambda _function: None
+    return pytest.hookimpl(wrapper=True, tryfirst=tryfirst)
+
+
+def _run(config: pytest.Config) -> Run:
+    from fencedlock.testing._run import Run
+
+    return Run.of(config)
+
+
+def _is_used() -> bool:
+    return _IS_SUPPORTED and "fencedlock.testing._run" in sys.modules
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the options."""
+    add = parser.getgroup("fencedlock").addoption
+    add(
+        "--fencedlock-url",
+        metavar="URL",
+        default="embedded://",
+        help="the lock server (default: one that is started for this host)",
+    )
+    add("--fencedlock-run-id", metavar="ID", help="runs with one id share their shared fixtures")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Declare the mark, and name the run. xdist passes the options to its workers."""
+    config.addinivalue_line(
+        "markers",
+        "fencedlock(*names, shared=(), permits={}, timeout=None): take turns for these resources",
+    )
+    if config.option.fencedlock_url.startswith("memory") and config.getoption("numprocesses", 0):
+        raise pytest.UsageError("memory:// is for one process: leave out --fencedlock-url")
+    given = getattr(config, "workerinput", {}).get("testrunuid")
+    config.option.fencedlock_run_id = config.option.fencedlock_run_id or given or uuid.uuid4().hex
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Count as a worker of the run, before xdist gives anybody a test."""
+    if _is_used() and session.items and not session.config.option.collectonly:
+        _run(session.config).join()
+
+
+@_wrapper(tryfirst=True)
+def pytest_runtest_protocol(
+    item: pytest.Item, nextitem: pytest.Item | None
+) -> Generator[None, object, object]:
+    """Hold the resources of a test. Time limits and durations begin after the wait."""
+    if not (_is_used() or item.get_closest_marker("fencedlock")):
+        return (yield)
+    run = _run(item.config)
+    try:
+        run.before(item)
+        return (yield)
+    finally:
+        run.after(nextitem)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Fail a test that did not get its resources."""
+    if not _IS_SUPPORTED and _needs_hooks(item):
+        pytest.fail(
+            f"fencedlock can't let tests take turns under pytest {pytest.__version__} and its "
+            "pluggy: upgrade to pytest 8 or newer",
+            pytrace=False,
+        )
+    if item.config in _clients and "fencedlock_client" in getattr(item, "fixturenames", ()):
+        from fencedlock._api.connecting import _become_default
+
+        _become_default(_clients[item.config])  # another test may have configured its own
+    if _is_used():
+        _run(item.config).set_up(item)
+
+
+def _needs_hooks(item: pytest.Item) -> bool:
+    """Return True if the test has the mark, or its suite has a shared fixture or a ``one_of``."""
+    return bool(item.get_closest_marker("fencedlock")) or "fencedlock.testing._run" in sys.modules
+
+
+@_wrapper()
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
+    """Fail a test that has lost a resource."""
+    result = yield
+    if _is_used():
+        _run(item.config).ensure_held()
+    return result
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Leave the run."""
+    if _is_used():
+        _run(session.config).close()
+
+
+@pytest.fixture(scope="session")
+def fencedlock_url(pytestconfig: pytest.Config) -> str:
+    """The URL of the lock server. All who connect to it share their locks."""
+    return str(pytestconfig.option.fencedlock_url)
+
+
+@pytest.fixture(scope="session")
+def fencedlock_run_id(pytestconfig: pytest.Config) -> str:
+    """A text that all workers of this run have, and no other run."""
+    return str(pytestconfig.option.fencedlock_run_id)
+
+
+@pytest.fixture(scope="session")
+def fencedlock_namespace() -> str:
+    """The namespace of ``fencedlock_client``: this worker's own. Override it to share one."""
+    return f"test-{uuid.uuid4().hex}"
+
+
+@pytest.fixture(scope="session")
+def fencedlock_client(
+    fencedlock_url: str, fencedlock_namespace: str, pytestconfig: pytest.Config
+) -> Iterator[Client]:
+    """A client of the lock server, which is the default client here and in child processes."""
+    from fencedlock._api.connecting import configure
+
+    with (
+        configure(fencedlock_url, namespace=fencedlock_namespace) as client,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        server, _, query = fencedlock_url.partition("?")
+        options = [each for each in query.split("&") if each and not each.startswith("namespace=")]
+        options.append(f"namespace={quote(fencedlock_namespace)}")
+        patch.setenv("FENCEDLOCK_URL", f"{server}?{'&'.join(options)}")
+        patch.setitem(_clients, pytestconfig, client)
+        yield client

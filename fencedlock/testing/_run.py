@@ -1,0 +1,352 @@
+"""What one process of a pytest run holds: the resources of its test, and its shared fixtures.
+
+The value of a shared fixture is the note of a hold of its maker. So it needs no other storage, and
+it is gone when its maker is.
+"""
+
+from __future__ import annotations
+
+import base64
+import faulthandler
+import inspect
+import json
+import os
+import pickle
+import time
+import traceback
+from collections.abc import Callable, Generator
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from functools import cache, cached_property, partial  # noqa: TID251 - for the main thread only
+from typing import Any, ClassVar
+
+import pytest
+
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import connect
+from fencedlock._api.election import Leader
+from fencedlock._api.pools import Permit
+from fencedlock._core.backend import LockInfo
+from fencedlock._core.pools import Demand
+from fencedlock._errors import ConfigurationError, FencedLockError
+from fencedlock._platform.clock import Deadline
+from fencedlock._runtime.takeover import take_over
+from fencedlock.testing._needs import (
+    ALONE,
+    MARK_ERRORS,
+    SHARED,
+    Need,
+    Scopes,
+    in_order,
+    is_skipped,
+    needs_of,
+)
+
+LOOK_SECONDS = 0.05
+"""The interval at which the maker of a fixture looks whether the others are done."""
+
+OUTAGE_SECONDS = 10.0
+MAX_VALUE_CHARACTERS = 100_000
+
+
+class _Hold(Permit):
+    _part = "pytest"  # so that lose() and assert_held() of the tests do not see it
+
+
+@cache
+def _stash_key() -> pytest.StashKey[Run]:
+    return pytest.StashKey()  # not at the import, which has to work under pytest 6
+
+
+class Run:
+    """One worker's part of a run."""
+
+    has_shared_fixtures: ClassVar[bool] = False
+
+    @classmethod
+    def of(cls, config: pytest.Config) -> Run:
+        """Return the run with this configuration."""
+        key = _stash_key()
+        return config.stash.get(key, None) or config.stash.setdefault(key, cls(config))
+
+    def __init__(self, config: pytest.Config) -> None:
+        if not hasattr(config.option, "fencedlock_url"):
+            raise pytest.UsageError("the plugin of fencedlock is not loaded: pass -p fencedlock")
+        self.held: dict[str, Permit] = {}
+        self._config, self._pid = config, os.getpid()
+        self._prefix = f"runs/{config.option.fencedlock_run_id}"
+        self._handles: dict[str, Permit] = {}
+        self._item: pytest.Item | None = None
+        self._failure = ""
+        self._choosers: dict[str, str | None] = {}
+        self._presence: Permit | None = None
+        self._borrowed: dict[str, tuple[int, Any]] = {}
+        """The shared fixtures of other workers, with the maker's token and our request."""
+        self._scopes: Scopes | None = None
+        xdist_run = getattr(config, "workerinput", {}).get("testrunuid")
+        self._stop_name = xdist_run and f"runs/{xdist_run} (stop)"
+        """The name that a worker holds when it ends early. None without xdist."""
+        self._stop: Permit | None = None
+        self._next_look = Deadline(0)
+
+    @cached_property
+    def _client(self) -> Client:
+        return connect(
+            self._config.option.fencedlock_url,
+            namespace="fencedlock-pytest",
+            outage_timeout=OUTAGE_SECONDS,
+        )
+
+    def _hold(
+        self, name: str, demand: Demand, timeout: float | None = None, note: str = ""
+    ) -> Permit:
+        if name not in self._handles:
+            self._handles[name] = _Hold(name, client=self._client)
+        if self._client._table.outage.since:
+            self._client.ping()  # so that not every test waits out the same outage
+        hold = self._handles[name]._another(demand, timeout, note)
+        if not hold.acquire(timeout=hold._timeout):
+            raise hold._not_in_time(hold._timeout)
+        return hold
+
+    def _living(self, name: str) -> LockInfo:
+        """Return the state of a name, without the holders on this host that have died."""
+        table = self._client._table
+        take_over(table, table.backend.bind_lock(name))
+        return self._client.inspect(name)
+
+    def join(self) -> None:
+        """Keep all shared fixtures of the run alive, until this worker has had its last test."""
+        if self.has_shared_fixtures:
+            with suppress(FencedLockError):  # the tests that need the server tell what is wrong
+                self._presence = self._hold(self._prefix, SHARED, OUTAGE_SECONDS)
+
+    def close(self) -> None:
+        """Release everything."""
+        if "_client" in vars(self):
+            self._client.close()
+
+    # --- the resources of a test
+
+    def before(self, item: pytest.Item) -> None:
+        """Wait for what the test needs. An error is kept for :meth:`set_up`."""
+        self._item, self._failure = item, ""
+        if is_skipped(item):
+            return
+        self._scopes = self._scopes or Scopes(item.session.items)
+        try:
+            for need in in_order([*self._scopes.needs_around(item), *needs_of(item)]):
+                self.take(need, item.nodeid)
+        except MARK_ERRORS as error:
+            self._failure = f"this test did not get its resources: {error}"
+
+    def take(self, need: Need, test: str) -> Permit:
+        """Hold this until the end of the test."""
+        if need.name not in self.held:
+            self.held[need.name] = self._hold(*need, note=test[:200])
+        return self.held[need.name]
+
+    def choose(self, need: Need, request: pytest.FixtureRequest) -> int:
+        """Return the number of the test's choice."""
+        first = self._choosers.setdefault(need.name, request.fixturename)
+        if first != request.fixturename:
+            raise ConfigurationError(
+                f"{first!r} and {request.fixturename!r} would be the same {need.name}: give each "
+                "one_of a name and choices of its own"
+            )
+        return self.take(need, request.node.nodeid).slot
+
+    def set_up(self, item: pytest.Item) -> None:
+        """Fail if the test lacks a resource. Forget its shared fixtures whose makers have died."""
+        if self._item is None or (self._failure and getattr(item, "execution_count", 1) > 1):
+            self.before(item)  # it is run again
+        if self._failure:
+            pytest.fail(self._failure, pytrace=False)
+        for name, (token, request) in self._borrowed.copy().items():
+            is_used = request.fixturename in getattr(item, "fixturenames", ())
+            if is_used and self._living(name).token != token:
+                request._fixturedef.finish(request)
+
+    def ensure_held(self) -> None:
+        """Raise LockLostError if the test has lost a resource."""
+        for held in self.held.values() if os.getpid() == self._pid else ():
+            held.ensure_held()
+
+    def after(self, next_item: pytest.Item | None) -> None:
+        """Release what the next test does not inherit, and stop if another worker has stopped."""
+        item = self._item
+        if item is None or next_item is None:
+            self._release_all_but(set())
+            return
+        self._release_all_but(self._scopes.kept_between(item, next_item) if self._scopes else set())
+        if self._has_other_worker_stopped():
+            item.session.shouldstop = item.session.shouldstop or "another worker has stopped"
+
+    def _release_all_but(self, kept: set[str]) -> None:
+        self._item = None
+        self._choosers = {}
+        for name in reversed([*self.held]):
+            if name not in kept:
+                _release(self.held.pop(name))
+
+    # --- a run that ends early
+    #
+    # xdist learns that a worker has stopped only after that worker's teardown. The teardown of a
+    # shared fixture waits for the other workers, so they have to be told through the lock server.
+
+    def _stop_other_workers(self) -> None:
+        """Have the other workers of this run of xdist end after their present tests."""
+        if self._stop_name is not None:
+            with suppress(FencedLockError):
+                self._stop = self._hold(self._stop_name, SHARED, OUTAGE_SECONDS)
+
+    def _has_other_worker_stopped(self) -> bool:
+        if self._stop_name is None or self._presence is None or self._next_look.left():
+            return False
+        try:
+            self._next_look = Deadline(LOOK_SECONDS)
+            return self._client.inspect(self._stop_name).locked
+        except FencedLockError:
+            self._next_look = Deadline(6 * OUTAGE_SECONDS)  # so that tests seldom wait for it
+            return False
+
+    # --- shared fixtures
+
+    def shared(self, request: Any, function: Callable[..., Any], *, pickles: bool) -> Any:
+        """Return the value of a shared fixture, after making it if nobody has."""
+        if os.getpid() != self._pid:
+            pytest.fail(
+                "a shared fixture would end with its test: leave out --forked", pytrace=False
+            )
+        file = os.path.relpath(inspect.getfile(function), self._config.rootpath)
+        name = f"{self._prefix}/{file}::{request.fixturename}"
+        with ExitStack() as turn:
+            turn.callback(_release, self._hold(f"{name} (turn)", ALONE))
+            maker = Leader.of(self._living(name))
+            if maker is None:
+                note = self._make(name, request, function, pickles)
+            else:
+                note, use = maker.candidate, self._hold(f"{name} {int(maker.token)}", SHARED)
+                self._borrowed[name] = int(maker.token), request
+                request.addfinalizer(partial(self._borrowed.pop, name, None))
+                request.addfinalizer(partial(_release, use))
+        outcome, _, text = note.partition(" ")
+        if outcome == "skipped":
+            pytest.skip(text)
+        if outcome == "xfailed":
+            pytest.xfail(text)
+        if outcome == "failed":
+            pytest.fail(f"the set-up of {request.fixturename!r} failed:\n{text}", pytrace=False)
+        return pickle.loads(base64.b64decode(text)) if pickles else json.loads(text)  # noqa: S301
+
+    def _make(self, name: str, request: Any, function: Callable[..., Any], pickles: bool) -> str:
+        teardown = ExitStack()
+        try:
+            parameters = inspect.signature(function).parameters.values()
+            wanted = [each.name for each in parameters if each.default is each.empty]
+            arguments = {
+                each: request if each == "request" else request.getfixturevalue(each)
+                for each in wanted
+            }
+            _refuse_parameters(request, [request.fixturename, *wanted])
+            note = "made " + _written(
+                teardown.enter_context(_fixture(function, arguments)), pickles
+            )
+        except pytest.skip.Exception as skipped:
+            note = f"skipped {skipped.msg}"
+        except pytest.xfail.Exception as expected:
+            note = f"xfailed {expected.msg}"
+        except (Exception, pytest.fail.Exception):
+            note = f"failed {traceback.format_exc()[-MAX_VALUE_CHARACTERS:]}"
+        request.addfinalizer(teardown.close)
+        made = self._hold(name, ALONE, note=note.encode(errors="backslashreplace").decode())
+        request.addfinalizer(partial(self._take_down, request.session, made, teardown))
+        request.addfinalizer(self.ensure_held)
+        return note
+
+    def _take_down(self, session: pytest.Session, made: Permit, teardown: ExitStack) -> None:
+        """Wait until all workers are done, without keeping any of them from that."""
+        # This runs in the teardown of the last test, whose time limits are not meant for it.
+        cancel_timer = getattr(self._config.hook, "pytest_timeout_cancel_timer", None)
+        if cancel_timer is not None and self._item is not None:
+            cancel_timer(item=self._item)
+        faulthandler.cancel_dump_traceback_later()
+        # After pytest.exit(), the teardown is not part of any test.
+        ends_early = session.shouldstop or self._item is None
+        self._release_all_but(set())
+        if self._presence is not None and self._presence.owned():
+            if ends_early:
+                self._stop_other_workers()
+            _release(self._presence)
+        users = f"{made.name} {int(made.token)}"
+        with ExitStack() as turn:
+            while True:
+                if not self._living(self._prefix).locked:
+                    turn.callback(_release, self._hold(f"{made.name} (turn)", ALONE))
+                    if not self._living(users).locked:
+                        break
+                    turn.close()
+                time.sleep(LOOK_SECONDS)
+            _release(made)
+            teardown.close()
+
+
+def _refuse_parameters(request: Any, names: list[str]) -> None:
+    """Raise ConfigurationError if one of these fixtures, or one that it uses, has a parameter."""
+    given = getattr(getattr(request._pyfuncitem, "callspec", None), "params", {})
+    for name in names:
+        fixture = request._fixture_defs.get(name)
+        if name in given or getattr(fixture, "params", None):
+            raise ConfigurationError(f"{name!r} has parameters: write a shared fixture for each")
+        names += set(getattr(fixture, "argnames", ())) - set(names)
+
+
+def _release(hold: Permit) -> None:
+    with suppress(FencedLockError):  # a loss is logged
+        hold.release()
+
+
+def _written(value: object, pickles: bool) -> str:
+    try:
+        text = base64.b64encode(pickle.dumps(value)).decode() if pickles else json.dumps(value)
+    except TypeError as error:
+        error.add_note("the value goes to other processes: yield an address, or use pickle=True")
+        raise
+    if len(text) > MAX_VALUE_CHARACTERS:
+        raise ConfigurationError(
+            "the value is above 100 kB: write it to a file, and yield its path"
+        )
+    return text
+
+
+@contextmanager
+def _fixture(function: Callable[..., Any], arguments: dict[str, Any]) -> Generator[Any]:
+    """Run any kind of function as pytest runs a fixture."""
+    if inspect.isgeneratorfunction(function):
+        yield from function(**arguments)
+    elif not (inspect.isasyncgenfunction(function) or inspect.iscoroutinefunction(function)):
+        yield function(**arguments)
+    else:
+        import asyncio
+
+        value: Future[Any] = Future()
+        done: Future[None] = Future()
+
+        async def serve() -> None:
+            async with AsyncExitStack() as stack:
+                value.set_result(
+                    await (
+                        stack.enter_async_context(asynccontextmanager(function)(**arguments))
+                        if inspect.isasyncgenfunction(function)
+                        else function(**arguments)
+                    )
+                )
+                await asyncio.wrap_future(done)
+
+        with ThreadPoolExecutor(1) as thread:
+            served = thread.submit(asyncio.run, serve())
+            try:
+                yield next(as_completed((value, served))).result()
+            finally:
+                done.set_result(None)
+            served.result()
