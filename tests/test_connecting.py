@@ -14,8 +14,8 @@ import redis
 
 import fencedlock
 from fencedlock._api import connecting
-from tests.conftest import Connect
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect
+from tests.support.servers import RedisServer
 
 
 @pytest.fixture

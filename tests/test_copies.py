@@ -18,8 +18,8 @@ import redis
 
 import fencedlock
 from fencedlock._api import connecting
-from tests.conftest import Connect, NewContender
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.servers import RedisServer
 
 
 class Watch:

@@ -18,8 +18,9 @@ from fencedlock._core import waiting
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import acquiring
 from fencedlock.fencing.memory import MonotonicFence
-from tests.conftest import Connect, NewContender, NewServer, eventually, queue_up
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect, NewContender, NewServer
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, queue_up
 
 
 @pytest.fixture(params=["redis", "etcd"])

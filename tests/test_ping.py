@@ -7,8 +7,8 @@ import time
 import pytest
 
 import fencedlock
-from tests.conftest import Connect
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
 
 
 def test_it_tells_the_round_trip(backend: LockServer, connect: Connect) -> None:

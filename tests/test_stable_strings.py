@@ -10,7 +10,8 @@ import redis
 import fencedlock
 from fencedlock._backends.etcd.messages import locks_prefix
 from fencedlock.fencing import http
-from tests.conftest import NewContender, eventually, queue_up
+from tests.support.fixture_types import NewContender
+from tests.support.waiting import eventually, queue_up
 
 
 def test_the_names_in_http_requests() -> None:

@@ -7,7 +7,7 @@ that, as on etcd, the next claim becomes the leader and asks the server.
 
 The line only saves requests, and the server still excludes. So a claim that has any doubt leaves
 the line and asks for itself. The idea is lock cohorting (Dice, Marathe, Shavit, 2012). Decision 19
-has the reasons, and ``docs/model/batch.py`` the model.
+has the reasons, and ``tests/models/batch.py`` the model.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from tests.conftest import Connect
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
 
 try:
     from test.test_asyncio import test_locks

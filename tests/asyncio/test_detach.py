@@ -12,8 +12,8 @@ import pytest
 import fencedlock
 from fencedlock import LockLostError, NotOwnedError
 from fencedlock.asyncio import FairLock, Lock, RLock
-from tests.asyncio.conftest import eventually
-from tests.servers import LockServer
+from tests.support.async_waiting import eventually
+from tests.support.servers import LockServer
 
 pytestmark = pytest.mark.not_on_quorum
 

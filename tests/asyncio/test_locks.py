@@ -14,9 +14,9 @@ import pytest
 
 import fencedlock
 from fencedlock.asyncio import FairLock, Lock, RLock
-from tests.asyncio.conftest import eventually, waiting
-from tests.conftest import Connect
-from tests.servers import LockServer
+from tests.support.async_waiting import eventually, waiting
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
 
 CLASSES = [Lock, RLock, FairLock]
 

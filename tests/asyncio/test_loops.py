@@ -19,9 +19,9 @@ import pytest
 
 import fencedlock
 from fencedlock.asyncio import FairLock, Lock, RLock
-from tests.asyncio.conftest import eventually, waiting
-from tests.conftest import eventually as eventually_here
-from tests.servers import LockServer
+from tests.support.async_waiting import eventually, waiting
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually as eventually_here
 
 TTL_SECONDS = 1.0
 

@@ -21,8 +21,9 @@ import redis
 
 import fencedlock
 from fencedlock._backends import embedded
-from tests.conftest import Connect, eventually
-from tests.servers import any_redis_server, find_redis_server
+from tests.support.fixture_types import Connect
+from tests.support.servers import any_redis_server, find_redis_server
+from tests.support.waiting import eventually
 
 _numbers = itertools.count()
 

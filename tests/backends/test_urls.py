@@ -26,8 +26,8 @@ import fencedlock
 from fencedlock._api import connecting
 from fencedlock._backends.redis.scripts import scripts_of
 from fencedlock._backends.urls import Host, client_of, parsed, settings_of, without_password
-from tests.conftest import Connect, NewRedis
-from tests.servers import free_port
+from tests.support.fixture_types import Connect, NewRedis
+from tests.support.servers import free_port
 
 SECRET = "S3cret"
 

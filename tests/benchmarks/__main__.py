@@ -47,8 +47,8 @@ from tests.benchmarks.contestants import (
     WIRE,
 )
 from tests.benchmarks.tables import Table
-from tests.etcd_servers import EtcdServer, any_etcd, find_etcd
-from tests.servers import RedisServer, any_redis_server, find_redis_server
+from tests.support.etcd_servers import EtcdServer, any_etcd, find_etcd
+from tests.support.servers import RedisServer, any_redis_server, find_redis_server
 
 _PACKAGES = {
     "python-redis-lock": "python-redis-lock",

@@ -29,8 +29,8 @@ from tests.benchmarks.crowd_worker import LOCK_SERVICE, Figures
 from tests.benchmarks.holds import cpu_seconds
 from tests.benchmarks.tables import Table, ratio
 from tests.benchmarks.uncontended import on_one_cpu
-from tests.etcd_servers import EtcdServer, any_etcd
-from tests.servers import RedisServer, any_redis_server, find_redis_server
+from tests.support.etcd_servers import EtcdServer, any_etcd
+from tests.support.servers import RedisServer, any_redis_server, find_redis_server
 
 BASELINE = "12da736"
 """The last commit before crowds were dealt with."""

@@ -36,7 +36,7 @@ from tests.benchmarks.contestants import (
 )
 from tests.benchmarks.tables import Table
 from tests.benchmarks.uncontended import on_one_cpu
-from tests.servers import RedisServer
+from tests.support.servers import RedisServer
 
 _spawn = multiprocessing.get_context("spawn")
 

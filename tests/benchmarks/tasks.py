@@ -19,7 +19,7 @@ from tests.benchmarks.contestants import LEASE_SECONDS
 from tests.benchmarks.handoff import Measured, Run
 from tests.benchmarks.tables import Table, ratio
 from tests.benchmarks.uncontended import on_one_cpu
-from tests.servers import RedisServer
+from tests.support.servers import RedisServer
 
 _spawn = multiprocessing.get_context("spawn")
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from tests.benchmarks.contestants import CONTESTANTS, Lock
 from tests.benchmarks.tables import Table, ratio
-from tests.etcd_servers import EtcdServer
-from tests.servers import RedisServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.servers import RedisServer
 
 BLOCK = 100
 BLOCKS = 10

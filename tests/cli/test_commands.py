@@ -21,8 +21,9 @@ import fencedlock
 from fencedlock._cli import COMMANDS, EXAMPLES, main
 from fencedlock._cli.locks import _pause_after
 from fencedlock._platform.clock import now_seconds
-from tests.conftest import Connect, NewRedis, eventually
-from tests.servers import LockServer, RedisServer
+from tests.support.fixture_types import Connect, NewRedis
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 RUNS = int(os.environ.get("FENCEDLOCK_RUNS", "2"))
 RUN = f"{shlex.quote(sys.executable)} -m fencedlock run"

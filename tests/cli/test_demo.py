@@ -16,8 +16,9 @@ import pytest
 import fencedlock
 from fencedlock._cli import main
 from fencedlock._cli.demo import UPDATES, Account
-from tests.conftest import Connect, NewRedis, eventually
-from tests.servers import LockServer, RedisServer, free_port
+from tests.support.fixture_types import Connect, NewRedis
+from tests.support.servers import LockServer, RedisServer, free_port
+from tests.support.waiting import eventually
 
 
 def demo(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -17,8 +17,9 @@ import pytest
 
 import fencedlock
 from fencedlock._cli import main
-from tests.conftest import Connect, eventually
-from tests.servers import LockServer, RedisServer, free_port, start_server
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer, RedisServer, free_port, start_server
+from tests.support.waiting import eventually
 
 
 def lines(output: str) -> dict[str, list[str]]:

@@ -28,8 +28,8 @@ from fencedlock.compat import redis_lock as our_redis_lock
 from fencedlock.compat import redis_py
 from fencedlock.compat._keys import _ISSUE_TOKEN, _TIME_LEFT
 from fencedlock.compat._steps import result_of
-from tests.compat.conftest import BRIDGES
-from tests.servers import RedisServer
+from tests.support.drop_ins import BRIDGES
+from tests.support.servers import RedisServer
 
 UNIT = 1000
 TIMES = (100 * UNIT, 300 * UNIT, 1000 * UNIT)

@@ -21,11 +21,12 @@ from fencedlock import Client, FencingToken
 from fencedlock.compat import _steps as steps
 from fencedlock.compat import client_of, redis_lock, redis_py
 from fencedlock.compat._keys import TOKEN_KEY
-from tests.compat.conftest import BRIDGES, NOT_OWNED, Locks, Uniform, each_of, original_of
-from tests.conftest import Connect, NewProxy, NewRedis, eventually, is_free
-from tests.etcd_servers import EtcdServer
-from tests.proxy import HOLD_AND_CUT, LOSE, Proxy
-from tests.servers import RedisServer
+from tests.support.drop_ins import BRIDGES, NOT_OWNED, Locks, Uniform, each_of, original_of
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect, NewProxy, NewRedis
+from tests.support.proxy import HOLD_AND_CUT, LOSE, Proxy
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually, is_free
 
 each_bridge = each_of(*BRIDGES)
 

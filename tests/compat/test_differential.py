@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from fencedlock.compat import redis_lock, redis_py
-from tests.compat.conftest import label
 from tests.compat.differential import LIBRARIES, Bench
-from tests.conftest import Connect, NewRedis
-from tests.everyday import examples
+from tests.support.drop_ins import label
+from tests.support.everyday import examples
+from tests.support.fixture_types import Connect, NewRedis
 
 
 @pytest.mark.timeout(900)

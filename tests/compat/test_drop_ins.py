@@ -22,10 +22,11 @@ import fencedlock
 from fencedlock.compat import _steps as steps
 from fencedlock.compat import client_of, redis_lock, redis_py
 from fencedlock.compat._keys import _ISSUE_TOKEN, TOKEN_KEY
-from tests.compat.conftest import BRIDGES, DROP_INS, NOT_OWNED, Locks, each_of, original_of
-from tests.conftest import NewProxy, NewRedis, eventually
-from tests.proxy import HOLD, HOLD_AND_CUT
-from tests.servers import RedisServer
+from tests.support.drop_ins import BRIDGES, DROP_INS, NOT_OWNED, Locks, each_of, original_of
+from tests.support.fixture_types import NewProxy, NewRedis
+from tests.support.proxy import HOLD, HOLD_AND_CUT
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 ALL = (*DROP_INS, *BRIDGES)
 ISSUE_TOKEN = redis.Redis().register_script(_ISSUE_TOKEN).sha.encode()

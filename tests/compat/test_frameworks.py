@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import NewRedis, eventually
+from tests.support.fixture_types import NewRedis
+from tests.support.waiting import eventually
 
 DJANGO = """
 import sys, threading, redis

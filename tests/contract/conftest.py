@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.actors import Actor, NewActor
-from tests.conftest import SERVER_KINDS, Connect, NewContender
-from tests.contenders import Contender
-from tests.servers import LockServer
+from tests.support.actors import Actor, NewActor
+from tests.support.contenders import Contender
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.servers import SERVER_KINDS, LockServer
 
 
 @pytest.fixture(params=list(dict.fromkeys([*SERVER_KINDS, "memory"])))

@@ -13,9 +13,10 @@ import pytest
 
 import fencedlock
 from fencedlock._runtime.holding import beat_failed
-from tests.conftest import Connect, eventually
-from tests.interrupts import Interrupt, TimeLimit
-from tests.servers import LockServer, RedisServer
+from tests.support.fixture_types import Connect
+from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 TTL_SECONDS = 3.0
 

@@ -16,10 +16,11 @@ from fencedlock import Client, FencingToken
 from fencedlock._runtime import acquiring
 from fencedlock._runtime import cohort as lines
 from fencedlock.asyncio import _operations as operations
-from tests.conftest import Connect, NewContender, NewRedis, eventually, is_free
-from tests.contenders import Contender, visit
-from tests.interrupts import Interrupt, TimeLimit
-from tests.servers import LockServer
+from tests.support.contenders import Contender, visit
+from tests.support.fixture_types import Connect, NewContender, NewRedis
+from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, is_free
 
 LineUp = Callable[..., Contender]
 

@@ -11,8 +11,8 @@ import warnings
 import pytest
 
 import fencedlock
-from tests.conftest import Connect
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
 
 try:
     from test import lock_tests

@@ -25,8 +25,9 @@ from fencedlock import (
     WouldDeadlockError,
 )
 from fencedlock.testing import lose
-from tests.conftest import Connect, NewServer, eventually, is_free
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect, NewServer
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, is_free
 
 pytestmark = pytest.mark.not_on_quorum
 

@@ -9,9 +9,9 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, ConfigurationError
-from tests.actors import NewActor
-from tests.conftest import eventually, is_free
-from tests.servers import LockServer
+from tests.support.actors import NewActor
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, is_free
 
 pytestmark = [
     pytest.mark.not_on_quorum,

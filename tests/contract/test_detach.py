@@ -19,10 +19,10 @@ import fencedlock.asyncio
 from fencedlock import LockLostError, NotOwnedError
 from fencedlock._core.claims import ExpiringLock
 from fencedlock.testing import lose
-from tests.conftest import eventually
-from tests.contenders import Contender
-from tests.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY
-from tests.servers import LockServer
+from tests.support.contenders import Contender
+from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.not_on_quorum
 

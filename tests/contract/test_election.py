@@ -34,9 +34,10 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._runtime import takeover
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.testing import lose
-from tests.conftest import Connect, NewEtcd, NewRedis, NewServer, eventually, is_free
-from tests.forks import fork_in_python
-from tests.proxy import LOSE, Proxy
+from tests.support.fixture_types import Connect, NewEtcd, NewRedis, NewServer
+from tests.support.forks import fork_in_python
+from tests.support.proxy import LOSE, Proxy
+from tests.support.waiting import eventually, is_free
 
 TTL_SECONDS = 6
 

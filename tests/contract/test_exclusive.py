@@ -15,7 +15,7 @@ import pytest
 
 import fencedlock
 from fencedlock import exclusive
-from tests.contenders import Contender
+from tests.support.contenders import Contender
 
 
 @pytest.fixture(params=["function", "coroutine function"])

@@ -7,13 +7,10 @@ import time
 import pytest
 
 import fencedlock
-from tests.conftest import (
-    NewContender,
-    eventually,
-    queue_up,
-)
-from tests.contenders import Contender
-from tests.servers import LockServer
+from tests.support.contenders import Contender
+from tests.support.fixture_types import NewContender
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, queue_up
 
 PROMPT_SECONDS = 1.5
 """How soon a waiter gets a free lock on a busy machine. By its next beat, it would take 3.3 s."""

@@ -18,9 +18,9 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._core.claims import LeaseState
 from fencedlock._runtime.owners import current_owner
-from tests.conftest import eventually
-from tests.contenders import Contender
-from tests.servers import LockServer
+from tests.support.contenders import Contender
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 
 def in_thread(action: Callable[[], object]) -> None:

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.conftest import NewContender, eventually
-from tests.contenders import Contender
-from tests.proxy import HOLD
-from tests.servers import LockServer
+from tests.support.contenders import Contender
+from tests.support.fixture_types import NewContender
+from tests.support.proxy import HOLD
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.not_on_quorum
 

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.conftest import Connect, eventually
-from tests.contenders import Contender
-from tests.servers import LockServer
+from tests.support.contenders import Contender
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 
 class TestMaxHold:

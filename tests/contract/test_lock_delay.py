@@ -7,8 +7,8 @@ import time
 import pytest
 
 import fencedlock
-from tests.conftest import Connect, NewContender, NewServer
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect, NewContender, NewServer
+from tests.support.servers import LockServer
 
 pytestmark = pytest.mark.not_on_quorum
 

@@ -20,9 +20,10 @@ import fencedlock
 import fencedlock.asyncio as tasks
 from fencedlock import ConfigurationError, MultiLock
 from fencedlock._platform.clock import Deadline
-from tests.conftest import NewContender, NewServer, eventually
-from tests.interrupts import Interrupt, TimeLimit
-from tests.servers import LockServer, RedisServer
+from tests.support.fixture_types import NewContender, NewServer
+from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

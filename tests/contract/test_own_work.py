@@ -16,9 +16,10 @@ import fencedlock
 from fencedlock import Client, WouldDeadlockError
 from fencedlock._core.claims import Claim
 from fencedlock._runtime import nesting
-from tests.conftest import Connect, eventually, is_free
-from tests.contenders import visit
-from tests.servers import LockServer
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, is_free
 
 pytestmark = pytest.mark.not_on_quorum
 

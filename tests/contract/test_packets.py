@@ -15,10 +15,11 @@ import pytest
 
 import fencedlock
 from fencedlock._errors import BackendError
-from tests.conftest import Connect, NewContender, eventually
-from tests.etcd_servers import EtcdServer
-from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
-from tests.servers import LockServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 TTL_SECONDS = 3
 REQUEST_SECONDS = 0.5

@@ -20,9 +20,10 @@ from fencedlock import Client, ConfigurationError, LockLostError
 from fencedlock._core.claims import Claim
 from fencedlock._runtime import lifecycle
 from fencedlock.testing import lose
-from tests import contenders
-from tests.conftest import Connect, eventually, is_free
-from tests.interrupts import Interrupt
+from tests.support import contenders
+from tests.support.fixture_types import Connect
+from tests.support.interrupts import Interrupt
+from tests.support.waiting import eventually, is_free
 
 Queue = Callable[..., Future[Any]]
 

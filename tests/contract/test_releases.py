@@ -11,9 +11,10 @@ import pytest
 import fencedlock.asyncio
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import lifecycle
-from tests.conftest import Connect, eventually, is_free
-from tests.proxy import LOSE
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect
+from tests.support.proxy import LOSE
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, is_free
 
 
 @pytest.mark.slow

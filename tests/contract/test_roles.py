@@ -17,10 +17,10 @@ import pytest
 import fencedlock
 from fencedlock import FencingToken, LockLostError
 from fencedlock._runtime import client_state, owners, takeover
-from tests.actors import RIVAL, ROLES, Actor, NewActor
-from tests.conftest import eventually, is_free
-from tests.proxy import LOSE, LOSE_REPLY
-from tests.servers import LockServer
+from tests.support.actors import RIVAL, ROLES, Actor, NewActor
+from tests.support.proxy import LOSE, LOSE_REPLY
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, is_free
 
 pytestmark = [
     pytest.mark.not_on_quorum,

@@ -15,7 +15,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock.fencing.memory import MonotonicFence
-from tests.conftest import eventually, is_free
+from tests.support.waiting import eventually, is_free
 
 
 def test_other_work_of_the_thread_does_not_hold_it(client: fencedlock.Client, name: str) -> None:

@@ -11,8 +11,8 @@ import fencedlock
 from fencedlock import Client, ConfigurationError, FencingToken, LockLostError, StaleTokenError
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.testing import lose
-from tests.actors import NewActor
-from tests.everyday import examples
+from tests.support.actors import NewActor
+from tests.support.everyday import examples
 
 pytestmark = pytest.mark.not_on_quorum
 

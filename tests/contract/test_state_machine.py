@@ -32,11 +32,12 @@ from fencedlock import (
 )
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import locks_prefix, messages
-from tests import servers
-from tests.conftest import Connect, eventually
-from tests.etcd_servers import EtcdServer
-from tests.everyday import examples
-from tests.servers import LockServer, RedisServer
+from tests.support import servers
+from tests.support.etcd_servers import EtcdServer
+from tests.support.everyday import examples
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 OWNERS = 3
 TTL_SECONDS = 60

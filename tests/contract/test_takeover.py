@@ -17,9 +17,10 @@ import pytest
 
 import fencedlock
 from fencedlock._runtime import takeover
-from tests.conftest import Connect, NewContender, eventually, queue_up
-from tests.contenders import Contender
-from tests.servers import LockServer
+from tests.support.contenders import Contender
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually, queue_up
 
 pytestmark = pytest.mark.skipif(not takeover.identity(), reason="only Linux has a /proc")
 

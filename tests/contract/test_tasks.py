@@ -10,9 +10,10 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from tests.conftest import Connect, eventually
-from tests.contenders import Contender
-from tests.servers import LockServer
+from tests.support.contenders import Contender
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 
 async def in_task(action: Callable[[], Any]) -> Any:

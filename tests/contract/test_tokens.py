@@ -9,9 +9,10 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken
-from tests.conftest import Connect, NewContender, eventually
-from tests.contenders import Contender
-from tests.servers import LockServer
+from tests.support.contenders import Contender
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 
 def test_the_token_stays_the_same_by_reentry_nested_release_and_renewal(

@@ -9,8 +9,7 @@ import pytest
 
 from fencedlock._core.claims import BoundLock, Claim
 from fencedlock._runtime.owners import Owner
-
-LEASE_SECONDS = 6.0
+from tests.support.claims import LEASE_SECONDS
 
 
 @pytest.fixture(autouse=True)

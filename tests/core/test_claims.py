@@ -8,7 +8,7 @@ import pytest
 
 from fencedlock._core.backend import Waiting
 from fencedlock._core.claims import MAX_SPAN_SECONDS, Claim, Hold, LeaseEvent, LeaseState
-from tests.core.conftest import LEASE_SECONDS
+from tests.support.claims import LEASE_SECONDS
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from fencedlock._core.waiting import (
 )
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._runtime.heartbeat import Schedule
-from tests.core.conftest import LEASE_SECONDS
+from tests.support.claims import LEASE_SECONDS
 
 FOR_EVER = float("inf")
 OUTAGE_SECONDS = 5.0

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.databases import DatabaseServer
-from tests.etcd_servers import EtcdServer
 from tests.fencing.stores import Psycopg, PyMySQL, Store
-from tests.servers import RedisServer
+from tests.support.databases import DatabaseServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.servers import RedisServer
 
 FOLDER = Path(__file__).parents[2] / "docs" / "fencing"
 ACCOUNTS = (

@@ -25,9 +25,10 @@ import httpx
 import pytest
 
 import fencedlock
-from tests.conftest import Connect, eventually
 from tests.docs.test_howtos import code_of
-from tests.servers import LockServer, free_port
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer, free_port
+from tests.support.waiting import eventually
 
 PAGE = Path(__file__).parents[2] / "docs" / "web.rst"
 REQUESTS = int(os.environ.get("FENCEDLOCK_REQUESTS", "500"))

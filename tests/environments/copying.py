@@ -28,8 +28,8 @@ import psutil
 
 import fencedlock
 from fencedlock._api import connecting
-from tests.conftest import eventually
-from tests.forks import FORKS, fork_in_c, fork_in_python, libc, settle
+from tests.support.forks import FORKS, fork_in_c, fork_in_python, libc, settle
+from tests.support.waiting import eventually
 
 PATIENCE_SECONDS = 45
 TIMES = 30

@@ -55,7 +55,7 @@ def handler(url: str, name: str, when: str) -> None:
 def frozen(url: str, name: str, clients: str) -> None:
     """Several clients hold and wait when the program ends, and their server does not answer."""
     import fencedlock
-    from tests.conftest import eventually
+    from tests.support.waiting import eventually
 
     kept = [fencedlock.connect(url, ttl=30) for _ in range(int(clients))]
     locks = [client.RLock(f"{name}/{client.id}/{number}") for client in kept for number in range(5)]
@@ -164,7 +164,7 @@ def _count() -> tuple[int, int]:
 
 def dropped(url: str, name: str, kind: str) -> None:
     import fencedlock
-    from tests.conftest import eventually
+    from tests.support.waiting import eventually
 
     keeper = fencedlock.connect(url, ttl=30)
     held = keeper.RLock(name)

@@ -11,9 +11,9 @@ from typing import Any, ClassVar
 
 import pytest
 
-from tests.conftest import eventually
-from tests.environments.conftest import Program
-from tests.servers import LockServer, RedisServer
+from tests.support.programs import Program
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 
 class GreenletTests:

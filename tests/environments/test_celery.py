@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import Connect, eventually
-from tests.environments.conftest import Program
-from tests.servers import LockServer, RedisServer
+from tests.support.fixture_types import Connect
+from tests.support.programs import Program
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 TOGETHER = 3
 TIMES = 20

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from tests.environments.conftest import Program
-from tests.forks import FORKS
-from tests.servers import LockServer, RedisServer
+from tests.support.forks import FORKS
+from tests.support.programs import Program
+from tests.support.servers import LockServer, RedisServer
 
 pytestmark = pytest.mark.skipif(
     not hasattr(ctypes.PyDLL(None), "fork"), reason="this system has no fork()"

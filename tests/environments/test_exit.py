@@ -18,10 +18,11 @@ from typing import Any
 import pytest
 
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
-from tests.conftest import Connect, eventually
-from tests.environments.conftest import Program
 from tests.environments.exiting import KINDS
-from tests.servers import LockServer, RedisServer, free_port
+from tests.support.fixture_types import Connect
+from tests.support.programs import Program
+from tests.support.servers import LockServer, RedisServer, free_port
+from tests.support.waiting import eventually
 
 CLIENTS = 4
 
@@ -42,8 +43,8 @@ def test_an_exit_handler_can_lock(
 def test_a_silent_server_delays_the_exit_once_and_not_once_for_each_client(
     kind: str, own_server: Callable[..., Any], program: Callable[..., Program], name: str
 ) -> None:
-    from tests.etcd_servers import any_etcd
-    from tests.servers import any_redis_server
+    from tests.support.etcd_servers import any_etcd
+    from tests.support.servers import any_redis_server
 
     server = own_server(any_redis_server() if kind == "redis" else any_etcd())
     running = program("exiting", "frozen", server.url, name, CLIENTS)

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.environments.conftest import Program
-from tests.servers import RedisServer
+from tests.support.programs import Program
+from tests.support.servers import RedisServer
 
 
 @pytest.mark.parametrize("configuration", ["isolated", "legacy"])

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import eventually
-from tests.environments.conftest import ROOT, Program
-from tests.servers import LockServer, free_port
+from tests.support.programs import ROOT, Program
+from tests.support.servers import LockServer, free_port
+from tests.support.waiting import eventually
 
 WORKERS = 3
 TIMES = 40

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import fencedlock
-from tests.forks import settle
+from tests.support.forks import settle
 
 client = fencedlock.connect(os.environ["LOCK_URL"], ttl=60)
 lock = client.FairLock(os.environ["LOCK_NAME"])

@@ -16,7 +16,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.databases import PostgreSQLServer
 from tests.faults import crowds
 from tests.faults.nemeses import Nemesis
 from tests.faults.plants import PLANTS
@@ -24,6 +23,7 @@ from tests.faults.report import table
 from tests.faults.run import Run, prepared_stores, why_not
 from tests.faults.targets import TARGETS
 from tests.faults.targets.base import Target
+from tests.support.databases import PostgreSQLServer
 
 SHARE_ALONE = 0.4
 TOGETHER_SECONDS = 60.0
@@ -67,7 +67,7 @@ def main() -> int:
     parser.add_argument(
         "--model",
         action="store_true",
-        help="compare each step of a Redis server with docs/model (slows the server down)",
+        help="compare each step of a Redis server with tests/models (slows the server down)",
     )
     parser.add_argument("--threads", type=int, default=2, help="threads, and tasks, of a process")
     parser.add_argument("--pools", action="store_true", help="semaphores, readers and leaders")

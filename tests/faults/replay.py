@@ -1,4 +1,4 @@
-"""Replays what a real server does as a path through the model of the protocol in ``docs/model``.
+"""Replays what a real server does as a path through the model of the protocol in ``tests/models``.
 
 ``MONITOR`` tells each call of a script, and each command that the script carries out. So the state
 of every lock is known before and after each step, and the model has to make the same step.

@@ -205,7 +205,7 @@ class Run:
         self._open: contextlib.ExitStack = contextlib.ExitStack()
 
     def compare_with_model(self) -> None:
-        """Compare each step of a Redis server with the model in ``docs/model``."""
+        """Compare each step of a Redis server with the model in ``tests/models``."""
         assert isinstance(self.target, RedisTarget), "there is no such comparison with a real etcd"
         self.replay = Replay(self.target.server.client)
         # The model has no server without memory.

@@ -22,11 +22,12 @@ from fencedlock import BackendError, ConfigurationError, FencedLockError
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import locks_prefix, messages
 from fencedlock._core.checks import MAX_NAME_BYTES
-from tests.conftest import Connect, eventually
-from tests.etcd_servers import EtcdServer
-from tests.everyday import examples
-from tests.proxy import hang_up
-from tests.servers import LockServer, RedisServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.everyday import examples
+from tests.support.fixture_types import Connect
+from tests.support.proxy import hang_up
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 MAX_SECONDS = 15.0
 """The most time that anything here may take. It is generous because the machine is shared."""

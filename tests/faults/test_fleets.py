@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import pytest
 
 import fencedlock
-from tests.conftest import NewRedis, eventually
+from tests.support.fixture_types import NewRedis
+from tests.support.waiting import eventually
 
 NAME = "fleet"
 INSTANCES = 3

@@ -11,7 +11,7 @@ import pytest
 
 from tests.faults.plants import OF_ONE_SERVER, PLANTS
 from tests.faults.run import Report
-from tests.servers import any_redis_server
+from tests.support.servers import any_redis_server
 
 MAX_TRIES = 30  # the first ones suffice but on a busy machine
 SECONDS = 5.0

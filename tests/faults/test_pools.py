@@ -26,13 +26,14 @@ from fencedlock._core.backend import RELEASED
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.pools import READ, WRITE, Demand, Limit
 from fencedlock._runtime.owners import current_owner
-from tests.conftest import Connect, NewRedis, eventually
-from tests.databases import DatabaseServer
-from tests.everyday import examples
 from tests.faults import pools, rules
 from tests.faults.history import History, load
 from tests.faults.plants import _rewrite
-from tests.servers import LockServer, RedisServer
+from tests.support.databases import DatabaseServer
+from tests.support.everyday import examples
+from tests.support.fixture_types import Connect, NewRedis
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 GRANTS = int(os.environ.get("FENCEDLOCK_GRANTS", "5000"))
 PERMITS = {"semaphore": (1, 1, 2, 3), "rwlock": (READ, READ, WRITE)}

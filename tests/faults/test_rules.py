@@ -13,7 +13,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.everyday import examples
 from tests.faults import rules
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, Fault, History
 from tests.faults.rules import RULES, Bounds, Windows
@@ -28,6 +27,7 @@ from tests.faults.slow_rules import (
     slow_unique,
 )
 from tests.faults.stories import Story
+from tests.support.everyday import examples
 
 LETTERS = "abcdef"
 

@@ -17,8 +17,8 @@ from tests.faults.targets.etcd import EtcdClusterTarget
 from tests.faults.targets.quorum import QuorumTarget
 from tests.faults.targets.redis import RedisTarget
 from tests.faults.targets.sentinel import SentinelTarget
-from tests.servers import any_redis_server
 from tests.simulation.redis_comparison import STEPS
+from tests.support.servers import any_redis_server
 
 SECONDS = 12.0
 NAMES = tuple(

@@ -1,7 +1,8 @@
 """Links between a process and a server. They break in the ways in which networks do.
 
 A link passes bytes on without regard to their meaning, so it works with any server. Tests of single
-packets use :mod:`tests.proxy` and :mod:`tests.etcd_proxy`, which know requests and replies.
+packets use :mod:`tests.support.proxy` and :mod:`tests.support.etcd_proxy`, which know requests and
+replies.
 """
 
 from __future__ import annotations

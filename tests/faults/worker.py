@@ -40,7 +40,7 @@ from tests.faults import crowds, plants, pools
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
 from tests.faults.registers import REGISTERS, RefusedError
 from tests.faults.tasks import LockOfTask, Loop, Task, unanswered
-from tests.forks import fork_in_c
+from tests.support.forks import fork_in_c
 
 AnyLock: TypeAlias = fencedlock.RLock | LockOfTask
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.databases import DatabaseServer
 from tests.fencing.stores import STORES, Database, Store
+from tests.support.databases import DatabaseServer
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from fencedlock import FencingToken, connect
 from fencedlock._backends.etcd.connections import RANGE, TXN
 from fencedlock._backends.etcd.messages import messages, put
 from fencedlock.fencing.etcd import EtcdFence
-from tests.databases import s3_client
 from tests.fencing.stores import STORES, Database
+from tests.support.databases import s3_client
 
 Change = Callable[[int], int]
 """Receives the count, and returns the next count."""

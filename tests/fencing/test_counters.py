@@ -21,10 +21,11 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.conftest import Connect, eventually
 from tests.fencing.counters import COUNTERS, SQL
 from tests.fencing.stores import Database
-from tests.proxy import LOSE, Proxy
+from tests.support.fixture_types import Connect
+from tests.support.proxy import LOSE, Proxy
+from tests.support.waiting import eventually
 
 SECONDS = float(os.environ.get("FENCEDLOCK_COUNT_SECONDS", "0"))
 CUT_SHARE = 0.005

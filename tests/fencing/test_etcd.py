@@ -16,10 +16,10 @@ from fencedlock._backends.etcd.messages import messages
 from fencedlock.fencing.etcd import EtcdFence
 from fencedlock.testing import hold_elsewhere
 from tests.backends.etcd.ready import ready_client
-from tests.conftest import Connect, NewContender
-from tests.etcd_proxy import EtcdProxy
-from tests.etcd_servers import EtcdServer
-from tests.proxy import LOSE_REPLY
+from tests.support.etcd_proxy import EtcdProxy
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.proxy import LOSE_REPLY
 
 
 def value_of(server: EtcdServer, key: str) -> bytes | None:

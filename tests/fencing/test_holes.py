@@ -17,10 +17,10 @@ import pymysql
 import pytest
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
-from tests.conftest import eventually
-from tests.databases import MariaDBServer
 from tests.fencing.stores import STORES, Database, Store
-from tests.servers import free_port, start_server
+from tests.support.databases import MariaDBServer
+from tests.support.servers import free_port, start_server
+from tests.support.waiting import eventually
 
 OLD, NEW = FencingToken("a", 5), FencingToken("a", 6)
 ADD = "UPDATE accounts SET balance = balance + 1 WHERE id = 'a'"

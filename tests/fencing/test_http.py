@@ -34,8 +34,8 @@ from fencedlock.fencing.http import (
     raise_if_stale,
 )
 from fencedlock.fencing.memory import MonotonicFence
-from tests.conftest import eventually
-from tests.servers import RedisServer
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 OLD, NEW = FencingToken("orders/42", 5), FencingToken("orders/42", 6)
 

@@ -17,8 +17,8 @@ from psycopg import errors
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.postgresql import PostgreSQLFence
-from tests.databases import DatabaseServer, PostgreSQLServer
 from tests.fencing.stores import TABLES, Database
+from tests.support.databases import DatabaseServer, PostgreSQLServer
 
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 FENCE = PostgreSQLFence()

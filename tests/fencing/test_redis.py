@@ -12,8 +12,8 @@ import valkey
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.redis import RedisFence
-from tests.conftest import NewRedis
-from tests.servers import RedisServer
+from tests.support.fixture_types import NewRedis
+from tests.support.servers import RedisServer
 
 DAY_MS = 24 * 3600 * 1000
 

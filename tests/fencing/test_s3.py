@@ -12,9 +12,9 @@ from botocore.exceptions import ConnectionClosedError
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.s3 import RECENT, S3Fence
-from tests.databases import s3_client
 from tests.fencing.stores import Database
-from tests.proxy import LOSE, Proxy
+from tests.support.databases import s3_client
+from tests.support.proxy import LOSE, Proxy
 
 pytestmark = pytest.mark.slow
 

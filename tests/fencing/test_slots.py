@@ -15,8 +15,8 @@ from fencedlock._token import slot_name
 from fencedlock.fencing.http import WSGIFencing
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.fencing.redis import RedisFence
-from tests.databases import s3_client
 from tests.fencing.stores import STORES, Store
+from tests.support.databases import s3_client
 
 OLDEST = FencingToken(slot_name("gpus", 0), 5)
 LOST = FencingToken(slot_name("gpus", 1), 6)

@@ -18,8 +18,9 @@ import pytest
 
 import fencedlock
 from fencedlock import LockLostError, RLock, StaleTokenError
-from tests.conftest import Connect, eventually
 from tests.fencing.stores import STORES, Store
+from tests.support.fixture_types import Connect
+from tests.support.waiting import eventually
 
 WRITERS = 6
 UPDATES = 300

@@ -22,9 +22,10 @@ import fencedlock
 from fencedlock import Client
 from fencedlock._runtime import statistics
 from fencedlock.fencing.memory import MonotonicFence
-from tests.conftest import Connect, NewRedis, eventually
-from tests.contenders import visit
-from tests.servers import free_port, start_server
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect, NewRedis
+from tests.support.servers import free_port, start_server
+from tests.support.waiting import eventually
 
 FOLDER = Path(__file__).parents[2] / "docs" / "metrics"
 

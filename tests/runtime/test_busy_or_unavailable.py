@@ -13,8 +13,8 @@ import fencedlock.asyncio
 from fencedlock import BackendUnavailableError
 from fencedlock import _errors as errors
 from fencedlock._backends.redis.lock import RedisLock
-from tests.conftest import Connect
-from tests.etcd_servers import any_etcd
+from tests.support.etcd_servers import any_etcd
+from tests.support.fixture_types import Connect
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,9 @@ from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._core.claims import CLOSED_REASON, LeaseEvent, LeaseState
 from fencedlock._runtime.holding import report_lost
 from fencedlock._runtime.reporting import Calls
-from tests.conftest import Connect, NewRedis, eventually
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewRedis
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 
 def test_a_slow_callback_delays_only_those_of_its_own_lock() -> None:

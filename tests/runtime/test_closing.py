@@ -18,8 +18,9 @@ from fencedlock import Client, FencedLockError
 from fencedlock._runtime import acquiring, holding
 from fencedlock._runtime import cohort as lines
 from fencedlock.asyncio import _operations as operations
-from tests.conftest import Connect, eventually
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 FILES = {module.__file__ for module in (acquiring, holding, lines, operations)}
 

@@ -13,9 +13,9 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import LockLostError
-from tests.conftest import Connect, NewProxy, NewServer
-from tests.etcd_servers import EtcdServer
-from tests.servers import RedisServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect, NewProxy, NewServer
+from tests.support.servers import RedisServer
 
 TTL_SECONDS = 600
 SOON_SECONDS = 30

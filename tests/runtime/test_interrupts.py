@@ -27,15 +27,11 @@ from fencedlock._backends.redis import cluster
 from fencedlock._backends.redis.wire import BoundedSocket
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
-from tests.conftest import (
-    Connect,
-    NewServer,
-    eventually,
-    is_free,
-    shared_server,
-)
-from tests.interrupts import FamiliarError, Interrupt, TimeLimit, TimeLimitError
-from tests.servers import LockServer, RedisServer
+from tests.support.any_server import shared_server
+from tests.support.fixture_types import Connect, NewServer
+from tests.support.interrupts import FamiliarError, Interrupt, TimeLimit, TimeLimitError
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually, is_free
 
 MAX_PLACES = 5000
 TTL_SECONDS = 20.0

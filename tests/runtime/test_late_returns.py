@@ -14,7 +14,7 @@ import pytest
 
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError
-from tests.conftest import Connect
+from tests.support.fixture_types import Connect
 
 pytestmark = pytest.mark.slow
 

@@ -25,8 +25,9 @@ from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.heartbeat import Heartbeat
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
-from tests.conftest import Connect, NewContender, eventually
-from tests.servers import LockServer
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 TTL_SECONDS = 0.6
 CLOSES = 150

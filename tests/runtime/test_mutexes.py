@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from fencedlock._platform.interrupts import Event, InterruptibleMutex, make_mutex
-from tests.conftest import eventually
-from tests.interrupts import Interrupt, TimeLimit
+from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.waiting import eventually
 
 SECONDS = 0.5
 

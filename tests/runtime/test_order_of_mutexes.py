@@ -11,7 +11,8 @@ import pytest
 import fencedlock
 from fencedlock._core.claims import Hold
 from fencedlock._platform.interrupts import make_mutex
-from tests.conftest import Connect, NewContender, queue_up
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.waiting import queue_up
 
 ORDER = ["Inbox.turn", "EtcdLock", "Leases"]
 """Under any other mutex, nothing is taken."""

@@ -14,9 +14,10 @@ import fencedlock
 from fencedlock._core.backend import Renewed
 from fencedlock._core.claims import NOT_OURS_REASON
 from fencedlock._platform.clock import now_seconds
-from tests.conftest import Connect, NewContender, NewRedis, NewServer, eventually
-from tests.proxy import LOSE, Proxy
-from tests.servers import LockServer, RedisServer, free_port
+from tests.support.fixture_types import Connect, NewContender, NewRedis, NewServer
+from tests.support.proxy import LOSE, Proxy
+from tests.support.servers import LockServer, RedisServer, free_port
+from tests.support.waiting import eventually
 
 
 @pytest.fixture(params=["refusing", "frozen", "silent"])

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.servers import RedisServer
+from tests.support.servers import RedisServer
 
 FORKED = """
 import gc, os, threading, weakref

@@ -22,8 +22,8 @@ import fencedlock
 from fencedlock._platform import threads
 from fencedlock._platform.threads import ThreadPool, Worker
 from fencedlock._runtime.client_state import all_states
-from tests.conftest import eventually
-from tests.interrupts import Interrupt, TimeLimit
+from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.waiting import eventually
 
 
 def test_a_worker_begins_wherever_its_start_is_interrupted() -> None:

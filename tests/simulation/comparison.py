@@ -1,4 +1,4 @@
-"""What has happened on a simulated server that its model in ``docs/model`` can't do."""
+"""What has happened on a simulated server that its model in ``tests/models`` can't do."""
 
 from __future__ import annotations
 

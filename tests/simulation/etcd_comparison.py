@@ -1,4 +1,4 @@
-"""Compares what the library's transactions do with the model of the protocol in ``docs/model``.
+"""Compares what the library's transactions do with the model of the protocol in ``tests/models``.
 
 So the model says what the code does. Each transaction that acquires or ends a claim is one step.
 """
@@ -8,8 +8,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
-from docs.model import etcd_lock as model
-from docs.model.etcd_lock import Answer, Lock, Place
 from fencedlock._backends.etcd.messages import (
     CREATE,
     GREATER,
@@ -21,6 +19,8 @@ from fencedlock._backends.etcd.messages import (
     read_holder,
     read_place,
 )
+from tests.models import etcd_lock as model
+from tests.models.etcd_lock import Answer, Lock, Place
 from tests.simulation.comparison import Comparison
 
 if TYPE_CHECKING:

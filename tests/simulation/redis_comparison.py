@@ -1,4 +1,4 @@
-"""Compares what the library's scripts do with the model of the protocol in ``docs/model``.
+"""Compares what the library's scripts do with the model of the protocol in ``tests/models``.
 
 So the model says what the code does. Each call of a script on the simulated server is one step.
 """
@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from docs.model import redis_lock as model
-from docs.model.redis_lock import Answer, Lock
 from fencedlock._backends.redis.scripts import Script, scripts_of
+from tests.models import redis_lock as model
+from tests.models.redis_lock import Answer, Lock
 from tests.simulation.comparison import Comparison
 
 if TYPE_CHECKING:

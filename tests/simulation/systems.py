@@ -30,7 +30,7 @@ class System(Protocol):
     plants: Mapping[str, Plant]
     """The bugs that can be planted into the library."""
     compares: bool
-    """True if each step of the server is compared with the model in ``docs/model``."""
+    """True if each step of the server is compared with the model in ``tests/models``."""
 
     def server(self, world: World) -> Any:
         """Return a new server, or cluster, of this world."""

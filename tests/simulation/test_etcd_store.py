@@ -10,16 +10,16 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.conftest import NewEtcd
-from tests.everyday import examples
+from tests.support.everyday import examples
+from tests.support.fixture_types import NewEtcd
 
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import OLDEST_FIRST, messages
 from fencedlock._errors import BackendError
-from tests.etcd_servers import any_etcd
 from tests.simulation.etcd_store import EtcdStore, RefusedError
+from tests.support.etcd_servers import any_etcd
 
 keys = st.sampled_from([b"a", b"b", b"c"])
 ends = st.sampled_from([b"", b"b", b"d", b"d"])

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from docs.model import batch, etcd_lock, quorum_lock, redis_lock
-from docs.model.search import Model, model_of, search
+from tests.models import batch, etcd_lock, quorum_lock, redis_lock
+from tests.models.search import Model, model_of, search
 from tests.simulation.test_simulation import simulation
 
 STORIES = Path(__file__).parents[2] / "docs" / "model" / "stories"

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.everyday import examples
-from tests.servers import RedisServer
+from tests.support.everyday import examples
+from tests.support.servers import RedisServer
 
 pytest.importorskip("lupa", reason="lupa is not installed")
 

@@ -17,9 +17,9 @@ pytest.importorskip("lupa", reason="lupa is not installed")
 pytest.importorskip("greenlet", reason="greenlet is not installed")
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
-from tests.everyday import runs_all
 from tests.faults.plants import OF_ONE_SERVER
 from tests.simulation import etcd_plants
+from tests.support.everyday import runs_all
 
 SYSTEMS = pytest.mark.parametrize("system", ["redis", "etcd"])
 MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.1"))

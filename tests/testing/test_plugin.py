@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import eventually
+from tests.support.waiting import eventually
 
 HEAD = """
 import asyncio, contextlib, os, time, pathlib, pytest

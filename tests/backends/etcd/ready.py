@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.etcd_servers import EtcdServer
+from tests.support.etcd_servers import EtcdServer
 
 
 def ready_client(server: EtcdServer, **settings: Any) -> Any:

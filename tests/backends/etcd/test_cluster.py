@@ -14,8 +14,9 @@ import fencedlock
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._cli import main
-from tests.conftest import Connect, NewContender, eventually
-from tests.etcd_servers import EtcdCluster
+from tests.support.etcd_servers import EtcdCluster
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.waiting import eventually
 
 TTL_SECONDS = 3
 CONTENDERS = 4

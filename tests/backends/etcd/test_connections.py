@@ -20,9 +20,9 @@ from fencedlock._backends.etcd.connections import Connections, LeaseGoneError
 from fencedlock._backends.etcd.grpc_process import TASKS
 from fencedlock._backends.etcd.messages import CREATE, EQUAL, messages
 from fencedlock._backends.urls import Settings
-from tests.conftest import NewEtcd
-from tests.etcd_servers import EtcdServer
-from tests.servers import free_port
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import NewEtcd
+from tests.support.servers import free_port
 
 M = messages()
 

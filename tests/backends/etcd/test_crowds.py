@@ -24,8 +24,9 @@ from fencedlock._backends.etcd.messages import messages, place_value, rewrite
 from fencedlock._backends.etcd.pool import GRACE_SECONDS, Turns
 from fencedlock._core.pools import Demand, Limit
 from fencedlock._platform.clock import now_seconds
-from tests.conftest import Connect, eventually
-from tests.etcd_servers import EtcdServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect
+from tests.support.waiting import eventually
 
 CLIENTS = 16
 

@@ -9,8 +9,8 @@ import pytest
 import fencedlock
 from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, RANGE, LeaseGoneError
 from fencedlock._backends.etcd.messages import messages
-from tests.conftest import Connect
-from tests.etcd_servers import EtcdServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect
 
 
 @pytest.fixture

@@ -15,10 +15,11 @@ import fencedlock
 from fencedlock import FencingToken
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import lock_keys, messages
-from tests.conftest import Connect, NewContender, NewEtcd, eventually
-from tests.etcd_proxy import Call, EtcdProxy
-from tests.etcd_servers import EtcdServer, any_etcd
-from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
+from tests.support.etcd_proxy import Call, EtcdProxy
+from tests.support.etcd_servers import EtcdServer, any_etcd
+from tests.support.fixture_types import Connect, NewContender, NewEtcd
+from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
+from tests.support.waiting import eventually
 
 M = messages()
 

@@ -13,8 +13,8 @@ from fencedlock._backends.etcd.messages import messages
 from fencedlock._core.backend import RELEASED
 from fencedlock._core.claims import KEPT
 from fencedlock._platform.clock import now_seconds
-from tests.conftest import Connect
-from tests.etcd_servers import EtcdServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect
 
 
 @pytest.fixture

@@ -19,11 +19,12 @@ from fencedlock._backends.etcd.leases import ticket_of
 from fencedlock._backends.etcd.lock import EtcdLock
 from fencedlock._backends.etcd.messages import lock_keys, messages
 from fencedlock._platform.clock import now_seconds
-from tests.conftest import Connect, NewContender, NewEtcd, eventually, queue_up
-from tests.contenders import visit
-from tests.etcd_servers import EtcdServer, find_etcd
-from tests.proxy import HOLD
-from tests.servers import free_port, start_server
+from tests.support.contenders import visit
+from tests.support.etcd_servers import EtcdServer, find_etcd
+from tests.support.fixture_types import Connect, NewContender, NewEtcd
+from tests.support.proxy import HOLD
+from tests.support.servers import free_port, start_server
+from tests.support.waiting import eventually, queue_up
 
 M = messages()
 

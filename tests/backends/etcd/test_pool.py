@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from fencedlock._backends.etcd.lock import EtcdLock
-from tests.conftest import Connect
-from tests.contenders import visit
-from tests.etcd_servers import EtcdServer
+from tests.support.contenders import visit
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect
 
 
 def test_a_reader_s_token_is_above_a_writer_that_came_and_went(

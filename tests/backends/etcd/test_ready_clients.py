@@ -13,8 +13,9 @@ import pytest
 
 import fencedlock
 from tests.backends.etcd.ready import ready_client
-from tests.conftest import Connect, eventually
-from tests.etcd_servers import EtcdServer
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect
+from tests.support.waiting import eventually
 
 
 def test_locks_waits_and_hands_over(backend: EtcdServer, connect: Connect, name: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trustme
 
-from tests.servers import RedisServer, free_port
+from tests.support.servers import RedisServer, free_port
 
 
 @pytest.fixture

@@ -9,9 +9,10 @@ import pytest
 
 import fencedlock
 from fencedlock._errors import BackendUnavailableError
-from tests.conftest import Connect, NewProxy, eventually
-from tests.proxy import LOSE
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewProxy
+from tests.support.proxy import LOSE
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 
 def _never() -> float:

@@ -24,14 +24,8 @@ from fencedlock._cli import doctor, main
 from fencedlock._cli.doctor import examine
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import Deadline
-from tests.conftest import (
-    Connect,
-    NewContender,
-    NewRedis,
-    eventually,
-    queue_up,
-)
-from tests.servers import (
+from tests.support.fixture_types import Connect, NewContender, NewRedis
+from tests.support.servers import (
     ClusterServer,
     RedisServer,
     free_port,
@@ -39,6 +33,7 @@ from tests.servers import (
     moving_slot,
     replicate_in_cluster,
 )
+from tests.support.waiting import eventually, queue_up
 
 KEY = "fencedlock:{x}"
 SLOT = key_slot(KEY.encode())

@@ -12,8 +12,8 @@ import fencedlock
 from fencedlock import FencingToken
 from fencedlock._backends.redis.scripts import IDLE_SECONDS, keys_of, scripts_of
 from fencedlock.testing import lose
-from tests.conftest import Connect, NewRedis
 from tests.simulation.redis_store import RedisStore
+from tests.support.fixture_types import Connect, NewRedis
 
 DAY = 86400
 

@@ -9,8 +9,8 @@ import pytest
 
 import fencedlock
 from fencedlock._runtime.holding import detached_by
-from tests.conftest import eventually
-from tests.servers import RedisServer, queue_entry
+from tests.support.servers import RedisServer, queue_entry
+from tests.support.waiting import eventually
 
 
 def key_of(name: str) -> str:

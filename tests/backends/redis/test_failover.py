@@ -15,16 +15,12 @@ import pytest
 from fencedlock import FencingToken
 from fencedlock._backends.redis.scripts import pack, scripts_of, with_text
 from fencedlock._platform.clock import now_seconds
-from tests.conftest import (
-    Connect,
-    NewContender,
-    NewProxy,
-    eventually,
-    make_server,
-)
 from tests.faults.clocks import WallClock, why_not
-from tests.proxy import LOSE, Proxy
-from tests.servers import RedisServer
+from tests.support.any_server import make_server
+from tests.support.fixture_types import Connect, NewContender, NewProxy
+from tests.support.proxy import LOSE, Proxy
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 
 class _Pair:

@@ -13,9 +13,10 @@ import redis
 
 import fencedlock
 from fencedlock import FencingToken
-from tests.conftest import Connect, NewContender, NewProxy, NewRedis, eventually
-from tests.proxy import HOLD, LOSE
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewContender, NewProxy, NewRedis
+from tests.support.proxy import HOLD, LOSE
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 
 class _Forger:

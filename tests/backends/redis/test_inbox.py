@@ -17,16 +17,11 @@ import fencedlock
 from fencedlock._backends.redis.inbox import _Stream
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.wakeup import Wakeup
-from tests.conftest import (
-    Connect,
-    NewContender,
-    NewProxy,
-    eventually,
-    queue_up,
-)
-from tests.contenders import visit
-from tests.proxy import HOLD, HOLD_AND_CUT, Proxy
-from tests.servers import RedisServer
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect, NewContender, NewProxy
+from tests.support.proxy import HOLD, HOLD_AND_CUT, Proxy
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually, queue_up
 
 
 @pytest.mark.slow

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.conftest import Connect, eventually
-from tests.servers import RedisServer, queue_entry
+from tests.support.fixture_types import Connect
+from tests.support.servers import RedisServer, queue_entry
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize("waits", [False, True])

@@ -10,9 +10,10 @@ import pytest
 import fencedlock
 from fencedlock import FencingToken
 from fencedlock._platform.clock import now_seconds
-from tests.conftest import Connect, NewContender, NewProxy, eventually
-from tests.proxy import LOSE_REPLY
-from tests.servers import REDIS_KINDS, RedisServer, end_lease, queue_entry
+from tests.support.fixture_types import Connect, NewContender, NewProxy
+from tests.support.proxy import LOSE_REPLY
+from tests.support.servers import REDIS_KINDS, RedisServer, end_lease, queue_entry
+from tests.support.waiting import eventually
 
 
 @pytest.fixture(params=REDIS_KINDS)

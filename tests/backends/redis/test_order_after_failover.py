@@ -16,8 +16,9 @@ import redis
 
 import fencedlock
 from tests.backends.redis.test_cluster import master_of_slot, master_port_at, moving_away
-from tests.conftest import Connect, NewProxy, eventually
-from tests.servers import RedisServer, SentinelService, replicate_in_cluster
+from tests.support.fixture_types import Connect, NewProxy
+from tests.support.servers import RedisServer, SentinelService, replicate_in_cluster
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,10 @@ from fencedlock._core.backend import Gone, NotOurs
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import this_thread
-from tests.conftest import Connect, NewContender, NewProxy, eventually
-from tests.proxy import HOLD, LOSE, SPLIT, Proxy
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewContender, NewProxy
+from tests.support.proxy import HOLD, LOSE, SPLIT, Proxy
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 
 @pytest.fixture

@@ -14,8 +14,9 @@ import redis
 
 import fencedlock
 from fencedlock import FencingToken
-from tests.conftest import Connect, NewContender, NewProxy, eventually
-from tests.servers import REDIS_KINDS, RedisServer
+from tests.support.fixture_types import Connect, NewContender, NewProxy
+from tests.support.servers import REDIS_KINDS, RedisServer
+from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[3]
 

@@ -20,12 +20,12 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import current_owner
 from fencedlock.asyncio import FairLock, Lock, RLock
 from fencedlock.asyncio._session import session_of
-from tests import conftest
-from tests.asyncio.conftest import eventually, waiting
-from tests.conftest import Connect
-from tests.interrupts import Interrupt, TimeLimit, TimeLimitError
-from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY, SPLIT, Proxy
-from tests.servers import RedisServer
+from tests.support.async_waiting import eventually, waiting
+from tests.support.fixture_types import Connect
+from tests.support.interrupts import Interrupt, TimeLimit, TimeLimitError
+from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY, SPLIT, Proxy
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually as eventually_here
 
 REQUEST_SECONDS = 0.25
 
@@ -269,7 +269,7 @@ def test_a_connection_that_opens_after_the_end_of_its_loop_is_closed(
     monkeypatch.setattr(backend.connections, "take_new", take_late)
     connection = asyncio.run(main())
     has_ended.set()
-    conftest.eventually(lambda: connection.sock.fileno() == -1, 10)
+    eventually_here(lambda: connection.sock.fileno() == -1, 10)
 
 
 async def _visit(lock: Any) -> None:

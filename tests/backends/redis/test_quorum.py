@@ -28,15 +28,9 @@ from fencedlock._core.backend import Busy, Gone, NotOurs, Renewed, Waiting
 from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import this_thread
-from tests.conftest import (
-    Connect,
-    NewContender,
-    NewRedis,
-    eventually,
-    is_free,
-    queue_up,
-)
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewContender, NewRedis
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually, is_free, queue_up
 
 TTL_SECONDS = 5
 

@@ -15,9 +15,10 @@ import redis.retry
 import valkey
 
 import fencedlock
-from tests.conftest import Connect, eventually
-from tests.contenders import visit
-from tests.servers import RedisServer
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 CLIENTS: dict[str, Callable[[RedisServer], Any]] = {
     "plain": lambda server: redis.Redis(port=server.port),

@@ -19,9 +19,10 @@ import redis
 
 import fencedlock
 from fencedlock._backends.redis.refusals import Meaning, meaning_of
-from tests.conftest import Connect, NewContender, NewProxy, eventually
-from tests.proxy import Proxy
-from tests.servers import REDIS_KINDS, RedisServer, free_port
+from tests.support.fixture_types import Connect, NewContender, NewProxy
+from tests.support.proxy import Proxy
+from tests.support.servers import REDIS_KINDS, RedisServer, free_port
+from tests.support.waiting import eventually
 
 PASSES = {
     "LOADING": "LOADING Redis is loading the dataset in memory",

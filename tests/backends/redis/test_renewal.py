@@ -14,9 +14,10 @@ import pytest
 import fencedlock
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._core.claims import Hold
-from tests.conftest import Connect, NewProxy, eventually
-from tests.proxy import Proxy
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewProxy
+from tests.support.proxy import Proxy
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 
 class _Gate:

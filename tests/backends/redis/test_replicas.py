@@ -12,8 +12,9 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError
-from tests.conftest import Connect, NewContender, NewRedis, eventually
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewContender, NewRedis
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 TTL_SECONDS = 1.5
 

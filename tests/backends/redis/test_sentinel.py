@@ -14,8 +14,9 @@ import fencedlock
 from fencedlock import ConfigurationError
 from fencedlock._backends.redis import sentinels
 from fencedlock._cli import main
-from tests.conftest import Connect, NewContender, NewRedis, eventually
-from tests.servers import SentinelService
+from tests.support.fixture_types import Connect, NewContender, NewRedis
+from tests.support.servers import SentinelService
+from tests.support.waiting import eventually
 
 TTL_SECONDS = 20
 """More than one and a half times as long as a failover takes."""

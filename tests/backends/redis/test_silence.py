@@ -15,9 +15,10 @@ import pytest
 
 import fencedlock
 from fencedlock._core.claims import LeaseState
-from tests.conftest import Connect, NewContender, NewProxy, eventually
-from tests.proxy import HOLD_AND_CUT, LOSE, Proxy
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewContender, NewProxy
+from tests.support.proxy import HOLD_AND_CUT, LOSE, Proxy
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 SOON_SECONDS = 1.5
 """A time that is enough for a leash and a reconnection on a busy machine, in seconds.

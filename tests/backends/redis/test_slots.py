@@ -14,9 +14,10 @@ import pytest
 import redis
 
 from fencedlock._backends.redis.connections import MAX_CONNECTIONS
-from tests.conftest import Connect, eventually
-from tests.contenders import visit
-from tests.servers import RedisServer
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 
 class _Failing(redis.Connection):

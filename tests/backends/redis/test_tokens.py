@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.conftest import Connect, NewRedis
-from tests.servers import RedisServer
+from tests.support.fixture_types import Connect, NewRedis
+from tests.support.servers import RedisServer
 
 
 def test_tokens_rise_through_flushall_and_restart(own_server: NewRedis, connect: Connect) -> None:

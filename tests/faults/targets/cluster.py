@@ -14,7 +14,7 @@ from redis.crc import key_slot
 from tests.faults.nemeses import EVERYBODY, Deed, Nemesis
 from tests.faults.targets.redis import Server, servers_in
 from tests.faults.targets.replicated import ReplicatedTarget
-from tests.servers import form_cluster, moving_slot, replicate_in_cluster, wait_for
+from tests.support.servers import form_cluster, moving_slot, replicate_in_cluster, wait_for
 
 if TYPE_CHECKING:
     from tests.faults.run import Run

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._errors import BackendError
-from tests.etcd_servers import EtcdCluster, EtcdServer, find_etcd
 from tests.faults.nemeses import EVERYBODY, NEMESES, Deed, Nemesis, down, frozen
 from tests.faults.rules import Bounds
 from tests.faults.targets.base import Target
+from tests.support.etcd_servers import EtcdCluster, EtcdServer, find_etcd
 
 if TYPE_CHECKING:
     from tests.faults.run import Run

@@ -13,7 +13,7 @@ from tests.faults.nemeses import EVERYBODY, NEMESES, Deed, Nemesis
 from tests.faults.rules import Bounds
 from tests.faults.targets.base import Target
 from tests.faults.targets.redis import Server, servers_in, step_server_clock, why_no_clock
-from tests.servers import find_redis_server, has_redis_server
+from tests.support.servers import find_redis_server, has_redis_server
 
 if TYPE_CHECKING:
     from tests.faults.run import Run

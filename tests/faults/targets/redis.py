@@ -14,7 +14,7 @@ from tests.faults import clocks
 from tests.faults.nemeses import EVERYBODY, NEMESES, Deed, Nemesis, down
 from tests.faults.rules import Bounds
 from tests.faults.targets.base import Target
-from tests.servers import RedisServer, find_redis_server
+from tests.support.servers import RedisServer, find_redis_server
 
 if TYPE_CHECKING:
     from tests.faults.run import Run

@@ -14,7 +14,7 @@ import redis
 from tests.faults.nemeses import EVERYBODY, Deed, Nemesis
 from tests.faults.targets.redis import Server, servers_in
 from tests.faults.targets.replicated import ReplicatedTarget
-from tests.servers import SentinelService, wait_for
+from tests.support.servers import SentinelService, wait_for
 
 if TYPE_CHECKING:
     from tests.faults.run import Run

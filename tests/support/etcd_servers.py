@@ -18,7 +18,7 @@ from fencedlock._backends.etcd.messages import after, locks_prefix, messages, pu
 from fencedlock._backends.urls import Settings
 from fencedlock._core.backend import Waiter
 from fencedlock._errors import BackendError
-from tests.servers import (
+from tests.support.servers import (
     START_SECONDS,
     ServerProcess,
     files_of_package,
@@ -28,7 +28,7 @@ from tests.servers import (
 )
 
 if TYPE_CHECKING:
-    from tests.etcd_proxy import EtcdProxy
+    from tests.support.etcd_proxy import EtcdProxy
 
 
 def find_etcd(kind: str, program: str = "etcd") -> str:
@@ -191,7 +191,7 @@ class EtcdServer(ServerProcess):
         """Return at once, because etcd does not notice the death of a waiter."""
 
     def proxy(self) -> EtcdProxy:
-        from tests.etcd_proxy import EtcdProxy
+        from tests.support.etcd_proxy import EtcdProxy
 
         return EtcdProxy(self.endpoint)
 

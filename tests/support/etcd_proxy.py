@@ -1,7 +1,7 @@
 """A gRPC proxy between a client and its etcd server. It loses and delays requests on demand.
 
-It is the counterpart of :mod:`tests.proxy` for etcd. As there, ``rule`` sees each request of a
-unary call. Streams are passed on unchanged.
+It is the counterpart of :mod:`tests.support.proxy` for etcd. As there, ``rule`` sees each request
+of a unary call. Streams are passed on unchanged.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import grpc
 
 from fencedlock._backends.etcd.messages import messages
-from tests.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
+from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 
 _STREAMS = ("Watch", "LeaseKeepAlive")
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import fencedlock
 import fencedlock.asyncio
-from tests.conftest import eventually
 from tests.faults.tasks import Loop, Task
+from tests.support.waiting import eventually
 
 ROLES = ["permit", "reader", "writer", "term"]
 

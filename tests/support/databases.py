@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from tests.servers import LOGS, files_of_package, free_port, start_server, system_program
+from tests.support.servers import LOGS, files_of_package, free_port, start_server, system_program
 
 
 class DatabaseServer:

@@ -18,7 +18,7 @@ import fencedlock.asyncio
 from fencedlock._platform.clock import now_seconds
 
 _processes = multiprocessing.get_context("forkserver")
-_processes.set_forkserver_preload(["tests.contenders", "redis.asyncio"])
+_processes.set_forkserver_preload(["tests.support.contenders", "redis.asyncio"])
 
 
 class Contender:

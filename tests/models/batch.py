@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from docs.model.search import run
+from tests.models.search import run
 
 RULES = {
     "turn": "each hold of a batch has the next token",

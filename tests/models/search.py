@@ -91,7 +91,7 @@ def model_of(
 def run(name: str, kind: type[Model], rules: Mapping[str, str], faults: Sequence[str]) -> int:
     """Search as the arguments of this process ask, and print what was found."""
     model, most_states = model_of(kind, rules, faults, sys.argv[1:])
-    print("$", shlex.join(["python", "-m", f"docs.model.{name}", *sys.argv[1:]]), flush=True)
+    print("$", shlex.join(["python", "-m", f"tests.models.{name}", *sys.argv[1:]]), flush=True)
     begun = time.monotonic()
     found = search(model, most_states)
     for number, text in enumerate(found.story, 1):

@@ -1,7 +1,7 @@
 """A model of the lock on etcd, and a search through all that can happen to it.
 
-``python -m docs.model.etcd_lock`` tries every order of events for two contenders. With ``--without
-RULE`` one rule of the protocol is missing, and the shortest way to the damage is told.
+``python -m tests.models.etcd_lock`` tries every order of events for two contenders. With
+``--without RULE`` one rule of the protocol is missing, and the shortest way to the damage is told.
 
 The first half of this file is the server: what each transaction does to the keys of a lock. The
 simulation compares the library's transactions with these functions. The second half is what
@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from docs.model.search import run
+from tests.models.search import run
 
 RULES = {
     "tombstone": "a claim that is over leaves a tombstone if a packet of it may still arrive",

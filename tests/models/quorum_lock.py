@@ -1,9 +1,9 @@
 """A model of a lock at three servers, and a search through all that can happen to it.
 
-``python -m docs.model.quorum_lock`` tries every order of events for two contenders. With
+``python -m tests.models.quorum_lock`` tries every order of events for two contenders. With
 ``--without RULE`` one rule of the protocol is missing, and the shortest way to the damage is told.
 
-What one server does, and what late packets do to it, is the matter of :mod:`docs.model.redis_lock`.
+What one server does, and what late packets do to it, is modelled in ``redis_lock.py``.
 So a server answers at once here, unless a claim is given up: that packet may arrive at any time.
 """
 
@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from docs.model.search import run
+from tests.models.search import run
 
 RULES = {
     "majority": "a hold needs more than half of the servers",

@@ -1,6 +1,6 @@
 """A model of the lock on Redis, and a search through all that can happen to it.
 
-``python -m docs.model.redis_lock`` tries every order of events for two contenders. With
+``python -m tests.models.redis_lock`` tries every order of events for two contenders. With
 ``--without RULE`` one rule of the protocol is missing, and the shortest way to the damage is told.
 
 The first half of this file is the server: what each script does to a lock. The simulation compares
@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from docs.model.search import run
+from tests.models.search import run
 
 RULES = {
     "same-grant": "a repeated question of the owner gets the same grant",
@@ -98,7 +98,7 @@ def add_tombstone(lock: Lock, claim: str, left: int) -> Lock:
     return lock._replace(tombstones=(*others, (claim, left)))
 
 
-def acquire(  # noqa: C901, PLR0911 - in the order of acquire.lua
+def acquire(  # noqa: PLR0911 - in the order of acquire.lua
     lock: Lock,
     claim: str,
     mode: str,

@@ -1,0 +1,1 @@
+"""Models of the protocols, and an exhaustive search of them. See ``docs/model/index.rst``."""

@@ -1,0 +1,50 @@
+"""Makes a lock server of any kind: Redis in any topology, etcd, or none for ``memory://``."""
+
+from __future__ import annotations
+
+import itertools
+from pathlib import Path
+from typing import Any
+
+from tests.support.etcd_servers import EtcdServer, find_etcd
+from tests.support.servers import (
+    TOPOLOGIES,
+    LockServer,
+    NoServer,
+    RedisServer,
+    any_redis_server,
+    find_redis_server,
+)
+
+_numbers = itertools.count(1)
+
+
+def make_server(folder: Path, kind: str, **settings: str) -> Any:
+    """Return a server of this kind that is not started. Skip the test if there is none here.
+
+    The kind ``cluster/valkey`` is a cluster of servers of the kind ``valkey``.
+    """
+    own = folder / f"server{next(_numbers)}"
+    if kind == "memory":
+        return NoServer()
+    if kind.startswith("etcd"):
+        find_etcd(kind)
+        own.mkdir()
+        return EtcdServer(own, kind, **settings)
+    topology, _, of = kind.partition("/")
+    binary = find_redis_server(of or any_redis_server() if topology in TOPOLOGIES else kind)
+    own.mkdir()
+    return TOPOLOGIES.get(topology, RedisServer)(own, binary, **settings)
+
+
+def shared_server(servers: dict[str, LockServer], folder: Path, kind: str) -> Any:
+    """Return the started server of this kind that the tests of this worker share.
+
+    If it does not start, each test that needs it fails at once.
+    """
+    if kind not in servers:
+        servers[kind] = server = make_server(folder, kind)
+        server.start()
+    shared: Any = servers[kind]
+    assert shared.port, f"{kind} did not start for an earlier test, whose error says why"
+    return shared

@@ -1,0 +1,39 @@
+"""Ways to wait for an event, so that no test sleeps for a guessed time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import fencedlock
+from tests.support.contenders import Contender
+
+
+def eventually(condition: Callable[[], Any], timeout: float = 60) -> Any:
+    """Wait until the condition is true, and return its value."""
+    give_up_at = time.monotonic() + timeout
+    while not (value := condition()):
+        assert time.monotonic() < give_up_at, "it did not come to pass"
+        time.sleep(0.002)
+    return value
+
+
+def is_free(client: fencedlock.Client, name: str) -> bool:
+    """Return True if nobody holds the lock or waits for it.
+
+    The tombstone of a claim may be there for some seconds more.
+    """
+    info = client.inspect(name)
+    return not info.locked and not info.waiters
+
+
+def queue_up(
+    client: fencedlock.Client, name: str, *contenders: Contender, **options: float
+) -> None:
+    """Let each contender wait for the lock, in this order."""
+    for each in contenders:
+        longer = len(client.inspect(name).waiters) + 1
+        each.ask("make", name, "FairLock", **options)
+        each.tell("acquire", name)
+        eventually(lambda longer=longer: len(client.inspect(name).waiters) == longer)  # type: ignore[misc]
