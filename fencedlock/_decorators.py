@@ -28,7 +28,7 @@ from fencedlock._api.pools import MAX_VALUE, Semaphore, checked_count
 from fencedlock._core.checks import checked_keep
 from fencedlock._errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.process import become_own
+from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._runtime.holding import raise_if_lost
 from fencedlock._runtime.nesting import enclosing_holds
@@ -177,7 +177,7 @@ def limited(
         permit = cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
         for hold in enclosing_holds(name):
             is_callers = hold.acquirer is current_owner() and hold.handle() in _permits_of_calls
-            if is_callers and hold.bound is permit._settings.resource.bound:
+            if is_callers and hold.bound is permit._settings.entry.bound:
                 raise_if_lost(permit._settings.state, hold)
                 return _SharedPermit()
         _permits_of_calls.add(permit)
@@ -318,17 +318,17 @@ def assert_held(name: str) -> FencingToken:
     :class:`fencedlock.Lock` counts if any handle of this process holds it. Raises LockLostError if
     the lease has ended. No network I/O.
     """
-    become_own()
+    reset_if_forked()
     owner = current_owner()
     lost: LockLostError | None = None
     holds = holds_named(name)
     # Whoever has lost its own hold must not get the token of another handle.
     own = [each for each in holds if (each[1].acquirer or each[1].owner) is owner]
-    for resource, hold in own or [each for each in holds if each[1].permits < 1]:
+    for entry, hold in own or [each for each in holds if each[1].permits < 1]:
         is_ours = hold.owner in (owner, owner.thread) or hold.owner.kind == "handle"
-        if is_ours and resource.is_callers(hold):
+        if is_ours and entry.is_callers(hold):
             try:
-                raise_if_lost(resource.state, hold)
+                raise_if_lost(entry.state, hold)
             except LockLostError as error:
                 lost = error  # another client may hold it
             except NotOwnedError:

@@ -56,7 +56,7 @@ class TestDefault:
         monkeypatch.setenv("FENCEDLOCK_URL", "redis://host")
         monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")
         with fencedlock.connect(ttl=7) as client:
-            assert (client.realm, client._table.ttl) == ("redis://host shop", 7)
+            assert (client.realm, client._state.ttl) == ("redis://host shop", 7)
 
     def test_the_environment(
         self, server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch
@@ -168,7 +168,7 @@ def test_quarantine_is_a_setting_of_quorums() -> None:
         fencedlock.connect("redis://localhost", quarantine=5)
     clients = [redis.Redis(port=port) for port in (1, 2, 3)]
     with fencedlock.connect(clients, quarantine=60) as client:
-        backend: Any = client._table.backend
+        backend: Any = client._state.backend
         assert {node.quarantine_seconds for node in backend._nodes} == {60.0}
 
 
@@ -182,7 +182,7 @@ def test_an_unknown_scheme_is_told_the_known_ones() -> None:
 def test_none_is_the_same_as_no_setting() -> None:
     nothing: Any = dict.fromkeys(connecting.Settings.__annotations__)
     with fencedlock.connect("redis://localhost?ttl=7", **nothing) as client:
-        assert client._table.ttl == 7
+        assert client._state.ttl == 7
 
 
 def test_an_unknown_argument_is_a_type_error() -> None:

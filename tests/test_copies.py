@@ -225,7 +225,7 @@ def test_the_settings_travel(
     packed = pickle.dumps(client)
     client.close()
     again = pickle.loads(packed)
-    assert (again._table.ttl, again._table.outage_timeout, again._table.backend._namespace) == (
+    assert (again._state.ttl, again._state.outage_timeout, again._state.backend._namespace) == (
         9,
         3,
         "travels",

@@ -102,13 +102,13 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
 ) -> None:
     """Each once did, and got the whole queue, so a thousand waiters brought the server down."""
     told = threading.Semaphore(0)
-    tell = acquiring.tell_who_holds
+    tell = acquiring.log_holder
 
     def tell_and_count(*arguments: Any) -> None:
         tell(*arguments)
         told.release()
 
-    monkeypatch.setattr(acquiring, "tell_who_holds", tell_and_count)
+    monkeypatch.setattr(acquiring, "log_holder", tell_and_count)
     monkeypatch.setattr(waiting, "SLOW_SECONDS", 0.05)
     other = connect(server.url)
 
@@ -221,7 +221,7 @@ def test_a_timeout_names_the_holder(
 def test_a_process_that_stood_still_says_so(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    lock, heartbeat = client.RLock(name, ttl=2), client._table.heartbeat
+    lock, heartbeat = client.RLock(name, ttl=2), client._state.heartbeat
     with pytest.raises(fencedlock.LockLostError), lock:
         eventually(lambda: 0.1 < heartbeat._sleeps_until - now_seconds() < 1)
         ctypes.PyDLL(None).sleep(3)  # keeps the GIL

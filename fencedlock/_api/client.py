@@ -24,10 +24,15 @@ from fencedlock._core.backend import BackendFactory, LockInfo, Waiter
 from fencedlock._core.checks import checked_name
 from fencedlock._errors import BackendError, ConfigurationError
 from fencedlock._platform.clock import Deadline, now_seconds
-from fencedlock._platform.process import become_own, own
+from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime import lifecycle
-from fencedlock._runtime.cohort import BATCH_SECONDS, BATCH_TOKENS, ENTRY_SECONDS, QUESTION_SECONDS
-from fencedlock._runtime.holding import is_secret, tell_depth
+from fencedlock._runtime.cohort import (
+    BATCH_REQUEST_SECONDS,
+    BATCH_SECONDS,
+    BATCH_TOKENS,
+    ENTRY_SECONDS,
+)
+from fencedlock._runtime.holding import is_secret, sync_depth
 from fencedlock._runtime.lifecycle import LockTable
 from fencedlock._runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.statistics import Statistics
@@ -106,7 +111,7 @@ class Client:
         self.recipe: Recipe | None = recipe
         """The means to make this client elsewhere; None if it was made from a ready object."""
         self._namespace = namespace
-        self._table = LockTable(
+        self._state = LockTable(
             make_backend,
             ttl=ttl,
             outage_timeout=outage_timeout,
@@ -114,20 +119,20 @@ class Client:
             make_handle=weakref.WeakMethod(self.RLock),
             takes_over=takes_over,
         )
-        self._table.raise_if_forgotten(ttl)
-        lifecycle.tables.add(self._table)
+        self._state.raise_if_forgotten(ttl)
+        lifecycle.tables.add(self._state)
         lifecycle.end_with_celery_child()
 
     @property
     def id(self) -> str:
         """The beginning of the ids of all claims of this client; a forked child has its own."""
-        become_own()
-        return self._table.client_id
+        reset_if_forked()
+        return self._state.client_id
 
     @property
     def closed(self) -> bool:
         """True after :meth:`close` was called."""
-        return self._table.closed
+        return self._state.closed
 
     @property
     def source(self) -> str:
@@ -221,7 +226,7 @@ class Client:
         Raises ConfigurationError if an earlier call had other groups.
         """
         table, wanted = (
-            self._table,
+            self._state,
             (groups,) if isinstance(groups, str) else tuple(map(checked_name, groups)),
         )
         with table.mutex:
@@ -236,9 +241,9 @@ class Client:
         The first call also connects. On etcd the answer means that a majority of the members has
         answered. Raises BackendError, and ConfigurationError if the client is closed.
         """
-        become_own()
-        self._table.raise_if_closed()
-        backend = self._table.backend
+        reset_if_forked()
+        self._state.raise_if_closed()
+        backend = self._state.backend
         asked_at = now_seconds()
         backend.ping(backend.request_timeout_seconds)
         return now_seconds() - asked_at
@@ -250,16 +255,16 @@ class Client:
         comes to it. Raises BackendError, and ConfigurationError if the client is closed or if no
         name can begin with the prefix.
         """
-        become_own()
-        self._table.raise_if_closed()
+        reset_if_forked()
+        self._state.raise_if_closed()
         if prefix != "":
             checked_name(prefix)
         seen: set[str] = set()
         backend = None
         # If the process was forked meanwhile, the child has another backend and starts again with
         # its own connections.
-        while backend is not self._table.backend:
-            backend = self._table.backend
+        while backend is not self._state.backend:
+            backend = self._state.backend
             for name in backend.lock_names(prefix):
                 if name in seen:
                     continue
@@ -273,8 +278,8 @@ class Client:
                     continue
                 if info.locked or info.waiters:
                     yield info
-                become_own()
-                if backend is not self._table.backend:
+                reset_if_forked()
+                if backend is not self._state.backend:
                     break
 
     def inspect(self, name: str) -> LockInfo:
@@ -286,19 +291,19 @@ class Client:
 
         Raises BackendError, and ConfigurationError if the client is closed.
         """
-        become_own()
-        table = self._table
+        reset_if_forked()
+        table = self._state
         table.raise_if_closed()
         bound = table.backend.bind_lock(name)
-        held = table.resources.get(name)
+        held = table.entries.get(name)
         for hold in [] if held is None else list(held.holds.values()):
-            tell_depth(table, hold)  # so that a caller finds its own nested calls
+            sync_depth(table, hold)  # so that a caller finds its own nested calls
         info = bound.inspect(table.backend.request_timeout_seconds)
         for hold in [] if held is None else list(held.holds.values()):
             if hold.claim_id == info.owner and hold.token != hold.granted:
                 info = replace(info, holder=hold.owner.holder, token=hold.token, issued=hold.token)
         here = table.waiting_here(name)
-        waiters = [Waiter(claim.id, claim.owner.holder, claim.span_seconds) for claim in here]
+        waiters = [Waiter(claim.id, claim.owner.holder, claim.waiter_ttl_seconds) for claim in here]
         return replace(info, waiters=(*info.waiters, *waiters))
 
     def force_release(self, name: str, token: int | None = None) -> FencingToken | None:
@@ -312,14 +317,14 @@ class Client:
         the store. The ``abandoned`` attribute of the next holder's lock is True. Raises
         BackendError, and ConfigurationError if the client is closed.
         """
-        become_own()
-        self._table.raise_if_closed()
+        reset_if_forked()
+        self._state.raise_if_closed()
         bound, seconds = (
-            self._table.backend.bind_lock(name),
-            self._table.backend.request_timeout_seconds,
+            self._state.backend.bind_lock(name),
+            self._state.backend.request_timeout_seconds,
         )
         info, taken = bound.inspect(seconds), None
-        batch = BATCH_TOKENS if self._table.backend.has_batches and info.kind == "lock" else 1
+        batch = BATCH_TOKENS if self._state.backend.has_batches and info.kind == "lock" else 1
         for held in info.holders:
             is_meant = token is None or 0 <= int(token) - held.token < batch
             if is_meant and bound.force_release(held.grant, seconds):
@@ -345,8 +350,8 @@ class Client:
         leaves room for later tokens, or if the client is closed. Raises TypeError if ``token`` is
         not a FencingToken. Raises BackendError.
         """
-        become_own()
-        self._table.raise_if_closed()
+        reset_if_forked()
+        self._state.raise_if_closed()
         if not isinstance(token, FencingToken):
             raise TypeError(
                 "a floor belongs to one lock and must be a FencingToken, not "
@@ -361,11 +366,11 @@ class Client:
                 f"a floor must be from 0 to {MAX_FLOOR}, not {token.value}: is it a token of this "
                 "lock?"
             )
-        backend = self._table.backend
+        backend = self._state.backend
         bound = backend.bind_lock(split_slot(token.lock).name)
         seconds = backend.request_timeout_seconds
         bound.raise_floor(int(token), seconds)
-        batches_end = Deadline(QUESTION_SECONDS + ENTRY_SECONDS)
+        batches_end = Deadline(BATCH_REQUEST_SECONDS + ENTRY_SECONDS)
         while backend.has_batches and batches_end.left():
             present = bound.inspect(seconds).token
             if present is None or present >= int(token):
@@ -381,7 +386,7 @@ class Client:
         Acquisitions that wait raise AcquireCancelledError, later ones ConfigurationError. Closing
         waits at most 5 seconds for a server that does not answer. Closing twice does nothing.
         """
-        self._table.close()
+        self._state.close()
 
     async def aclose(self) -> None:
         """Do what :meth:`close` does, without blocking the event loop that runs."""
@@ -393,8 +398,12 @@ class Client:
         # The handles are gone as well, because they refer to the client. This must not wait for
         # anything, because the garbage collector can call it at any moment. After the exit handlers
         # everything is released, and modules that it needs may be gone.
-        if hasattr(self, "_table") and own[0] and not (self._table.at_exit or self._table._ended):
-            self._table.drop()
+        if (
+            hasattr(self, "_state")
+            and initialized[0]
+            and not (self._state.at_exit or self._state._ended)
+        ):
+            self._state.drop()
 
     def __enter__(self) -> Self:
         return self

@@ -248,7 +248,7 @@ def _own_client_like(unpickled: Client, lock_name: str) -> Client:
     own = [each for each in _connected_here if not each.closed and _can_replace(each, unpickled)]
 
     def preference(client: Client) -> tuple[bool, bool]:
-        return bool(client._table.resources_of(lock_name)), client is _default
+        return bool(client._state.entries_of(lock_name)), client is _default
 
     return max([*own, unpickled], key=preference)
 

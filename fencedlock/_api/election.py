@@ -37,7 +37,7 @@ from fencedlock._errors import (
 )
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import Event
-from fencedlock._platform.process import become_own
+from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.acquiring import Cancellation, raise_if_client_closed
 from fencedlock._runtime.holding import lost_error, lost_event
 from fencedlock._runtime.notice import NoticeTimer
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 LABEL = "candidate="
 """Marks a holder or a waiter as a candidate. It follows the host, process and thread."""
 
-FULL_LEASE_SHARE = 5 / 6
+FULL_LEASE_FRACTION = 5 / 6
 """A grant with less than this share of its lease left is renewed before the term begins."""
 
 LOG_EVERY_SECONDS = 30.0
@@ -86,11 +86,11 @@ class Leader:
 
 def find_leader(handle: SelfOwned) -> Leader | None:
     """Ask the server who holds this lock, but not who waits: every candidate may be asking."""
-    become_own()
+    reset_if_forked()
     settings = handle._settings
     settings.state.raise_if_closed()
     seconds = settings.state.backend.request_timeout_seconds
-    info = settings.resource.bound.inspect(seconds, Detail.LOCK_HOLDER)
+    info = settings.entry.bound.inspect(seconds, Detail.LOCK_HOLDER)
     return Leader.of(info) if info.kind == "lock" else None
 
 
@@ -127,7 +127,7 @@ class TermBase(SelfOwned):
 
     def _has_short_lease(self) -> bool:
         """Return True if the lease leaves too little time for a notice, as after a wait."""
-        return self.remaining() < FULL_LEASE_SHARE * self._settings.lease_seconds
+        return self.remaining() < FULL_LEASE_FRACTION * self._settings.lease_seconds
 
     def _start_timer(self) -> None:
         self._timer = NoticeTimer(self._settings.state, self._owned())
@@ -292,7 +292,7 @@ class ElectionBase(Generic[_Term]):
 
     def _raise_if_leading(self, holds: list[Hold], info: LockInfo) -> None:
         """Raise WouldDeadlockError if the server says that one of these holds is the leader's."""
-        if any(hold.wants_beats() and hold.claim_id == info.owner for hold in holds):
+        if any(hold.is_active() and hold.claim_id == info.owner for hold in holds):
             raise WouldDeadlockError(
                 f"this code runs as the leader of election {self.name!r}, so its campaign would "
                 "wait for itself: use the current term, or end that term first",

@@ -20,10 +20,10 @@ from fencedlock._core.checks import (
     refuse_unknown,
 )
 from fencedlock._core.claims import NOT_OURS_REASON, Hold, LeaseEvent, LeaseState
-from fencedlock._core.pools import Demand
+from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
 from fencedlock._platform.clock import Deadline, now_seconds
-from fencedlock._platform.process import become_own, own
+from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.client_state import CROWD, HandleSettings
 from fencedlock._runtime.holding import raise_if_lost, renew, report_lost
 from fencedlock._runtime.owners import HandleOwner, Owner, current_owner
@@ -97,7 +97,7 @@ class _AtFirstUse:
     def __get__(self, handle: Handle | None, _cls: type) -> Any:
         if handle is None:
             return self
-        become_own()
+        reset_if_forked()
         handle._bind(_find_default_client())
         return getattr(handle, self._name)
 
@@ -112,7 +112,7 @@ class Handle:
     _client: Client = cast("Client", _AtFirstUse())
     _settings: HandleSettings = cast("HandleSettings", _AtFirstUse())
     _is_bound = False
-    _demand: Demand | None = None
+    _permit_request: PermitRequest | None = None
     _part: ClassVar[str] = ""
     """Which holds of a pool its handles share: ``permit``, ``read`` or ``write``."""
 
@@ -132,7 +132,7 @@ class Handle:
         on_at_risk: RiskCallback | None = None,
         on_safe: SafetyCallback | None = None,
     ) -> None:
-        if client is not None and not hasattr(client, "_table"):
+        if client is not None and not hasattr(client, "_state"):
             raise ConfigurationError(
                 f"client must be what fencedlock.connect() returns, and not a "
                 f"{type(client).__name__}"
@@ -147,14 +147,16 @@ class Handle:
 
     def _bind(self, client: Client) -> None:
         """Use this client from now on."""
-        table = client._table
+        table = client._state
         lease_seconds = self._ttl or table.ttl
         table.raise_if_forgotten(lease_seconds)
         max_hold = checked_max_hold(self._max_hold, lease_seconds)
-        if self._demand is not None:
-            table.refuse_on_quorum(self._demand.kind)
-        resource = table.resource(self._name, self._part)
-        made = HandleSettings(self, resource, lease_seconds, max_hold, self._fair, self._demand)
+        if self._permit_request is not None:
+            table.refuse_on_quorum(self._permit_request.kind)
+        entry = table.entry(self._name, self._part)
+        made = HandleSettings(
+            self, entry, lease_seconds, max_hold, self._fair, self._permit_request
+        )
         with Hold.changing:  # several threads may use the lock for the first time
             if not self._is_bound:
                 self._client, self._settings, self._is_bound = client, made, True
@@ -175,12 +177,12 @@ class Handle:
     def _not_in_time(self, timeout: float, words: str = "") -> AcquireTimeoutError:
         """Return the error of a statement that could not acquire the lock. Asks who holds it."""
         words = words or f"lock {self.name!r} was not free within {timeout:g} s"
-        demand = self._settings.demand
-        if demand is not None and demand.limit.value >= CROWD:
+        permit_request = self._settings.permit_request
+        if permit_request is not None and permit_request.limit.value >= CROWD:
             # To name one of so many holders would cost more than it tells.
-            words += f", with a limit of {demand.limit.value}"
+            words += f", with a limit of {permit_request.limit.value}"
             return AcquireTimeoutError(words, lock=self.name)
-        info = self._settings.resource.recent_info(INSPECT_SECONDS)
+        info = self._settings.entry.recent_info(INSPECT_SECONDS)
         if info is None or info.held_since is None:
             return AcquireTimeoutError(words, lock=self.name)
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(info.held_since))
@@ -201,7 +203,7 @@ class Handle:
     def _refuse_unless_plain(self, feature: str) -> None:
         """Raise ConfigurationError on a quorum and for a pool, which do not have this."""
         self._settings.state.refuse_on_quorum(feature)
-        if self._demand is not None:
+        if self._permit_request is not None:
             raise ConfigurationError(f"only RLock, FairLock and Lock have {feature}")
 
     def _checked_keep(self, keep: float) -> float:
@@ -327,12 +329,12 @@ class Handle:
 
     def _recursion_count(self) -> int:
         hold = self._hold()
-        return hold.depth if hold is not None and self._settings.resource.is_callers(hold) else 0
+        return hold.depth if hold is not None and self._settings.entry.is_callers(hold) else 0
 
     def _hold(self) -> Hold | None:
-        if not own[0]:
-            become_own()
-        hold = self._settings.resource.holds.get(self._owner().id)
+        if not initialized[0]:
+            reset_if_forked()
+        hold = self._settings.entry.holds.get(self._owner().id)
         return None if hold is None or hold.state is LeaseState.RELEASED else hold
 
     def _hold_around(self) -> Hold | None:
@@ -344,7 +346,7 @@ class Handle:
         hold = self._hold()
         thread = self._owner().thread
         if hold is None and thread is not None:
-            hold = self._settings.resource.holds.get(thread.id)
+            hold = self._settings.entry.holds.get(thread.id)
         return None if hold is None or hold.state is LeaseState.RELEASED else hold
 
     def _is_others(self, _entered: Hold) -> bool:
@@ -355,7 +357,7 @@ class Handle:
         hold = self._hold_around()
         if hold is None:
             return self._owned()
-        if not self._settings.resource.is_callers(hold):
+        if not self._settings.entry.is_callers(hold):
             raise NotOwnedError(f"can't use lock {self.name!r}: {OTHER_WORK}", lock=self.name)
         return hold
 
@@ -385,10 +387,10 @@ class Handle:
 
     def _held_here(self) -> Hold | None:
         """Return the hold of any thread of this process whose lease is valid, or None."""
-        if not own[0]:
-            become_own()
+        if not initialized[0]:
+            reset_if_forked()
         now = now_seconds()
-        for hold in list(self._settings.resource.holds.values()):
+        for hold in list(self._settings.entry.holds.values()):
             if hold.state is not LeaseState.LOST and now < hold.deadline and hold.owner.alive():
                 return hold
         return None
@@ -447,11 +449,11 @@ class SelfOwned(Handle):
 
     def __del__(self) -> None:
         owner = getattr(self, "_handle_owner", None)
-        if owner is None or not self._is_bound or not own[0]:
+        if owner is None or not self._is_bound or not initialized[0]:
             return
         settings = self._settings
-        hold = settings.resource.holds.get(owner.id)
-        if hold is not None and hold.wants_beats():
+        hold = settings.entry.holds.get(owner.id)
+        if hold is not None and hold.is_active():
             settings.state.heartbeat.collect([hold])
             warnings.warn(
                 f"the handle of held lock {self.name!r} was collected; it is released",
@@ -481,7 +483,7 @@ def hurry_releases(locks: Iterable[Handle], deadline: float) -> None:
         hold = lock._hold()
         if hold is not None:
             if patience is None:
-                patience = Deadline(lock._settings.state.seconds_to_ask(hold.claim, deadline))
+                patience = Deadline(lock._settings.state.seconds_for_claim(hold.claim, deadline))
             hold.hurry(patience)
 
 

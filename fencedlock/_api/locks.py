@@ -19,7 +19,7 @@ from fencedlock._core.backend import LockInfo
 from fencedlock._core.checks import checked_ttl
 from fencedlock._core.claims import Hold, LeaseState
 from fencedlock._errors import FencedLockError, NotOwnedError, WouldDeadlockError
-from fencedlock._platform.process import become_own, own
+from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.acquiring import Cancellation, acquire, attach
 from fencedlock._runtime.client_state import HandleSettings
 from fencedlock._runtime.holding import (
@@ -185,7 +185,7 @@ class NamedLock(WithStatement, Handle):
     def _entered(self) -> FencingToken:
         """Note which hold a ``with`` statement has entered, and return its token."""
         owner = self._owner()
-        hold = self._settings.resource.holds.get(owner.id) or self._owned()
+        hold = self._settings.entry.holds.get(owner.id) or self._owned()
         if owner.thread is None:
             owner = current_owner()
         entering, owner.entering = owner.entering, None
@@ -208,7 +208,7 @@ class NamedLock(WithStatement, Handle):
         try:
             entered = exit_[0].hold if exit_ else None
             owner = self._owner()
-            hold = self._settings.resource.holds.get(owner.id)
+            hold = self._settings.entry.holds.get(owner.id)
             depth = 0 if hold is None else hold.depth
             if hold is None and self._was_detached(entered):
                 return
@@ -300,7 +300,7 @@ class NamedLock(WithStatement, Handle):
         try:
             acquire(settings, self._owner(), FOR_EVER, None)
             hold = self._owned()
-            settings.resource.entered.set((hold.claim.id, depth))
+            settings.entry.entered.set((hold.claim.id, depth))
             set_depth(settings.state, hold, depth)
         except BaseException:
             _leave_condition(sys._getframe(1))
@@ -432,21 +432,21 @@ class RLock(NamedLock):
         timeout_seconds = (
             FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
         )
-        if not own[0]:
-            become_own()
+        if not initialized[0]:
+            reset_if_forked()
         owner, settings = self._owner(), self._settings
-        hold = settings.resource.holds.get(owner.id)
+        hold = settings.entry.holds.get(owner.id)
         if hold is not None and hold.state is not _RELEASED:
-            if not settings.resource.is_callers(hold):
+            if not settings.entry.is_callers(hold):
                 return self._refuse_other_work(hold, timeout_seconds)
-            settings.resource.entered.set((hold.claim.id, hold.depth + 1))
+            settings.entry.entered.set((hold.claim.id, hold.depth + 1))
             acquire_nested(settings.state, hold)
             return True
         return acquire(settings, owner, timeout_seconds, cancel)
 
     def _refuse_other_work(self, hold: Hold, timeout_seconds: float) -> bool:
         """Return False for a try, and raise for a wait, which would block the holder's thread."""
-        entered = self._settings.resource.entered
+        entered = self._settings.entry.entered
         if entered.get()[0] != hold.claim.id:
             entered.set((hold.claim.id, _REFUSED))  # so that its "finally" releases nothing
         if timeout_seconds:
@@ -469,13 +469,13 @@ class RLock(NamedLock):
         until the lease has ended. Raises ConfigurationError, and changes nothing, if ``keep`` is no
         number of seconds, if this is not the last release, or on a quorum, which has no ``keep``.
         """
-        if not own[0]:
-            become_own()
+        if not initialized[0]:
+            reset_if_forked()
         settings, keep_seconds = self._settings, 0.0 if keep == 0 else self._checked_keep(keep)
-        hold = settings.resource.holds.get(self._owner().id)
+        hold = settings.entry.holds.get(self._owner().id)
         if hold is None:
             hold = self._owned("cannot release un-acquired lock")
-        claim_id, own_depth = settings.resource.entered.get()
+        claim_id, own_depth = settings.entry.entered.get()
         if own_depth == _REFUSED and claim_id == hold.claim.id:
             raise NotOwnedError(f"can't release lock {self.name!r}: {OTHER_WORK}", lock=self.name)
         if hold.depth > 1:
@@ -485,7 +485,7 @@ class RLock(NamedLock):
             try:
                 release_nested(settings.state, hold)
             finally:
-                settings.resource.entered.set((claim_id, max(0, own_depth - (depth - hold.depth))))
+                settings.entry.entered.set((claim_id, max(0, own_depth - (depth - hold.depth))))
         else:
             release(settings, hold, keep_seconds)
 
@@ -539,8 +539,8 @@ class Lock(SelfOwned, NamedLock):
         arguments it raises what ``threading`` raises: ValueError, OverflowError or TypeError.
         """
         timeout_seconds = seconds_to_wait(blocking, timeout)
-        if not own[0]:
-            become_own()
+        if not initialized[0]:
+            reset_if_forked()
         return acquire(self._settings, self._handle_owner.here(), timeout_seconds, cancel)
 
     def release(self, *, keep: float = 0.0) -> None:

@@ -120,11 +120,7 @@ class _MultiLockBase(Generic[_Handle]):
         wanted = []
         for lock in self._in_order[first : first + most]:
             settings = lock._settings
-            if (
-                type(lock) not in self._plain
-                or settings.state is not state
-                or settings.resource.holds
-            ):
+            if type(lock) not in self._plain or settings.state is not state or settings.entry.holds:
                 break
             owner = lock._owner()
             wanted.append(

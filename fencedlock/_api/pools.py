@@ -17,7 +17,7 @@ from fencedlock._api.handle import Handle, SelfOwned, seconds_to_wait
 from fencedlock._api.locks import FairLock, Lock, WithStatement
 from fencedlock._api.taken import Taken
 from fencedlock._core.claims import Hold
-from fencedlock._core.pools import READ, WRITE, Demand, Limit
+from fencedlock._core.shared_locks import READ, WRITE, Limit, PermitRequest
 from fencedlock._errors import (
     ConfigurationError,
     FencedLockError,
@@ -25,10 +25,10 @@ from fencedlock._errors import (
     WouldDeadlockError,
 )
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.process import become_own
+from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.acquiring import Cancellation
 from fencedlock._runtime.client_state import HandleSettings
-from fencedlock._runtime.holding import lost_event, raise_if_lost, tell_depth
+from fencedlock._runtime.holding import lost_event, raise_if_lost, sync_depth
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._runtime.reporting import logger
@@ -46,20 +46,22 @@ class PermitBase(SelfOwned):
     """What a permit has besides the methods of a Lock."""
 
     _part = "permit"
-    _demand = Demand(1)
+    _permit_request = PermitRequest(1)
     _timeout: float = -1
     _in_statement = False
     _is_asking = False
     _exit: Callable[[], object] | None = None
     """A weak reference to the ``__exit__`` of the semaphore's statement that has this permit."""
 
-    def _another(self, demand: Demand, timeout: float | None = None, note: str = "") -> Self:
+    def _another(
+        self, permit_request: PermitRequest, timeout: float | None = None, note: str = ""
+    ) -> Self:
         """Return a new handle with these settings. Others read ``note`` after its holder."""
         old, made = self._settings, object.__new__(type(self))
         made.__dict__.update(self.__dict__)
         made._prepare()
         made._settings = HandleSettings(
-            made, old.resource, old.lease_seconds, old.max_hold_seconds, True, demand
+            made, old.entry, old.lease_seconds, old.max_hold_seconds, True, permit_request
         )
         if timeout is not None:
             made._timeout = -1 if timeout == -1 else max(0, timeout)
@@ -193,7 +195,7 @@ class SemaphoreBase(Pool[_Permit]):
     ) -> None:
         super().__init__(name, client, options)
         self._limit = Limit(checked_count("value", value, 0, MAX_VALUE))
-        self._one = Demand(1, self._limit)
+        self._one = PermitRequest(1, self._limit)
         self._taken: Taken[_Permit] = Taken()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -207,8 +209,10 @@ class SemaphoreBase(Pool[_Permit]):
         :meth:`acquire` raises. Any thread or task may end it. ``semaphore.release()`` does not.
         """
         one = self._one
-        demand = one if n == 1 else one._replace(permits=checked_count("n", n, 1, MAX_AT_ONCE))
-        return self._handle._another(demand, timeout)
+        permit_request = (
+            one if n == 1 else one._replace(permits=checked_count("n", n, 1, MAX_AT_ONCE))
+        )
+        return self._handle._another(permit_request, timeout)
 
     def _for_acquire(self, blocking: bool, timeout: float | None, n: int) -> _Permit:
         if not blocking and timeout is not None:
@@ -279,7 +283,7 @@ class SemaphoreBase(Pool[_Permit]):
         """Tell the server that a hold has fewer permits. If it is away, a beat does."""
         hold, state = permit._hold(), permit._settings.state
         if hold is not None:
-            tell_depth(state, hold)
+            sync_depth(state, hold)
             with suppress(NotOwnedError):  # another thread has released the rest
                 raise_if_lost(state, hold)
 
@@ -289,7 +293,7 @@ class SemaphoreBase(Pool[_Permit]):
 
     def _tell_waiters(self) -> None:
         if self._handle._is_bound:
-            become_own()
+            reset_if_forked()
             self._handle._settings.state.limit_changed(self._limit)
 
     def _free_permits(self) -> int:
@@ -437,25 +441,25 @@ def checked_count(what: str, count: int, least: int, most: int) -> int:
 class Reader(Handle):
     """The side of an RWLock that is shared."""
 
-    _part, _demand = "read", Demand(READ)
+    _part, _permit_request = "read", PermitRequest(READ)
 
 
 class Writer(Handle):
     """The side of an RWLock that is exclusive."""
 
-    _part, _demand = "write", Demand(WRITE)
+    _part, _permit_request = "write", PermitRequest(WRITE)
     _downgraded: ClassVar[weakref.WeakSet[Hold]] = weakref.WeakSet()
 
     def _became(self, reader: Reader) -> FencingToken:
         """Note that the caller has downgraded, and return a token that fences its old one."""
         hold = reader._owned()
         self._downgraded.add(hold)
-        self._settings.resource.reader = reader
+        self._settings.entry.reader = reader
         return hold.fencing_token
 
     def _read_hold(self) -> Hold | None:
         """Return the caller's hold as a reader, if it does not write too."""
-        readers = self._settings.state.resources.get((self.name, "read"))
+        readers = self._settings.state.entries.get((self.name, "read"))
         return None if self._hold() or readers is None else readers.holds.get(self._owner().id)
 
     def _raise_unless_single(self) -> None:
@@ -480,7 +484,7 @@ class Writer(Handle):
             if hold not in self._downgraded:
                 return super().release(keep=keep)
             self._downgraded.discard(hold)
-            return (self._settings.resource.reader or super()).release(keep=keep)
+            return (self._settings.entry.reader or super()).release(keep=keep)
 
 
 class ReadLock(Reader, FairLock):
@@ -491,7 +495,7 @@ class ReadLock(Reader, FairLock):
     ) -> bool:
         """Do what :meth:`RLock.acquire` does."""
         # The server lets the writer's thread read, but that may serve another request by now.
-        writers = self._settings.state.resources.get((self._name, "write"))
+        writers = self._settings.state.entries.get((self._name, "write"))
         hold = writers.holds.get(current_owner().id) if writers and writers.holds else None
         if writers and hold and not writers.is_callers(hold):
             return self._refuse_other_work(hold, seconds_to_wait(blocking, timeout))

@@ -138,4 +138,4 @@ class Taken(Generic[_Permit]):
 
 def _is_held_here(entry: _Entry[_Permit]) -> bool:
     """Return False for the permit of a parent process."""
-    return entry.hold.owner.id in entry.permit._settings.resource.holds
+    return entry.hold.owner.id in entry.permit._settings.entry.holds

@@ -1,7 +1,7 @@
 """``memory://``: the locks of one process, for tests of code that uses locks.
 
 There is no server, and a lease has no end, so no thread has to renew it. A lock is a pool
-(``_core/pools.py``) that has only writers.
+(``_core/shared_locks.py``) that has only writers.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ from fencedlock._core.backend import (
     Backend,
     BackendSettings,
     Busy,
-    ClaimAnswer,
+    ClaimResponse,
     Detail,
     Gone,
     Holder,
     Listener,
     LockInfo,
     NotOurs,
-    ReleaseAnswer,
-    RenewAnswer,
+    ReleaseResponse,
     Renewed,
+    RenewResponse,
     SleepOn,
     Waiter,
     Waiting,
 )
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import KEPT, BoundLock, Claim, Hold
-from fencedlock._core.pools import (
+from fencedlock._core.shared_locks import (
     LONG_HOLD_SECONDS,
     READ,
     WRITE,
-    Demand,
-    Share,
+    Allocation,
+    PermitRequest,
     fits,
     free_slots,
     info_of,
@@ -58,14 +58,14 @@ from fencedlock._runtime.reporting import logger
 LOOK_SECONDS = 0.05
 """The interval at which a waiter looks whether the holder's thread or its time has ended."""
 
-_ALONE = Demand(WRITE)
-_WHOLE = Share(0, 0, ())
+_ALONE = PermitRequest(WRITE)
+_WHOLE = Allocation(0, 0, ())
 
 
 @dataclass(slots=True)
 class _Grant:
     claim: Claim
-    share: Share
+    share: Allocation
     token: int
     since: float
     abandoned: bool
@@ -94,7 +94,9 @@ class _Place(NamedTuple):
 
     def waiter(self) -> Waiter:
         claim = self.claim
-        return (claim.demand or _ALONE).waiter(claim.id, claim.owner.holder, claim.span_seconds)
+        return (claim.permit_request or _ALONE).waiter(
+            claim.id, claim.owner.holder, claim.waiter_ttl_seconds
+        )
 
 
 @dataclass(slots=True)
@@ -113,11 +115,13 @@ class _Entry:
 
     def may_enter(self, claim: Claim) -> bool:
         """Return True if there is room for a claim, and it need not stay behind a waiter."""
-        demand = claim.demand or _ALONE
-        if demand.sponsor and is_sponsored(demand, self.holders()):
+        permit_request = claim.permit_request or _ALONE
+        if permit_request.sponsor and is_sponsored(permit_request, self.holders()):
             return True
         grants = self.grants.values()
-        if not fits(demand.permits, [each.permits for each in grants], demand.limit.value):
+        if not fits(
+            permit_request.permits, [each.permits for each in grants], permit_request.limit.value
+        ):
             return False
         long_ago = time.time() - LONG_HOLD_SECONDS
         for place in self.queue.values():
@@ -128,7 +132,7 @@ class _Entry:
                 for each in grants
                 if each.token <= place.issued or each.since < long_ago
             ]
-            if not may_overtake(place.waiter(), older, demand.limit.value):
+            if not may_overtake(place.waiter(), older, permit_request.limit.value):
                 return False
         return True
 
@@ -136,13 +140,15 @@ class _Entry:
         # Tokens follow the clock, so that a store that outlives this process accepts the next one.
         since = time.time()
         token = self.issued = max(self.issued + 1, int(since * 1e6))
-        permits = (claim.demand or _ALONE).permits
+        permits = (claim.permit_request or _ALONE).permits
         share = _WHOLE
-        if claim.demand is not None:
+        if claim.permit_request is not None:
             holders = self.holders()
             joined = max([each.token for each in holders if each.permits == READ], default=0)
             joined = joined if joined > self.floor else 0
-            share = Share(joined, claim.demand.limit.value, free_slots(permits, holders))
+            share = Allocation(
+                joined, claim.permit_request.limit.value, free_slots(permits, holders)
+            )
             claim.allot(token, share)
         abandoned = bool(self.abandoned_slots & set(share.slots)) if share.slots else self.abandoned
         self.queue.pop(claim.id, None)
@@ -232,22 +238,22 @@ class MemoryLock:
                 entry.grant(claim)
                 served.append(claim)
         for claim in served:
-            claim.must_ask = True
+            claim.must_poll = True
             claim.wake()
         for backend in ended:
             backend.beat_holds()
 
-    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         _child_warning.warn_if_due(self.name)
-        entry, demand = self._entry, claim.demand
+        entry, permit_request = self._entry, claim.permit_request
         if entry.grants or entry.queue:
             self._serve()
         with _mutex:
-            kind = "lock" if demand is None else demand.kind
+            kind = "lock" if permit_request is None else permit_request.kind
             if kind != entry.kind and (entry.grants or entry.queue):
-                raise refusal(self.name, demand, entry.kind)
+                raise refusal(self.name, permit_request, entry.kind)
             entry.kind = kind
-            if demand is not None and entry.grants:
+            if permit_request is not None and entry.grants:
                 claim.saw_limit(next(reversed(entry.grants.values())).share.limit)
             if claim.closed or (claim.detached and claim.detached not in entry.grants):
                 return Gone()
@@ -255,7 +261,7 @@ class MemoryLock:
                 grant = entry.grants[claim.id] = entry.grants.pop(claim.detached)
                 grant.claim, grant.until, grant.lease_seconds = claim, math.inf, claim.lease_seconds
             elif claim.id not in entry.grants:
-                if (entry.grants or entry.queue or demand) and not entry.may_enter(claim):
+                if (entry.grants or entry.queue or permit_request) and not entry.may_enter(claim):
                     if not join:
                         return Busy()
                     entry.queue.setdefault(claim.id, _Place(claim, entry.issued))
@@ -264,7 +270,7 @@ class MemoryLock:
             grant = entry.grants[claim.id]
         return grant.token, math.inf, grant.abandoned, False
 
-    def renew(self, hold: Hold) -> RenewAnswer:
+    def renew(self, hold: Hold) -> RenewResponse:
         """Store what has changed about a hold."""
         grant = self._entry.grants.get(hold.claim_id)
         if grant is None:
@@ -278,7 +284,7 @@ class MemoryLock:
             math.inf if hold.deadline == math.inf else now_seconds() + hold.lease_seconds
         )
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         entry = self._entry
         with _mutex:
             if hold.claim_id not in entry.grants:
@@ -287,7 +293,7 @@ class MemoryLock:
                 entry.end(hold.claim_id, abandoned=False)
             else:
                 grant = entry.grants.pop(hold.claim_id)
-                entry.grants[hold.claim_id if hold.claim.demand else hold.successor] = grant
+                entry.grants[hold.claim_id if hold.claim.permit_request else hold.successor] = grant
                 grant.until, grant.depth = hold.closed_until, 1
                 grant.token = hold.token
                 entry.issued = max(entry.issued, hold.token)
@@ -351,7 +357,7 @@ class MemoryLock:
 class MemoryBackend(Backend):
     """Implements :class:`fencedlock._core.backend.Backend` in this process."""
 
-    needs_beats: bool = False
+    leases_expire: bool = False
 
     def __init__(self, world: str, settings: BackendSettings, _client_id: str) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
@@ -366,12 +372,12 @@ class MemoryBackend(Backend):
 
     def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         return [Gone() for _ in claims]  # so each asks for itself
 
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
-    ) -> list[RenewAnswer | Exception]:
+    ) -> list[RenewResponse | Exception]:
         return [self.bind_lock(hold.bound.name).renew(hold) for hold in holds]
 
     def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> _Calls:
@@ -428,16 +434,18 @@ class _Calls(Executor):
 
     async def acquire(
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
-    ) -> ClaimAnswer:
+    ) -> ClaimResponse:
         return claim.bound.acquire(claim, join, 0)
 
     async def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         return [Gone() for _ in claims]
 
-    def release(self, hold: Hold, timeout_seconds: float, on_answer: Callable[..., object]) -> None:
-        on_answer(hold.bound.release(hold, 0))
+    def release(
+        self, hold: Hold, timeout_seconds: float, on_response: Callable[..., object]
+    ) -> None:
+        on_response(hold.bound.release(hold, 0))
 
     def withdraw(self, claim: Claim, timeout_seconds: float, on_end: Callable[..., object]) -> None:
         claim.bound.withdraw(claim, 0)

@@ -13,9 +13,9 @@ from typing import Any
 from fencedlock._core.backend import (
     Backend,
     Busy,
-    ClaimAnswer,
+    ClaimResponse,
     Listener,
-    ReleaseAnswer,
+    ReleaseResponse,
     SleepOn,
     Waiting,
 )
@@ -66,11 +66,11 @@ class _Contenders:
         self._busy_at: dict[str, float] = {}
         """When the lock was last found busy, by the text of the claim's demand."""
 
-    def record(self, claim: Claim, answer: ClaimAnswer) -> None:
+    def record(self, claim: Claim, answer: ClaimResponse) -> None:
         """Remember if the server's answer shows that the lock is busy for claims like this one."""
         is_refused = isinstance(answer, (Busy, Waiting)) and not answer.no_service
-        if is_refused or (isinstance(answer, tuple) and claim.demand is None):
-            self._busy_at[str(claim.demand)] = now_seconds()
+        if is_refused or (isinstance(answer, tuple) and claim.permit_request is None):
+            self._busy_at[str(claim.permit_request)] = now_seconds()
 
     def may_give_up(self, claim: Claim, since: float) -> bool:
         """Return True if the claim's time is over, and the lock was busy after this local time.
@@ -78,7 +78,8 @@ class _Contenders:
         Without that answer the claim has to ask, because the lock may be free or the server down.
         """
         return (
-            now_seconds() >= claim.give_up_at and self._busy_at.get(str(claim.demand), 0.0) >= since
+            now_seconds() >= claim.give_up_at
+            and self._busy_at.get(str(claim.permit_request), 0.0) >= since
         )
 
 
@@ -106,8 +107,8 @@ class ThreadCalls:
         join: bool,
         timeout_seconds: float,
         _sleep: SleepOn | None = None,
-    ) -> ClaimAnswer:
-        if not (claim.patient and claim.fair):
+    ) -> ClaimResponse:
+        if not (claim.blocking and claim.fair):
             return await self._acquire(claim, join, timeout_seconds)
         began_at = now_seconds()
         contenders = self._contenders_for(claim)
@@ -139,11 +140,11 @@ class ThreadCalls:
     def threads_of(self, bound: BoundLock) -> Executor:
         return self._lane(bound).askers
 
-    async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+    async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         asked_at, lane = now_seconds(), self._lane(claim.bound)
         contenders = self._contenders_for(claim)
 
-        def ask() -> ClaimAnswer:
+        def ask() -> ClaimResponse:
             lane.raise_if_silent(asked_at)
             if contenders.may_give_up(claim, asked_at):
                 return Busy()
@@ -162,7 +163,7 @@ class ThreadCalls:
         asking = self._submit(ask, threads=lane.askers)
         self._asking[claim] = asking
         asking.add_done_callback(lambda _: self._asking.pop(claim, None))
-        answer: asyncio.Future[ClaimAnswer] = asyncio.wrap_future(asking)
+        answer: asyncio.Future[ClaimResponse] = asyncio.wrap_future(asking)
         try:
             if claim.give_up_at != math.inf:
                 seconds = max(claim.give_up_at - asked_at, MIN_REQUEST_SECONDS)
@@ -176,8 +177,8 @@ class ThreadCalls:
 
     async def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
-        answers: list[ClaimAnswer | Exception] = await asyncio.wrap_future(
+    ) -> list[ClaimResponse | Exception]:
+        answers: list[ClaimResponse | Exception] = await asyncio.wrap_future(
             self._submit(self._backend.beat, claims, timeout_seconds)
         )
         return answers
@@ -186,10 +187,10 @@ class ThreadCalls:
         self,
         hold: Hold,
         timeout_seconds: float,
-        on_answer: Callable[[ReleaseAnswer | BaseException], object],
+        on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
         action = self._end_by(hold.bound.release, hold, timeout_seconds, RELEASE_ATTEMPTS)
-        action.add_done_callback(lambda done: on_answer(done.exception() or done.result()))
+        action.add_done_callback(lambda done: on_response(done.exception() or done.result()))
 
     def withdraw(
         self, claim: Claim, timeout_seconds: float, on_end: Callable[[bool], object]

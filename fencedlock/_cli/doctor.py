@@ -67,7 +67,7 @@ def main(options: argparse.Namespace) -> int:
 
 def examine(client: Client) -> Iterator[Finding]:
     """Yield what there is to say about the server of a client."""
-    backend, lease_seconds = client._table.backend, client._table.ttl
+    backend, lease_seconds = client._state.backend, client._state.ttl
     for text in _describe(backend):
         yield Finding(OK, text)
     trip = min(client.ping() for _ in range(ROUNDS))

@@ -24,7 +24,7 @@ from fencedlock._api.connecting import connect
 from fencedlock._api.election import LABEL
 from fencedlock._core.backend import Holder, LockInfo
 from fencedlock._core.claims import KEPT
-from fencedlock._core.pools import READ
+from fencedlock._core.shared_locks import READ
 from fencedlock._errors import BackendUnavailableError, ConfigurationError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._runtime.takeover import take_over
@@ -180,7 +180,7 @@ def wait(options: argparse.Namespace) -> int:
     with connect(options.url) as client:
         while True:
             began_at = now_seconds()
-            take_over(client._table, client._table.backend.bind_lock(options.name))
+            take_over(client._state, client._state.backend.bind_lock(options.name))
             if not ((info := client.inspect(options.name)).locked and deadline.left()):
                 break
             time.sleep(min(_pause_after(began_at, LOOK_SECONDS), 1.0, deadline.left()))

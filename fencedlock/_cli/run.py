@@ -119,7 +119,7 @@ def _lock(client: Client, name: str, ttl: float, options: argparse.Namespace) ->
 
 def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socket) -> int:
     held = _held_with_ours(client, options)
-    ttl = client._table.ttl
+    ttl = client._state.ttl
     if ttl < 10 * LOOK_SECONDS:
         raise ConfigurationError(
             "the lease is too short to stop a command in: pass --ttl 0.5 or more"

@@ -21,7 +21,7 @@ from fencedlock._errors import ConfigurationError
 
 if TYPE_CHECKING:
     from fencedlock._core.claims import BoundLock, Claim, Hold, ThreadWaker
-    from fencedlock._core.pools import Share
+    from fencedlock._core.shared_locks import Allocation
 
 
 Grant: TypeAlias = tuple[int, float, bool, bool]
@@ -97,9 +97,9 @@ class NotOurs(NamedTuple):
     replayed: bool = False
 
 
-ClaimAnswer: TypeAlias = Grant | Busy | Waiting | Gone
-RenewAnswer: TypeAlias = Renewed | NotOurs
-ReleaseAnswer: TypeAlias = Released | NotOurs
+ClaimResponse: TypeAlias = Grant | Busy | Waiting | Gone
+RenewResponse: TypeAlias = Renewed | NotOurs
+ReleaseResponse: TypeAlias = Released | NotOurs
 
 
 DETACHED = "detached:"
@@ -222,11 +222,11 @@ class Listener(Protocol):
     """Receives the messages that the server sends without a request."""
 
     def notify(
-        self, claim_id: str, token: int, abandoned: bool, share: Share | None = None
+        self, claim_id: str, token: int, abandoned: bool, share: Allocation | None = None
     ) -> None:
         """Record that a release has granted the lock to this claim."""
 
-    def look_again(self, claim_id: str) -> None:
+    def request_poll(self, claim_id: str) -> None:
         """Have a waiting claim ask again, because the lease of the holder has changed.
 
         The id ``client/owner`` means all claims of an owner.
@@ -257,7 +257,7 @@ class LoopCalls(Protocol):
 
     async def acquire(
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
-    ) -> ClaimAnswer:
+    ) -> ClaimResponse:
         """Ask for the lock once. With ``join``, take a place in its queue if it is not free.
 
         The calls may give ``sleep`` the answer "wait" as soon as it comes, with a future. If it
@@ -266,16 +266,16 @@ class LoopCalls(Protocol):
 
     def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> Awaitable[list[ClaimAnswer | Exception]]:
+    ) -> Awaitable[list[ClaimResponse | Exception]]:
         """Keep the places of waiting claims in their queues."""
 
     def release(
         self,
         hold: Hold,
         timeout_seconds: float,
-        on_answer: Callable[[ReleaseAnswer | BaseException], object],
+        on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
-        """End the hold, and call ``on_answer`` with the answer or the error, in any thread."""
+        """End the hold, and call ``on_response`` with the answer or the error, in any thread."""
 
     def withdraw(
         self, claim: Claim, timeout_seconds: float, on_end: Callable[[bool], object]
@@ -304,7 +304,7 @@ class Backend(Protocol):
     """For how long a lock stays closed after a lease that has ended without a release."""
     max_lease_seconds: float
     """The longest lease for which the server remembers who holds a lock."""
-    needs_beats: bool = True
+    leases_expire: bool = True
     """False if leases have no end. The heartbeat's thread starts only for unusual work then."""
     window_size: int = 64
     """How many claims with one wish may ask the server: see :mod:`~.runtime.windows`."""
@@ -324,7 +324,7 @@ class Backend(Protocol):
 
     def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         """Keep the places of waiting claims in their queues, in one exchange.
 
         Return one answer or one error for each claim. A beat never takes a new place.
@@ -332,7 +332,7 @@ class Backend(Protocol):
 
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
-    ) -> list[RenewAnswer | Exception]:
+    ) -> list[RenewResponse | Exception]:
         """Extend the leases of these holds and store their depths, in one exchange.
 
         Return one answer or one error for each hold. A lease gets the length that the latest
@@ -441,12 +441,12 @@ class BulkBackend(Protocol):
 
     def try_each(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         """Try once to take the lock of each claim. Return one answer or one error for each."""
 
     def release_each(
         self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseAnswer | Exception]:
+    ) -> list[ReleaseResponse | Exception]:
         """Release holds of locks that have no successor. Return an answer or an error for each."""
 
 

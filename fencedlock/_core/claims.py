@@ -15,27 +15,27 @@ from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast, runtime_checkable
 
 from fencedlock._core.backend import (
-    ClaimAnswer,
+    ClaimResponse,
     Detail,
     Gone,
     Grant,
     LockInfo,
-    ReleaseAnswer,
+    ReleaseResponse,
     Waiting,
 )
-from fencedlock._core.pools import WRITE, Demand, Share
+from fencedlock._core.shared_locks import WRITE, Allocation, PermitRequest
 from fencedlock._platform.clock import Deadline
 from fencedlock._token import FencingToken, slot_name
 
 if TYPE_CHECKING:
     from fencedlock._platform.interrupts import Event
-    from fencedlock._runtime.cohort import Lines
+    from fencedlock._runtime.cohort import Cohorts
     from fencedlock._runtime.heartbeat import Schedule
     from fencedlock._runtime.owners import Owner
     from fencedlock._runtime.windows import Window
 
 
-COUNTED_SHARE = 0.999
+TRUSTED_FRACTION = 0.999
 """The share of a lease for which a client counts on it.
 
 The client's clock may be slower than the server's. NTP lets each of them be wrong by up to 0.05 %,
@@ -66,8 +66,8 @@ class LeaseState(IntEnum):
 class LeaseEvent(IntEnum):
     """What can happen to a lease."""
 
-    BEAT_ANSWERED = auto()
-    BEAT_FAILED = auto()
+    RENEWED = auto()
+    RENEWAL_FAILED = auto()
     NOT_OURS = auto()
     DEADLINE_PASSED = auto()
     OWNER_DIED = auto()
@@ -77,15 +77,15 @@ class LeaseEvent(IntEnum):
 
 
 LEASE_TRANSITIONS: dict[tuple[LeaseState, LeaseEvent], LeaseState] = {
-    (LeaseState.HELD, LeaseEvent.BEAT_ANSWERED): LeaseState.HELD,
-    (LeaseState.HELD, LeaseEvent.BEAT_FAILED): LeaseState.UNKNOWN,
+    (LeaseState.HELD, LeaseEvent.RENEWED): LeaseState.HELD,
+    (LeaseState.HELD, LeaseEvent.RENEWAL_FAILED): LeaseState.UNKNOWN,
     (LeaseState.HELD, LeaseEvent.NOT_OURS): LeaseState.LOST,
     (LeaseState.HELD, LeaseEvent.DEADLINE_PASSED): LeaseState.LOST,
     (LeaseState.HELD, LeaseEvent.OWNER_DIED): LeaseState.LOST,
     (LeaseState.HELD, LeaseEvent.FORKED): LeaseState.LOST,
     (LeaseState.HELD, LeaseEvent.RELEASED): LeaseState.RELEASED,
-    (LeaseState.UNKNOWN, LeaseEvent.BEAT_ANSWERED): LeaseState.HELD,
-    (LeaseState.UNKNOWN, LeaseEvent.BEAT_FAILED): LeaseState.UNKNOWN,
+    (LeaseState.UNKNOWN, LeaseEvent.RENEWED): LeaseState.HELD,
+    (LeaseState.UNKNOWN, LeaseEvent.RENEWAL_FAILED): LeaseState.UNKNOWN,
     (LeaseState.UNKNOWN, LeaseEvent.NOT_OURS): LeaseState.LOST,
     (LeaseState.UNKNOWN, LeaseEvent.DEADLINE_PASSED): LeaseState.LOST,
     (LeaseState.UNKNOWN, LeaseEvent.OWNER_DIED): LeaseState.LOST,
@@ -99,19 +99,19 @@ is.
 """
 
 
-MAX_SPAN_SECONDS = 10.0
+MAX_WAITER_TTL_SECONDS = 10.0
 """The longest time, in seconds, for which a waiter counts as alive after its last beat. With a
 shorter lease, that is the length of the lease.
 """
 
 
-LATEST_SHARE = 4.0
+LATE_RENEWAL_FACTOR = 4.0
 """A first beat that is so many times its delay late is still sent, whatever the limit."""
 
-LAST_BEAT_SHARE = 0.05
+LAST_RENEWAL_FRACTION = 0.05
 """The share of a lease by which the last beat before the limit comes early."""
 
-NOTICE_SHARE = 1 / 3
+NOTICE_FRACTION = 1 / 3
 """The share of its lease that is left when a leader that can't renew it is told to stop."""
 
 KEPT = "kept"
@@ -135,10 +135,10 @@ class BoundLock(Protocol):
     def name(self) -> str:
         """The name of the lock, as the user wrote it."""
 
-    def begin(self) -> Ticket:
+    def begin(self) -> BackendState:
         """Return the ticket of a new claim on this lock, without I/O."""
 
-    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         """Ask the server for the lock.
 
         The question may be repeated, because one claim always gets the same grant.
@@ -149,7 +149,7 @@ class BoundLock(Protocol):
         A claim on a detached hold gets this hold, with the token that it has, or :class:`Gone`.
         """
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         """End the hold, and grant the lock to the first waiter that can be reached.
 
         If the hold has a :attr:`~Hold.successor`, the lock stays closed for a time, which no beat
@@ -214,7 +214,7 @@ class Claim:
     """True when the place in the queue is gone and no grant has come. A thread that still waits
     needs a new claim.
     """
-    must_ask: bool = False
+    must_poll: bool = False
     """True when the claiming thread has to ask the server, because the place may be gone or the
     server does not answer.
     """
@@ -232,7 +232,7 @@ class Claim:
     """The local time at which the lease of the present holder ends unless it is renewed."""
     logged_at: float = 0.0
     """The local time at which the log told that the claim waits for long, or 0."""
-    rival: str = ""
+    holder_id: str = ""
     """The id of the claim that held the lock when the server last told that.
 
     For a pool it has the ids of the clients that may hold, separated by commas.
@@ -241,7 +241,7 @@ class Claim:
     """The name on the server of the detached hold that is asked for. Empty if the lock is."""
     notification: tuple[int, bool] | None = None
     """The token and the ``abandoned`` of a notification that came before the answer "wait"."""
-    lines: Lines | None = None
+    lines: Cohorts | None = None
     """Where the claim leads or waits, if owners of this process may hand the lock to each other."""
     window: Window | None = None
     """Where the claim is a member, or waits to become one, unless it has ``lines``."""
@@ -253,9 +253,9 @@ class Claim:
     """The local time until which its hold may be passed to the next claim of the line."""
     predecessor: Hold | None = None
     """The hold that was passed to this claim, if the ``passed_to`` of that hold agrees."""
-    demand: Demand | None = None
+    permit_request: PermitRequest | None = None
     """What it asks of a pool. None if it asks for a lock."""
-    shares: Mapping[int, Share] = {}
+    allocations: Mapping[int, Allocation] = {}
     """The shares of the grants of a pool that it has heard of, by their numbers."""
     other_limit: int = 0
     """A limit other than its own under which the semaphore was in use, or 0."""
@@ -277,52 +277,54 @@ class Claim:
         owner: Owner,
         lease_seconds: float,
         fair: bool,
-        patient: bool,
+        blocking: bool,
     ) -> None:
         self.id: str = claim_id
         self.bound: BoundLock = bound
-        self.ticket: Any = bound.begin()
-        """A :class:`Ticket`. Only the backend knows its class."""
+        self.backend_state: Any = bound.begin()
+        """A :class:`BackendState`. Only the backend knows its class."""
         self.owner: Owner = owner
         self.lease_seconds: float = lease_seconds
         self.fair: bool = fair
-        self.patient: bool = patient
+        self.blocking: bool = blocking
         """True if the owner waits when the lock is not free."""
 
     @property
-    def span_seconds(self) -> float:
+    def waiter_ttl_seconds(self) -> float:
         """The time for which the server counts the waiter as alive after its last beat."""
-        # min() takes longer.
-        return self.lease_seconds if self.lease_seconds < MAX_SPAN_SECONDS else MAX_SPAN_SECONDS  # noqa: FURB136
+        return min(self.lease_seconds, MAX_WAITER_TTL_SECONDS)
 
     @property
-    def beat_every_seconds(self) -> float:
+    def keepalive_interval_seconds(self) -> float:
         """The time between two beats of a waiter: a third of its span."""
-        return self.span_seconds / 3
+        return self.waiter_ttl_seconds / 3
 
     @property
-    def first_beat_at(self) -> float:
+    def first_keepalive_at(self) -> float:
         """The local time at which the first beat is due after the answer "wait"."""
-        return self.alive_until - 2 * self.beat_every_seconds
+        return self.alive_until - 2 * self.keepalive_interval_seconds
 
     @property
     def stall_seconds(self) -> float:
         """The interval at which a waiter checks whether a holder may be waiting for it."""
-        return _NO_END if self.demand is None else self.span_seconds / 2
+        return _NO_END if self.permit_request is None else self.waiter_ttl_seconds / 2
 
     @property
     def is_paused(self) -> bool:
         """True if its own limit is too low for it, whoever holds. It has no place then."""
-        return self.demand is not None and self.demand.permits > self.demand.limit.value
+        return (
+            self.permit_request is not None
+            and self.permit_request.permits > self.permit_request.limit.value
+        )
 
-    def ask_for(self, demand: Demand) -> None:
+    def ask_for(self, permit_request: PermitRequest) -> None:
         """Make this a claim on a pool."""
-        self.demand = demand
+        self.permit_request = permit_request
 
     def sponsor_by(self, hold: Hold, *, has_stalled: bool = False) -> None:
         """Let this reader skip the queue for as long as the server knows this hold."""
-        assert self.demand is not None
-        self.demand = self.demand._replace(sponsor=hold.claim_id)
+        assert self.permit_request is not None
+        self.permit_request = self.permit_request._replace(sponsor=hold.claim_id)
         if hold.permits == WRITE:
             self.own_write = hold
         elif has_stalled:
@@ -334,20 +336,20 @@ class Claim:
 
     def start_over(self, parents: tuple[str, ...]) -> None:
         """End this claim, so that the next one of its call names these parents in the queue."""
-        assert self.demand is not None
-        self.demand = self.demand._replace(parents=parents)
+        assert self.permit_request is not None
+        self.permit_request = self.permit_request._replace(parents=parents)
         self.spent = True
 
-    def allot(self, grant: int, share: Share) -> None:
+    def allot(self, grant: int, share: Allocation) -> None:
         """Record the share that belongs to the grant with this number."""
-        self.shares = {**self.shares, grant: share}
+        self.allocations = {**self.allocations, grant: share}
 
     def saw_limit(self, limit: int) -> None:
         """Record the limit of another holder of the semaphore. 0 means that there is none."""
-        if limit and self.demand is not None and limit != self.demand.limit.value:
+        if limit and self.permit_request is not None and limit != self.permit_request.limit.value:
             self.other_limit = limit
 
-    def wants_beats(self) -> bool:
+    def is_active(self) -> bool:
         """Return True while a thread waits for the claim."""
         return not self.closed
 
@@ -356,38 +358,40 @@ class Claim:
         if self.wakeup is not None:
             self.wakeup.wake()
 
-    def granted(self, answer: Grant) -> None:
+    def granted(self, response: Grant) -> None:
         """Record a grant that the server has answered."""
-        self.grant = answer
+        self.grant = response
 
-    def waiting(self, answer: Waiting) -> None:
+    def waiting(self, response: Waiting) -> None:
         """Record the answer "wait".
 
         A notification that came before this answer is taken into account now.
         """
-        asked_at, issued, self.recheck_at = answer.asked_at, answer.issued, answer.recheck_at
-        self.rival = answer.owner or self.rival
+        asked_at, issued, self.recheck_at = response.asked_at, response.issued, response.recheck_at
+        self.holder_id = response.owner or self.holder_id
         if self.issued is None or issued > self.issued:
             self.issued = issued
-        self.alive_until = max(self.alive_until, asked_at + self.span_seconds * COUNTED_SHARE)
+        self.alive_until = max(
+            self.alive_until, asked_at + self.waiter_ttl_seconds * TRUSTED_FRACTION
+        )
         if self.notification is not None:
             token, abandoned = self.notification
             self.notification = None
             self.notified(token, abandoned, asked_at)
 
-    def beat_answered(self, answer: ClaimAnswer | Exception) -> bool:
+    def beat_answered(self, response: ClaimResponse | Exception) -> bool:
         """Record the answer to a beat. Return True if the owner has to look at the claim.
 
         The claim is still waited for, and has no grant yet.
         """
         recheck_before = self.recheck_at
-        if isinstance(answer, tuple):
-            self.granted(answer)
-        elif isinstance(answer, Waiting):
-            self.waiting(answer)
-        elif isinstance(answer, (Gone, Exception)):
-            self.must_ask = True
-        return self.must_ask or self.grant is not None or self.recheck_at < recheck_before
+        if isinstance(response, tuple):
+            self.granted(response)
+        elif isinstance(response, Waiting):
+            self.waiting(response)
+        elif isinstance(response, (Gone, Exception)):
+            self.must_poll = True
+        return self.must_poll or self.grant is not None or self.recheck_at < recheck_before
 
     def notified(self, token: int, abandoned: bool, now: float) -> None:
         """Record a notification: take its grant, keep it, or have the thread ask the server.
@@ -408,7 +412,7 @@ class Claim:
         elif now < self.alive_until:
             self.grant = token, self.alive_until, abandoned, True
         else:
-            self.must_ask = True
+            self.must_poll = True
 
 
 class Hold:
@@ -433,7 +437,7 @@ class Hold:
     """Its tokens that a fence has accepted."""
     began_at: float = 0.0
     """The local time since which the owner of a reader or writer has held the name."""
-    told_at_risk: bool = False
+    reported_at_risk: bool = False
     """True if ``on_at_risk`` was called, and neither ``on_safe`` nor ``on_lost`` since."""
     has_notice: bool = False
     """True once a leader was told to stop before the end of its lease. No callback follows that."""
@@ -502,7 +506,7 @@ class Hold:
     def follow(self, before: Hold) -> None:
         """Be the next hold of the batch of this one."""
         self.granted, self.claim_id, self.unconfirmed = before.granted, before.claim_id, before
-        self.claim.ticket = before.claim.ticket
+        self.claim.backend_state = before.claim.backend_state
 
     @property
     def bound(self) -> BoundLock:
@@ -514,7 +518,7 @@ class Hold:
         """The owner of the hold."""
         return self.claim.owner
 
-    def wants_beats(self) -> bool:
+    def is_active(self) -> bool:
         """Return True while the lease is neither lost nor released."""
         return self.state is LeaseState.HELD or self.state is LeaseState.UNKNOWN
 
@@ -530,7 +534,7 @@ class Hold:
     @property
     def slots(self) -> tuple[int, ...]:
         """The slots of the permits that it still has."""
-        share = self.claim.shares.get(self.token)
+        share = self.claim.allocations.get(self.token)
         return () if share is None else share.slots[: self.permits]
 
     @property
@@ -542,7 +546,7 @@ class Hold:
         write = self.claim.own_write
         if write is not None and write.siblings.get(write.owner.id) is write:
             return write.fencing_tokens  # a greater token would make fences refuse the writer's
-        share = self.claim.shares.get(self.token)
+        share = self.claim.allocations.get(self.token)
         return (FencingToken(name, share.joined if share and share.joined else self.token),)
 
     @property
@@ -552,7 +556,7 @@ class Hold:
         For several permits that is the tuple of their tokens. Fences refuse a tuple, so nobody
         checks only one of the slots by accident.
         """
-        if self.claim.demand is None:
+        if self.claim.permit_request is None:
             return FencingToken(self.claim.bound.name, self.token)
         tokens = self.fencing_tokens
         return tokens[0] if len(tokens) == 1 else cast("FencingToken", tokens)
@@ -570,7 +574,11 @@ class Hold:
     @property
     def permits(self) -> int:
         """What it still has of its demand."""
-        return WRITE if self.claim.demand is None else self.claim.demand.permits - self.returned
+        return (
+            WRITE
+            if self.claim.permit_request is None
+            else self.claim.permit_request.permits - self.returned
+        )
 
     def extend(self, deadline: float, operation: int) -> None:
         """Record an answer to a beat or a nested operation: the lease is valid until ``deadline``.
@@ -583,7 +591,7 @@ class Hold:
             if operation >= self.lease_operation:
                 self.deadline = deadline
             self.unconfirmed = None
-            self.happened(LeaseEvent.BEAT_ANSWERED)
+            self.happened(LeaseEvent.RENEWED)
 
     def change_lease(self, lease_seconds: float, now: float) -> None:
         """Set the length of the lease for all later requests.
@@ -593,7 +601,7 @@ class Hold:
         with self.changing:
             if self.deadline != _NO_END:
                 self.lasts_until = max(self.lasts_until, self.deadline)
-                self.deadline = min(self.deadline, now + lease_seconds * COUNTED_SHARE)
+                self.deadline = min(self.deadline, now + lease_seconds * TRUSTED_FRACTION)
             self.lease_seconds = lease_seconds
             self.operation += 1
             self.lease_operation = self.operation
@@ -625,7 +633,7 @@ class Hold:
             return now
 
     @property
-    def is_told(self) -> bool:
+    def is_synced(self) -> bool:
         """True if a request has had the present depth and the present length of the lease."""
         return self.operation == (self.told[0] if self.told else 0)
 
@@ -647,7 +655,9 @@ class Hold:
 
         The first lease of a grant by hand-off is short, and the first beat makes it whole.
         """
-        seconds = max(max_hold_seconds - self.lease_seconds, LATEST_SHARE * first_beat_seconds)
+        seconds = max(
+            max_hold_seconds - self.lease_seconds, LATE_RENEWAL_FACTOR * first_beat_seconds
+        )
         self.renew_until = now + seconds
         if self.deadline == _NO_END:
             self.deadline = now + self.lease_seconds
@@ -664,27 +674,29 @@ class Hold:
         """Return the local time at which a leader has to stop unless its lease is renewed."""
         with self.changing:
             # A longer lease that renew() asks for is not in the deadline until the response comes.
-            return self.deadline - NOTICE_SHARE * min(self.lease_seconds, self.claim.lease_seconds)
+            return self.deadline - NOTICE_FRACTION * min(
+                self.lease_seconds, self.claim.lease_seconds
+            )
 
     def give_notice(self, reason: str) -> bool:
         """Tell a leader to stop. The lease stays valid. Return False if it is too late for that."""
         with self.changing:
-            if self.has_notice or not self.wants_beats():
+            if self.has_notice or not self.is_active():
                 return False
             self.has_notice = True
-            self.told_at_risk = False
+            self.reported_at_risk = False
             self.reason = reason
             if self.lost_signal is not None:
                 self.lost_signal.set()
             return True
 
-    def next_beat_seconds(self, now: float) -> float:
+    def next_renewal_seconds(self, now: float) -> float:
         """Return after how many seconds the next beat is due, after one was answered.
 
         The last one before :attr:`renew_until` comes just before it.
         """
         delay = self.pace_seconds / 3
-        last = (self.renew_until - now) - LAST_BEAT_SHARE * self.lease_seconds
+        last = (self.renew_until - now) - LAST_RENEWAL_FRACTION * self.lease_seconds
         return last if 0 < last < delay else delay
 
     def happened(self, event: LeaseEvent, reason: str = "") -> bool:
@@ -735,7 +747,7 @@ class ThreadWaker(Waker, Protocol):
         """Sleep like :meth:`sleep`, and clear :attr:`woken` afterwards."""
 
 
-class Ticket(Protocol):
+class BackendState(Protocol):
     """The record of a backend about one claim and its hold. The core only stores it."""
 
     @property

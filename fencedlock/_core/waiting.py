@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeAlias
 
-from fencedlock._core.backend import Busy, ClaimAnswer, Gone, Grant, Waiting
+from fencedlock._core.backend import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.claims import Claim
 from fencedlock._errors import BackendError, BackendUnavailableError
 
@@ -59,7 +59,7 @@ class KeepPlace(NamedTuple):
     """Have the heartbeat send beats for the claim from now on."""
 
 
-class TellHolder(NamedTuple):
+class LogHolder(NamedTuple):
     """Tell the log who holds the lock."""
 
 
@@ -71,12 +71,12 @@ class Stalled(NamedTuple):
     """True if the claim waits without a timeout."""
 
 
-Step: TypeAlias = Ask | Sleep | Pause | KeepPlace | TellHolder | Stalled
-Outcome: TypeAlias = ClaimAnswer | BackendUnavailableError
+Step: TypeAlias = Ask | Sleep | Pause | KeepPlace | LogHolder | Stalled
+Outcome: TypeAlias = ClaimResponse | BackendUnavailableError
 Steps: TypeAlias = Generator[Step, Outcome | None, Grant | None]
 
 _KEEP_PLACE = KeepPlace()
-_TELL_HOLDER = TellHolder()
+_TELL_HOLDER = LogHolder()
 
 
 def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for each outcome
@@ -119,14 +119,14 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
                     stalled_at = now + claim.stall_seconds
                     yield Stalled(waiting_since, is_endless=deadline == _FOR_EVER)
                     continue
-                if claim.must_ask or now >= claim.recheck_at:
-                    claim.must_ask = False
+                if claim.must_poll or now >= claim.recheck_at:
+                    claim.must_poll = False
                     break
                 until = min(deadline, claim.recheck_at, slow_at, stalled_at)
                 if claim.schedule is None:
                     # Most claims are granted before their first beat is due. So the heartbeat
                     # learns of a claim when that beat is due, and not before.
-                    beat_at = claim.first_beat_at
+                    beat_at = claim.first_keepalive_at
                     if now >= beat_at:
                         yield _KEEP_PLACE
                     else:
@@ -142,9 +142,9 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
             claim.granted(outcome)
             return claim.grant
         elif isinstance(outcome, Busy):
-            failing_since, claim.rival = None, outcome.owner
-            claim.may_exist = claim.ticket.unanswered or claim.issued is not None
-            if not claim.patient or now_seconds() >= deadline:
+            failing_since, claim.holder_id = None, outcome.owner
+            claim.may_exist = claim.backend_state.unanswered or claim.issued is not None
+            if not claim.blocking or now_seconds() >= deadline:
                 _raise_unless_busy(claim, outcome)
                 return None
             if claim.is_paused:
@@ -154,7 +154,7 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
             join = True
         elif isinstance(outcome, Gone):
             if claim.issued is not None or claim.detached:
-                claim.spent, claim.may_exist = True, claim.ticket.unanswered
+                claim.spent, claim.may_exist = True, claim.backend_state.unanswered
                 return None
             raise BackendError(
                 "the lock server says that this claim was withdrawn, which nobody did",
@@ -171,8 +171,8 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
             failures += 1
             limit = _give_up_at(deadline, failing_since, outage_timeout)
             wake_at = min(limit, now + pause_seconds(failures))
-            is_last = not claim.patient or wake_at >= limit
-            yield Pause(wake_at if claim.patient else now)
+            is_last = not claim.blocking or wake_at >= limit
+            yield Pause(wake_at if claim.blocking else now)
             if is_last:
                 try:
                     raise reason
@@ -181,17 +181,17 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
                     del outcome, reason
         give_up_at = _give_up_at(deadline, failing_since, outage_timeout)
         is_short = give_up_at - now_seconds() < SHORT_SECONDS
-        answer = yield Ask(join, give_up_at)
-        assert answer is not None
-        outcome = answer
+        response = yield Ask(join, give_up_at)
+        assert response is not None
+        outcome = response
 
 
-def _raise_unless_busy(claim: Claim, answer: Busy | Waiting) -> None:
+def _raise_unless_busy(claim: Claim, response: Busy | Waiting) -> None:
     """Raise BackendUnavailableError if the claim gives up although nobody may hold the lock."""
-    if answer.no_service:
+    if response.no_service:
         name = claim.bound.name
         raise BackendUnavailableError(
-            f"lock {name!r}: {answer.no_service}", lock=name, owner=claim.id
+            f"lock {name!r}: {response.no_service}", lock=name, owner=claim.id
         )
 
 

@@ -2,8 +2,8 @@
 
 A copy has the same client ids, the same sockets and the same holds as its original, but none of its
 threads. Python's own ``os.fork`` calls a hook of ours. A fork in C does not: uWSGI forks its
-workers that way by default. So all code that makes a claim or sends a call reads ``own[0]`` first,
-and calls :func:`become_own` if it is 0.
+workers that way by default. So all code that makes a claim or sends a call reads ``initialized[0]``
+first, and calls :func:`reset_if_forked` if it is 0.
 """
 
 from __future__ import annotations
@@ -64,12 +64,13 @@ def _make_mark() -> _Mark:
     return page
 
 
-own: _Mark = _make_mark()
-"""``own[0]`` is 0 while this process is a copy that has not become a process of its own yet.
+initialized: _Mark = _make_mark()
+"""``initialized[0]`` is 0 while this process is a copy that has not become a process of its own
+yet.
 
 Reading it takes 20 ns. A call of ``os.getpid()`` takes 160 ns.
 """
-own[0] = 1
+initialized[0] = 1
 
 _in_child: dict[str, list[Callable[[], object]]] = {
     "mutexes": [],  # first, because what follows may enter them
@@ -84,8 +85,8 @@ _becoming = make_mutex()
 
 PATIENCE_SECONDS = 5.0
 """The longest time, in seconds, to wait for another thread of the copy that runs
-:func:`become_own`. It is limited, because the original may have held the mutex when it was copied,
-and then nobody releases it.
+:func:`reset_if_forked`. It is limited, because the original may have held the mutex when it was
+copied, and then nobody releases it.
 """
 
 
@@ -104,13 +105,13 @@ def in_child(part: str, action: Callable[[], object]) -> None:
     _in_child[part].append(action)
 
 
-def become_own() -> None:
+def reset_if_forked() -> None:
     """Make this process one of its own, by the actions of :func:`in_child`, if it is a new copy."""
-    if own[0]:
+    if initialized[0]:
         return
     taken = _becoming.acquire(timeout=PATIENCE_SECONDS)
     try:
-        if not own[0]:  # the hook of Python's fork was not called, so it was a fork in C
+        if not initialized[0]:  # the hook of Python's fork was not called, so it was a fork in C
             _keep_threads()
             _become_child()
     finally:
@@ -122,7 +123,7 @@ def _become_child() -> None:
     for actions in _in_child.values():
         for action in actions:
             action()
-    own[0] = 1
+    initialized[0] = 1
 
 
 def _keep_threads() -> None:
@@ -142,7 +143,7 @@ def _keep_threads() -> None:
 
 
 def _after_fork_in_child() -> None:
-    own[0] = 0  # it is 0 already if the kernel has emptied it
+    initialized[0] = 0  # it is 0 already if the kernel has emptied it
     _becoming._at_fork_reinit()
     _become_child()
 

@@ -10,9 +10,9 @@ import threading
 from functools import partial
 from typing import TypeGuard
 
-from fencedlock._core.backend import Busy, ClaimAnswer, Detail, Gone, Grant, LockInfo, Waiting
+from fencedlock._core.backend import Busy, ClaimResponse, Detail, Gone, Grant, LockInfo, Waiting
 from fencedlock._core.claims import NOT_OURS_REASON, Claim, Hold, LeaseEvent, LeaseState, Waker
-from fencedlock._core.pools import fits
+from fencedlock._core.shared_locks import fits
 from fencedlock._core.waiting import (
     SLOW_SECONDS,
     Ask,
@@ -35,21 +35,21 @@ from fencedlock._errors import (
 )
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
-from fencedlock._platform.process import CopiedProcessError, become_own, own
+from fencedlock._platform.process import CopiedProcessError, initialized, reset_if_forked
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime import nesting
 from fencedlock._runtime.client_state import (
     ClientState,
     HandleSettings,
-    Resource,
+    LockEntry,
     holds_named,
 )
 from fencedlock._runtime.cohort import (
+    BATCH_REQUEST_SECONDS,
     BATCH_SECONDS,
     ENTRY_SECONDS,
     FIRST_LOOK_SECONDS,
     LOOK_SECONDS,
-    QUESTION_SECONDS,
 )
 from fencedlock._runtime.holding import (
     detached_by,
@@ -108,69 +108,69 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     state = settings.state
     raise_if_patched_too_late()
     if state.at_exit:
-        raise_if_ended(state, settings.resource.name, None)
+        raise_if_ended(state, settings.entry.name, None)
     elif state.closed:
         state.raise_if_closed()
-    patient, ended, statistics = timeout_seconds > 0, "", state.statistics
+    blocking, ended, statistics = timeout_seconds > 0, "", state.statistics
     began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     previous = None
     has_waited = False
     may_take_over = state.takes_over
     if cancel is not None:
-        cancel.raise_if_cancelled(settings.resource.name)
+        cancel.raise_if_cancelled(settings.entry.name)
     while True:
         claim = Claim(
             new_claim_id(state.client_id, owner.id),
-            settings.resource.bound,
+            settings.entry.bound,
             owner,
             settings.lease_seconds,
             settings.fair,
-            patient,
+            blocking,
         )
         if began_at:
             claim.began_at = began_at
-        answer: Outcome | None = None
+        response: Outcome | None = None
         try:
             if detached:
                 claim.detached = detached
-            elif patient and not settings.fair:
-                claim.lines, claim.batch_until = state.lines, now_seconds() + QUESTION_SECONDS
-                if state.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
-                    answer = ThreadWait(settings.resource, claim, deadline, cancel).in_line()
-            elif settings.demand is not None:
+            elif blocking and not settings.fair:
+                claim.lines, claim.batch_until = state.lines, now_seconds() + BATCH_REQUEST_SECONDS
+                if state.lines.leaders.setdefault(settings.entry.name, claim) is not claim:
+                    response = ThreadWait(settings.entry, claim, deadline, cancel).in_line()
+            elif settings.permit_request is not None:
                 nesting.prepare(
-                    settings.resource,
+                    settings.entry,
                     claim,
-                    settings.demand,
+                    settings.permit_request,
                     previous,
                     is_endless=deadline == _NEVER,
                 )
                 previous = claim
-                answer = Busy() if claim.is_paused else None
+                response = Busy() if claim.is_paused else None
             # A client's only claim needs no window, so a free lock pays nothing for it.
-            if state.claims and answer is None and needs_window(claim):
+            if state.claims and response is None and needs_window(claim):
                 size = state.backend.window_size
                 if not state.windows.admits(claim, size, has_waited=has_waited):
-                    answer = ThreadWait(settings.resource, claim, deadline, cancel).in_window()
-            if answer is None:
+                    response = ThreadWait(settings.entry, claim, deadline, cancel).in_window()
+            if response is None:
                 seconds = (
                     settings.request_seconds
-                    if deadline == _NEVER or not patient
-                    else state.seconds_to_ask(claim, deadline)
+                    if deadline == _NEVER or not blocking
+                    else state.seconds_for_claim(claim, deadline)
                 )
-                answer = ask(state, claim, patient and state.listening, seconds)
+                response = ask(state, claim, blocking and state.listening, seconds)
             grant = (
-                answer
-                if type(answer) is tuple
-                else _wait(settings, claim, answer, deadline, cancel)
+                response
+                if type(response) is tuple
+                else _wait(settings, claim, response, deadline, cancel)
             )
             if grant is not None and enter(settings, owner, claim, grant):
                 return True
             has_waited = claim.issued is not None
             give_up(state, claim)
         except CopiedProcessError:
-            become_own()  # by a fork in C, which told nobody
+            reset_if_forked()  # by a fork in C, which told nobody
             owner = owner if owner.kind == "handle" else current_owner()
             continue
         except BaseException as error:
@@ -184,14 +184,14 @@ def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
                 statistics._failed(claim, error)
             raise
         if grant is None and (detached or not claim.spent or now_seconds() >= deadline):
-            if claim.rival == ended or not holder_has_ended(state, claim):
+            if claim.holder_id == ended or not holder_has_ended(state, claim):
                 if statistics is not None:
                     statistics._failed(claim, None)
                 return False
             take_over(state, claim.bound)
-            ended, patient = claim.rival, False
+            ended, blocking = claim.holder_id, False
         # The client was closed, or the grant lapsed on its way. In the second case, ask anew.
-        raise_if_ended(state, settings.resource.name, cancel)
+        raise_if_ended(state, settings.entry.name, cancel)
 
 
 def needs_window(claim: Claim) -> bool:
@@ -200,32 +200,32 @@ def needs_window(claim: Claim) -> bool:
     The other claims of such a line get here when they all leave it, as they do in an outage.
     """
     is_leader = claim.lines is not None and claim.lines.leaders.get(claim.bound.name) is claim
-    return claim.patient and not (is_leader or claim.detached)
+    return claim.blocking and not (is_leader or claim.detached)
 
 
 def ask(
     state: ClientState, claim: Claim, join: bool, timeout_seconds: float
-) -> ClaimAnswer | BackendUnavailableError:
+) -> ClaimResponse | BackendUnavailableError:
     """Ask for the lock once. With ``join``, take a place in its queue if it is not free."""
     before = claim.may_exist
     try:
         if join and not state.listening:
             began_at = now_seconds()
             state.listen(min(timeout_seconds, LISTENING_SECONDS))
-            timeout_seconds = state.seconds_to_ask(claim, began_at + timeout_seconds)
+            timeout_seconds = state.seconds_for_claim(claim, began_at + timeout_seconds)
         # Whoever closes the client has set this before, and then looks for claims.
         state.claims[claim.id] = claim
         if state.closed:
             raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
-        answer = claim.bound.acquire(claim, join, timeout_seconds)
+        response = claim.bound.acquire(claim, join, timeout_seconds)
         if claim.window is not None:
-            claim.window.answered(claim, answer)
+            claim.window.answered(claim, response)
         if claim.other_limit:
             state.warn_of_two_limits(claim)
         if state.outage.since:
-            state.outage.answered(answer, state.backend.server_of(claim.bound))
-        return answer
+            state.outage.answered(response, state.backend.server_of(claim.bound))
+        return response
     except BackendError as error:
         if record_failure(error, state, claim, may_exist=before):
             return error
@@ -247,10 +247,10 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
         beat_after = min(SOON_SECONDS, (deadline - now) / 3)
     if deadline <= now:
         return False
-    holds = settings.resource.holds
+    holds = settings.entry.holds
     hold = Hold(claim, token, deadline, abandoned, settings.handle, holds)
-    if claim.demand is not None:
-        if claim.shares[token].limit > claim.demand.limit.value:
+    if claim.permit_request is not None:
+        if claim.allocations[token].limit > claim.permit_request.limit.value:
             return False  # the limit was lowered, and the server did not know that yet
         if owner.thread is not None:  # a permit counts only in a statement: it may be handed on
             hold.begin(now)
@@ -260,17 +260,17 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     elif claim.batch_until > now + BATCH_SECONDS:
         claim.batch_until = now + BATCH_SECONDS
     if owner.thread is owner:
-        settings.resource.entered.set((claim.id, 1))
+        settings.entry.entered.set((claim.id, 1))
     elif isinstance(owner, TaskOwner):
         owner.at_end(hold, partial(report_owner_ended, state))
     else:
         if owner.is_candidate:
-            beat_after = min(beat_after, hold.next_beat_seconds(now))
+            beat_after = min(beat_after, hold.next_renewal_seconds(now))
         hold.acquirer = current_owner()
         _supersede(settings, holds.get(owner.id), hold.acquirer)
     if settings.max_hold_seconds is not None:
         hold.limit(settings.max_hold_seconds, now, beat_after if brief else 0.0)
-        beat_after = min(beat_after, hold.next_beat_seconds(now))
+        beat_after = min(beat_after, hold.next_renewal_seconds(now))
     holds[owner.id] = hold
     state.heartbeat.begin(hold, beat_after, now + beat_after)
     # Whoever closes the client, or the claim at the exit, sets this first, and looks for holds
@@ -300,14 +300,14 @@ def _wait(
 ) -> Grant | None:
     """Wait for a grant after this outcome of the first question. None if there is none in time."""
     if claim.closed:  # by a time-out in the line, by closing the client, or by the exit
-        raise_if_ended(settings.state, settings.resource.name, cancel)
+        raise_if_ended(settings.state, settings.entry.name, cancel)
         claim.spent = True
         return None
-    if claim.patient and (settings.resource.holds or claim.demand) and not claim.detached:
-        raise_if_deadlocked(settings.resource, claim)
-    if claim.patient:
+    if claim.blocking and (settings.entry.holds or claim.permit_request) and not claim.detached:
+        raise_if_deadlocked(settings.entry, claim)
+    if claim.blocking:
         settings.state.heartbeat.watch_soon()
-    return ThreadWait(settings.resource, claim, deadline, cancel).for_grant(outcome)
+    return ThreadWait(settings.entry, claim, deadline, cancel).for_grant(outcome)
 
 
 def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
@@ -318,7 +318,7 @@ def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
 
 def no_such_hold(settings: HandleSettings) -> NotOwnedError:
     """Return the error for a secret without a hold."""
-    name = settings.resource.name
+    name = settings.entry.name
     return NotOwnedError(
         f"no hold of lock {name!r} can be attached with this secret: it belongs to another lock, "
         "it was used before, or the lease has ended meanwhile",
@@ -343,7 +343,7 @@ def _supersede(settings: HandleSettings, before: Hold | None, acquirer: Owner) -
 
 def leave(settings: HandleSettings, claim: Claim) -> None:
     """Take back what enter did, if Ctrl-C came in its middle."""
-    for hold in list(settings.resource.holds.values()):
+    for hold in list(settings.entry.holds.values()):
         if hold.claim is claim:
             forget(settings.state, hold)
 
@@ -459,10 +459,10 @@ class ThreadWait:
     """Waits in the calling thread, by the steps of :mod:`fencedlock._core.waiting`."""
 
     def __init__(
-        self, resource: Resource, claim: Claim, deadline: float, cancel: Cancellation | None
+        self, entry: LockEntry, claim: Claim, deadline: float, cancel: Cancellation | None
     ) -> None:
-        self._resource = resource
-        self._state = state = resource.state
+        self._entry = entry
+        self._state = state = entry.state
         self._claim = claim
         self._wakeup = claim.wakeup = Wakeup()
         state.claims[claim.id] = claim
@@ -473,7 +473,7 @@ class ThreadWait:
             SUSPICION_SECONDS if deadline == _NEVER else MAX_SLEEP_SECONDS
         )
 
-    def in_line(self) -> ClaimAnswer | None:  # noqa: C901
+    def in_line(self) -> ClaimResponse | None:  # noqa: C901
         """Wait for the other threads of the client. Return None if this one has to ask."""
         claim, state, lines, looks = self._claim, self._state, self._state.lines, 0
         if claim.owner.thread is not claim.owner:
@@ -496,12 +496,12 @@ class ThreadWait:
                 if looks == 0:
                     self._wakeup.sleep(min(left, FIRST_LOOK_SECONDS + more_seconds))
                 else:
-                    raise_if_deadlocked(self._resource, claim)
+                    raise_if_deadlocked(self._entry, claim)
                     if looks == 1 and left == _NEVER:
                         raise_if_held_by_another_client(state, claim)
                     seconds = min(left, LOOK_SECONDS + more_seconds)
                     wait_without_mutexes(partial(self._wakeup.sleep, seconds))
-                if not own[0] or lines is not state.lines:
+                if not initialized[0] or lines is not state.lines:
                     raise_if_ended(state, claim.bound.name, None)
                     raise CopiedProcessError
                 looks += 1
@@ -511,11 +511,11 @@ class ThreadWait:
             if self._cancel is not None:
                 self._cancel._detach(self._wakeup)
 
-    def in_window(self) -> ClaimAnswer | None:
+    def in_window(self) -> ClaimResponse | None:
         """Wait in the line of the claim's window. Return None if the claim has to ask."""
         claim, state = self._claim, self._state
         assert claim.window is not None
-        raise_if_deadlocked(self._resource, claim)
+        raise_if_deadlocked(self._entry, claim)
         if self._deadline == _NEVER:
             raise_if_held_by_another_client(state, claim)
         try:
@@ -524,7 +524,7 @@ class ThreadWait:
             for step in claim.window.wait(claim, self._deadline, state.outage_timeout):
                 self._raise_if_ended()
                 if isinstance(step, Stalled):
-                    nesting.review(self._resource, claim, step)
+                    nesting.review(self._entry, claim, step)
                 else:
                     seconds = min(step.until - now_seconds(), MAX_SLEEP_SECONDS)
                     wait_without_mutexes(partial(self._wakeup.wait, seconds))
@@ -553,7 +553,7 @@ class ThreadWait:
         finally:
             self._cancel._detach(self._wakeup)
 
-    def _sleep_once(self, answer: Waiting) -> Grant | None:
+    def _sleep_once(self, response: Waiting) -> Grant | None:
         """Sleep after the answer "wait", and return the grant if it has come by then.
 
         Twin of the first sleep of :func:`wait_for_grant`, spelt out because it is on the way of
@@ -561,9 +561,9 @@ class ThreadWait:
         """
         claim, state = self._claim, self._state
         with state.mutex:
-            claim.waiting(answer)
-        if claim.grant is None and not claim.must_ask:
-            self._sleep(min(claim.first_beat_at, claim.recheck_at, self._deadline))
+            claim.waiting(response)
+        if claim.grant is None and not claim.must_poll:
+            self._sleep(min(claim.first_keepalive_at, claim.recheck_at, self._deadline))
         return claim.grant
 
     def _take_steps(self, outcome: Outcome) -> Grant | None:
@@ -574,19 +574,19 @@ class ThreadWait:
             self._deadline,
             state.outage_timeout,
             now_seconds,
-            join=claim.patient and state.listening,
+            join=claim.blocking and state.listening,
         )
-        answer: Outcome | None = None
+        response: Outcome | None = None
         while True:
             try:
                 with state.mutex:
-                    step = steps.send(answer)
+                    step = steps.send(response)
             except StopIteration as stop:
                 grant: Grant | None = stop.value
                 return grant
-            answer = self._take(step)
+            response = self._take(step)
             # A grant stays, so a thread that was woken by it needs no mutex to see it.
-            if claim.grant is not None and answer is None:
+            if claim.grant is not None and response is None:
                 return claim.grant
 
     def _take(self, step: Step) -> Outcome | None:
@@ -595,7 +595,7 @@ class ThreadWait:
             wait_without_mutexes(partial(self._sleep, step.until))
         elif isinstance(step, Ask):
             self._raise_if_ended()
-            outcome = ask(state, claim, step.join, state.seconds_to_ask(claim, step.give_up_at))
+            outcome = ask(state, claim, step.join, state.seconds_for_claim(claim, step.give_up_at))
             if not isinstance(outcome, tuple):
                 self._raise_if_ended()  # closing the client withdraws its claims
             return outcome
@@ -605,10 +605,10 @@ class ThreadWait:
             self._wakeup.wait(step.until - now_seconds())
             self._raise_if_ended()
         elif isinstance(step, Stalled):
-            if nesting.review(self._resource, claim, step):
-                nesting.raise_if_parents_wait(self._resource, claim)
+            if nesting.review(self._entry, claim, step):
+                nesting.raise_if_parents_wait(self._entry, claim)
         else:
-            tell_who_holds(state, claim, self._deadline)
+            log_holder(state, claim, self._deadline)
         return None
 
     def _sleep(self, until: float) -> None:
@@ -629,7 +629,7 @@ class ThreadWait:
 
         The claim belongs to the original process, and the copy makes a new claim.
         """
-        if not own[0] or not self._claim.id.startswith(f"{self._state.client_id}/"):
+        if not initialized[0] or not self._claim.id.startswith(f"{self._state.client_id}/"):
             raise CopiedProcessError
 
     def _raise_if_ended(self) -> None:
@@ -637,22 +637,22 @@ class ThreadWait:
         raise_if_ended(self._state, self._claim.bound.name, self._cancel)
 
 
-def tell_who_holds(state: ClientState, claim: Claim, deadline: float) -> None:
+def log_holder(state: ClientState, claim: Claim, deadline: float) -> None:
     """Log who holds the lock that a claim waits for. Asks the server.
 
     One waiter of a crowd does so. The answer contains the whole queue, so if each of a thousand
     waiters asked, the server would have time for nothing else.
     """
-    resources, now = state.resources_of(claim.bound.name), now_seconds()
+    entries, now = state.entries_of(claim.bound.name), now_seconds()
     with state.mutex:
-        for resource in resources[:1]:
-            if now < resource.slow_until:
+        for entry in entries[:1]:
+            if now < entry.slow_until:
                 return
-            resource.slow_until = now + SLOW_SECONDS
+            entry.slow_until = now + SLOW_SECONDS
     claim.logged_at = now
     info: LockInfo | FencedLockError
     try:
-        info = claim.bound.inspect(state.seconds_to_ask(claim, deadline), Detail.NO_LEASES)
+        info = claim.bound.inspect(state.seconds_for_claim(claim, deadline), Detail.NO_LEASES)
     except FencedLockError as error:
         info = error
     log_long_wait(claim, info)
@@ -704,14 +704,14 @@ That may take a request, and most waits are shorter.
 """
 
 
-def raise_if_deadlocked(resource: Resource, claim: Claim) -> None:
+def raise_if_deadlocked(entry: LockEntry, claim: Claim) -> None:
     """Raise WouldDeadlockError if another owner of this thread holds the lock.
 
     Any thread may release a :class:`fencedlock.Lock`, but only tasks release one of
     ``fencedlock.asyncio``, and those of this thread's event loop do not run while the thread waits.
     """
     owner, stuck = claim.owner, []
-    for hold in _holds_against(resource, claim):
+    for hold in _holds_against(entry, claim):
         holder = hold.acquirer or hold.owner
         if _is_in_thread(hold, owner) or (
             hold.claim.loop is not None
@@ -726,35 +726,39 @@ def raise_if_deadlocked(resource: Resource, claim: Claim) -> None:
 
 def _has_room_beside(holds: list[Hold], claim: Claim) -> bool:
     """Return True if the permits that others hold are enough for a claim."""
-    if claim.demand is None or claim.demand.permits < 1:
+    if claim.permit_request is None or claim.permit_request.permits < 1:
         return False
-    return fits(claim.demand.permits, [hold.permits for hold in holds], claim.demand.limit.value)
+    return fits(
+        claim.permit_request.permits,
+        [hold.permits for hold in holds],
+        claim.permit_request.limit.value,
+    )
 
 
-def _holds_against(resource: Resource, claim: Claim) -> list[Hold]:
+def _holds_against(entry: LockEntry, claim: Claim) -> list[Hold]:
     """Return the holds of this client that a claim may have to wait for."""
-    if claim.demand is None:
-        return list(resource.holds.values())
-    if claim.demand.permits > 0 and not resource.state.sessions:
+    if claim.permit_request is None:
+        return list(entry.holds.values())
+    if claim.permit_request.permits > 0 and not entry.state.sessions:
         return []  # any thread may release the permit of a thread, and there may be thousands
-    sides = resource.state.resources_of(resource.name)
+    sides = entry.state.entries_of(entry.name)
     holds = [hold for side in sides for hold in list(side.holds.values())]
     return [hold for hold in holds if hold.owner is not claim.owner]  # a writer may read
 
 
-def raise_if_held_by_thread_of_loop(resource: Resource, claim: Claim) -> None:
+def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:
     """Raise WouldDeadlockError if the thread has acquired the lock before it began to run the loop.
 
     It can't release the lock while the loop runs. Other tasks can, so a task may wait for them.
     """
     thread = this_thread.owner
-    for side in [resource] if claim.demand is None else resource.state.resources_of(resource.name):
+    for side in [entry] if claim.permit_request is None else entry.state.entries_of(entry.name):
         hold = side.holds.get(thread.id)
         if hold is not None and _is_in_thread(hold, thread):
             raise WouldDeadlockError(
-                f"lock {resource.name!r} is held by {thread.name()}, which runs this event loop "
+                f"lock {entry.name!r} is held by {thread.name()}, which runs this event loop "
                 "and can't release it while a task waits",
-                lock=resource.name,
+                lock=entry.name,
                 owner=hold.claim_id,
             )
 
@@ -765,8 +769,8 @@ def raise_if_held_by_another_client(state: ClientState, claim: Claim) -> None:
     The server is asked only if another client of this process holds a lock of this name in this
     thread, because that may be the lock of another server.
     """
-    for resource, hold in holds_named(claim.bound.name):
-        if resource.state is not state and _is_in_thread(hold, claim.owner):
+    for entry, hold in holds_named(claim.bound.name):
+        if entry.state is not state and _is_in_thread(hold, claim.owner):
             try:
                 info = claim.bound.inspect(state.request_seconds(claim.lease_seconds))
             except FencedLockError:
@@ -780,7 +784,7 @@ def _is_in_thread(hold: Hold, owner: Owner) -> bool:
 
 
 def _is_valid(hold: Hold) -> bool:
-    return hold.wants_beats() and now_seconds() < hold.deadline
+    return hold.is_active() and now_seconds() < hold.deadline
 
 
 def _deadlock(hold: Hold, holder: str) -> WouldDeadlockError:

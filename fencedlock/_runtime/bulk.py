@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple, cast
 
-from fencedlock._core.backend import BulkBackend, Busy, ClaimAnswer
+from fencedlock._core.backend import BulkBackend, Busy, ClaimResponse
 from fencedlock._core.claims import Claim, Hold, LeaseState
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
@@ -19,7 +19,7 @@ from fencedlock._runtime.acquiring import enter, give_up, leave
 from fencedlock._runtime.client_state import ClientState, HandleSettings
 from fencedlock._runtime.holding import (
     end_here,
-    error_of_answer,
+    error_of_response,
     release_in_background,
     unless_checked,
 )
@@ -70,15 +70,15 @@ class Attempt:
         self._deadline = deadline
         self._open: dict[Claim, HandleSettings] = {}
         """The claims that are neither holds nor known to be gone from the server."""
-        self._answers: dict[Claim, ClaimAnswer | Exception] = {}
+        self._answers: dict[Claim, ClaimResponse | Exception] = {}
         for settings, owner in wanted:
             claim = Claim(
                 new_claim_id(client_id, owner.id),
-                settings.resource.bound,
+                settings.entry.bound,
                 owner,
                 settings.lease_seconds,
                 settings.fair,
-                patient=False,
+                blocking=False,
             )
             claim.loop = loop
             claim.began_at = 0.0 if state.statistics is None else now_seconds()
@@ -87,7 +87,7 @@ class Attempt:
         self.seconds: float = state.request_seconds(shortest.lease_seconds)
         """How long the server has to answer. A single try gets the whole time, as any other."""
         if now_seconds() < deadline:
-            self.seconds = state.seconds_to_ask(shortest, deadline)
+            self.seconds = state.seconds_for_claim(shortest, deadline)
         self.was_silent: bool = False
 
     def ask(self) -> None:
@@ -106,24 +106,24 @@ class Attempt:
             return
         asked_at = now_seconds()
         try:
-            answers = self._backend.try_each(claims, self.seconds)
+            responses = self._backend.try_each(claims, self.seconds)
         except CopiedProcessError:
             self._open.clear()  # they are those of the original process
             return
-        self._answers = dict(zip(claims, answers, strict=True))
-        for claim, answer in self._answers.items():
+        self._answers = dict(zip(claims, responses, strict=True))
+        for claim, response in self._answers.items():
             # An error that comes at once may only say that a cluster has moved the slot.
-            if isinstance(answer, BackendUnavailableError):
+            if isinstance(response, BackendUnavailableError):
                 self.was_silent = now_seconds() - asked_at > self.seconds / 2
                 if self.was_silent:
-                    state.outage.began(answer, state.backend.server_of(claim.bound))
+                    state.outage.began(response, state.backend.server_of(claim.bound))
 
     def enter(self) -> int:
         """Make holds of the grants before the first refusal, and return their number."""
         count = 0
-        for claim, answer in self._answers.items():
-            if type(answer) is not tuple or not enter(
-                self._open[claim], claim.owner, claim, answer
+        for claim, response in self._answers.items():
+            if type(response) is not tuple or not enter(
+                self._open[claim], claim.owner, claim, response
             ):
                 break
             del self._open[claim]
@@ -139,17 +139,17 @@ class Attempt:
         """Remove the other claims from the server, so that the next try does not meet them."""
         unused = []
         for claim, settings in self._open.copy().items():
-            answer = self._answers.get(claim)
-            if isinstance(answer, Busy):
-                claim.may_exist = claim.ticket.unanswered
-            elif type(answer) is tuple:
-                token, deadline, abandoned, _ = answer
+            response = self._answers.get(claim)
+            if isinstance(response, Busy):
+                claim.may_exist = claim.backend_state.unanswered
+            elif type(response) is tuple:
+                token, deadline, abandoned, _ = response
                 if not abandoned:  # a withdrawal keeps that for the next holder, a release does not
                     unused.append(Hold(claim, token, deadline, False, settings.handle, {}))
         is_reachable = True
         if unused:
             shortest = min(unused, key=lambda hold: hold.lease_seconds)
-            seconds = self._state.seconds_to_ask(shortest.claim, self._deadline)
+            seconds = self._state.seconds_for_claim(shortest.claim, self._deadline)
             for hold, end in zip(unused, self._backend.release_each(unused, seconds), strict=True):
                 hold.claim.may_exist = isinstance(end, Exception)
                 if isinstance(end, BackendUnavailableError):
@@ -169,7 +169,7 @@ class Attempt:
 def is_plain(hold: Hold) -> bool:
     """Return True if the release of this hold needs nothing but one request."""
     is_valid = hold.state is LeaseState.HELD and now_seconds() < hold.deadline
-    return is_valid and hold.depth == 1 and hold.claim.lines is None and not hold.told_at_risk
+    return is_valid and hold.depth == 1 and hold.claim.lines is None and not hold.reported_at_risk
 
 
 class Releases:
@@ -200,18 +200,18 @@ class Releases:
             seconds = patience.left()
         if not seconds:
             return []  # abandon() passes them to the background
-        answers = cast("BulkBackend", state.backend).release_each(holds, seconds)
-        if patience is not None and not isinstance(answers[-1], Exception):
+        responses = cast("BulkBackend", state.backend).release_each(holds, seconds)
+        if patience is not None and not isinstance(responses[-1], Exception):
             patience.restart()
         errors: list[FencedLockError] = []
         is_logged = False
-        for hold, answer in zip(holds, answers, strict=True):
-            if isinstance(answer, Exception):
-                release_in_background(state, hold, None if is_logged else answer)
+        for hold, response in zip(holds, responses, strict=True):
+            if isinstance(response, Exception):
+                release_in_background(state, hold, None if is_logged else response)
                 is_logged = True
                 continue
             state.heartbeat.discard(hold)
-            if error := unless_checked(hold, error_of_answer(state, hold, answer)):
+            if error := unless_checked(hold, error_of_response(state, hold, response)):
                 errors.append(error)
         self._ended = []
         return errors

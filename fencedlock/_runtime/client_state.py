@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fencedlock._core.backend import (
     Backend,
     BackendFactory,
-    ClaimAnswer,
+    ClaimResponse,
     Detail,
     LockInfo,
     not_on_quorum,
 )
 from fencedlock._core.claims import BoundLock, Claim, Hold, LeaseState
-from fencedlock._core.pools import Demand, Limit, Share
+from fencedlock._core.shared_locks import Allocation, Limit, PermitRequest
 from fencedlock._errors import BackendError, ConfigurationError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._platform.process import own
+from fencedlock._platform.process import initialized
 from fencedlock._platform.threads import SharedWeakSet
-from fencedlock._runtime.cohort import Lines
+from fencedlock._runtime.cohort import Cohorts
 from fencedlock._runtime.owners import current_owner, new_client_id
 from fencedlock._runtime.reporting import Callbacks, Calls, Outage, logger
 from fencedlock._runtime.takeover import identity
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from fencedlock._runtime.statistics import Statistics
     from fencedlock.asyncio._session import Session
 
-REQUEST_SHARE_OF_LEASE = 0.3
+REQUEST_FRACTION_OF_LEASE = 0.3
 """The share of a lease that a request about it may wait for its answer.
 
 So a failed request leaves time for another one.
@@ -93,7 +93,7 @@ class ClientState:
 
         Exit handlers that run later may still lock.
         """
-        self.resources: weakref.WeakValueDictionary[str | tuple[str, str], Resource] = (
+        self.entries: weakref.WeakValueDictionary[str | tuple[str, str], LockEntry] = (
             weakref.WeakValueDictionary()
         )
         """The locks by their names, and the parts of pools by name and part."""
@@ -118,17 +118,17 @@ class ClientState:
         """The claims by their ids that a message may come for."""
         self.leaving: set[Claim] = set()
         """The claims that are being withdrawn. Closing the client must not cut that short."""
-        self.lines: Lines = Lines(has_batches=self.backend.has_batches)
+        self.lines: Cohorts = Cohorts(has_batches=self.backend.has_batches)
         self.windows: Windows = Windows()
         self.calls: Calls = Calls()
         self.sessions: dict[Any, Session] = {}
         """Maps each event loop whose tasks use this client to what they share."""
         self.outage: Outage = Outage()
 
-    def resources_of(self, name: str) -> list[Resource]:
+    def entries_of(self, name: str) -> list[LockEntry]:
         """Return the lock of this name, or the parts of the pool."""
         keys: Any = (name, (name, "permit"), (name, "read"), (name, "write"))
-        return list(filter(None, map(self.resources.get, keys)))
+        return list(filter(None, map(self.entries.get, keys)))
 
     def waiting_here(self, name: str) -> list[Claim]:
         """Return the claims on this name that wait in the process, unknown to the server."""
@@ -178,12 +178,12 @@ class ClientState:
     def limit_changed(self, limit: Limit) -> None:
         """Have the claims that wait under this limit ask again."""
         for claim in list(self.claims.values()):
-            if claim.demand is not None and claim.demand.limit is limit:
-                self.look_again(claim.id)
+            if claim.permit_request is not None and claim.permit_request.limit is limit:
+                self.request_poll(claim.id)
 
     def warn_of_two_limits(self, claim: Claim) -> None:
         """Log, once for each name, that the claim has met a holder with another limit."""
-        assert claim.demand is not None
+        assert claim.permit_request is not None
         name = claim.bound.name
         with self.mutex:
             known = self._names_with_two_limits
@@ -194,7 +194,7 @@ class ClientState:
             "semaphore %r is in use with two limits, %d here and %d elsewhere, and the larger one "
             "bounds the total. That is normal during a deploy; otherwise use one limit everywhere",
             name,
-            claim.demand.limit.value,
+            claim.permit_request.limit.value,
             claim.other_limit,
         )
 
@@ -204,12 +204,12 @@ class ClientState:
         """Return how long a request about a lease of this length may wait for its answer."""
         longest, share = (
             self.backend.request_timeout_seconds,
-            REQUEST_SHARE_OF_LEASE * lease_seconds,
+            REQUEST_FRACTION_OF_LEASE * lease_seconds,
         )
         # min() takes longer, on the way of each release.
         return share if share < longest else longest  # noqa: FURB136
 
-    def seconds_to_ask(self, claim: Claim, deadline: float) -> float:
+    def seconds_for_claim(self, claim: Claim, deadline: float) -> float:
         """Return how long a request of a claim may wait whose caller gives up at ``deadline``."""
         least = MIN_OUTAGE_REQUEST_SECONDS if self.outage.since else MIN_REQUEST_SECONDS
         return min(self.request_seconds(claim.lease_seconds), max(least, deadline - now_seconds()))
@@ -229,7 +229,7 @@ class ClientState:
         self.listening = True
 
     def notify(
-        self, claim_id: str, token: int, abandoned: bool, share: Share | None = None
+        self, claim_id: str, token: int, abandoned: bool, share: Allocation | None = None
     ) -> None:
         """Record that a release has granted the lock to this claim.
 
@@ -240,13 +240,13 @@ class ClientState:
             if claim is None or claim.closed:
                 return
             if share is not None:
-                claim.allot(token, claim.shares.get(token, share))
-            elif claim.demand is not None:
+                claim.allot(token, claim.allocations.get(token, share))
+            elif claim.permit_request is not None:
                 return
             claim.notified(token, abandoned, now_seconds())
         claim.wake()
 
-    def beat_answered(self, claim: Claim, answer: ClaimAnswer | Exception) -> bool:
+    def beat_answered(self, claim: Claim, response: ClaimResponse | Exception) -> bool:
         """Record the answer to a beat, and wake the waiter if it has to look.
 
         Return False if nobody waits for the claim any more.
@@ -254,12 +254,12 @@ class ClientState:
         with self.mutex:
             if claim.closed or claim.grant is not None:
                 return False
-            must_look = claim.beat_answered(answer)
+            must_look = claim.beat_answered(response)
         if must_look:
             claim.wake()
         return True
 
-    def look_again(self, claim_id: str) -> None:
+    def request_poll(self, claim_id: str) -> None:
         """Have a claim ask again, or all claims of an owner, whose id is ``client/owner``.
 
         What they know of the lease of the holder is no longer right. If none waits, the holds of
@@ -277,7 +277,7 @@ class ClientState:
         )
         for claim in claims:
             with self.mutex:
-                claim.must_ask = True
+                claim.must_poll = True
             if not claim.closed:
                 claim.wake()
         if not claims:
@@ -327,7 +327,7 @@ all_states: SharedWeakSet[ClientState] = SharedWeakSet()
 """Those of all clients of this process."""
 
 
-class Resource:
+class LockEntry:
     """One named lock of a client. All handles with its name share it and keep it alive."""
 
     spare_variables: ClassVar[list[ContextVar[tuple[str, int]]]] = []
@@ -385,7 +385,7 @@ class Resource:
             for hold in getattr(self, "holds", {}).copy().values()
             if hold.state in (LeaseState.HELD, LeaseState.UNKNOWN)
         ]
-        if held and own[0]:
+        if held and initialized[0]:
             self.state.heartbeat.collect(held)
             warnings.warn(
                 f"the last handle of held lock {self.name!r} was collected; it is released",
@@ -397,15 +397,15 @@ class Resource:
 
 def _take_variable() -> ContextVar[tuple[str, int]]:
     try:
-        return Resource.spare_variables.pop()
+        return LockEntry.spare_variables.pop()
     except IndexError:
         return ContextVar("fencedlock", default=("", 0))
 
 
-def holds_named(name: str) -> list[tuple[Resource, Hold]]:
+def holds_named(name: str) -> list[tuple[LockEntry, Hold]]:
     """Return the holds that all clients of this process have of the locks with this name."""
-    resources = [each for state in all_states for each in state.resources_of(name)]
-    return [(each, hold) for each in resources for hold in list(each.holds.values())]
+    entries = [each for state in all_states for each in state.entries_of(name)]
+    return [(each, hold) for each in entries for hold in list(each.holds.values())]
 
 
 class HandleSettings:
@@ -416,14 +416,14 @@ class HandleSettings:
     """
 
     __slots__ = (
-        "demand",
+        "entry",
         "fair",
         "handle",
         "latest",
         "lease_seconds",
         "max_hold_seconds",
+        "permit_request",
         "request_seconds",
-        "resource",
         "state",
         "superseded",
     )
@@ -431,20 +431,20 @@ class HandleSettings:
     def __init__(
         self,
         handle: object,
-        resource: Resource,
+        entry: LockEntry,
         lease_seconds: float,
         max_hold_seconds: float | None,
         fair: bool,
-        demand: Demand | None = None,
+        permit_request: PermitRequest | None = None,
     ) -> None:
         self.handle: weakref.ref[Any] = weakref.ref(handle)
-        self.state: ClientState = resource.state
-        self.resource: Resource = resource
+        self.state: ClientState = entry.state
+        self.entry: LockEntry = entry
         self.lease_seconds: float = lease_seconds
         self.max_hold_seconds: float | None = max_hold_seconds
-        self.request_seconds: float = resource.state.request_seconds(lease_seconds)
+        self.request_seconds: float = entry.state.request_seconds(lease_seconds)
         self.fair: bool = fair
-        self.demand: Demand | None = demand
+        self.permit_request: PermitRequest | None = permit_request
         self.latest: Hold | None = None
         """The latest hold that was acquired by this handle."""
         self.superseded: dict[int, Hold] = {}

@@ -24,7 +24,7 @@ BATCH_TOKENS = 16
 BATCH_SECONDS = 0.005
 """The time, from the beginning of its first hold, in which a batch passes the lock on."""
 
-QUESTION_SECONDS = 1.0
+BATCH_REQUEST_SECONDS = 1.0
 """The same from the leader's first question, because the grant may have been long on its way."""
 
 ENTRY_SECONDS = 0.25
@@ -37,7 +37,7 @@ LOOK_SECONDS = 1.0
 _RELEASED = LeaseState.RELEASED
 
 
-class Lines:
+class Cohorts:
     """The leaders and the lines of all locks, by their names."""
 
     def __init__(self, *, has_batches: bool) -> None:
@@ -71,7 +71,7 @@ class Lines:
             and leader.may_exist
             and not (leader.has_entered or leader.issued is not None)
         ):
-            asked_at = leader.batch_until - QUESTION_SECONDS
+            asked_at = leader.batch_until - BATCH_REQUEST_SECONDS
             if now >= asked_at + FIRST_LOOK_SECONDS:
                 return False  # a question at the deadline would be answered too late
         return claim in self.waiting.get(name, ())
@@ -139,7 +139,7 @@ class Lines:
             if first is None or self.leaders.setdefault(name, first) is not first:
                 return
             if first.predecessor is None:
-                first.batch_until = now_seconds() + QUESTION_SECONDS
+                first.batch_until = now_seconds() + BATCH_REQUEST_SECONDS
             self._remove(first)
         first.wake()
 
@@ -158,7 +158,7 @@ def may_pass(hold: Hold) -> bool:
         now_seconds() < hold.claim.batch_until
         and hold.token + 1 - hold.granted < BATCH_TOKENS
         and hold.state is _RELEASED
-        and not (hold.operation or hold.successor or hold.told_at_risk)
+        and not (hold.operation or hold.successor or hold.reported_at_risk)
     )
 
 

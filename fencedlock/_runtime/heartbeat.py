@@ -24,9 +24,9 @@ from fencedlock._platform.threads import Worker, interpreter_ends
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import (
     beat_answered,
-    beat_failed,
     release_collected,
     release_dropped,
+    renewal_failed,
     report_deadline_passed,
     report_lost,
     report_owner_ended,
@@ -62,7 +62,7 @@ them.
 RETRY_SECONDS = 0.25
 """The pause after a cleanup that failed."""
 
-EARLY_SHARE = 0.1
+EARLY_FRACTION = 0.1
 """The share of its delay by which a beat may be sent early, together with a beat that is due. One
 exchange for many beats costs less than many exchanges.
 """
@@ -101,7 +101,7 @@ class Heartbeat:
         self._wake_at = float("inf")
         self._mailbox: SimpleQueue[list[Hold] | Deadline | Dropped | None] = SimpleQueue()
         self.dropped: Callable[[Dropped | list[Hold]], None] = (
-            self._mailbox.put if state.backend.needs_beats else self._put_and_start
+            self._mailbox.put if state.backend.leases_expire else self._put_and_start
         )
         """Receives a reference to a ``with`` statement whose end was interrupted. It is C code, so
         it can't be interrupted itself.
@@ -121,7 +121,7 @@ class Heartbeat:
         """Send a beat for the target after this delay, in place of what was planned for it."""
         due = now_seconds() + delay_seconds
         with self._mutex:
-            if not target.wants_beats():
+            if not target.is_active():
                 self.discard(target)
                 return
             self._schedules.plan(target, delay_seconds, due)
@@ -137,7 +137,7 @@ class Heartbeat:
             self._expect(min(due, check_at))
             self._check_at = check_at  # last, so that the next hold makes up for an interrupt
 
-    def tell_soon(self, hold: Hold) -> None:
+    def sync_soon(self, hold: Hold) -> None:
         """Send a beat for the hold soon, unless the server need not learn anything by then."""
         if hold not in self._untold and hold.deadline != math.inf:
             due = self._untold[hold] = now_seconds() + TELL_SECONDS
@@ -149,7 +149,7 @@ class Heartbeat:
         for hold in due:
             # This comes first, because the depth may change again just now.
             self._untold.pop(hold, None)
-        return [hold for hold in due if not hold.is_told]
+        return [hold for hold in due if not hold.is_synced]
 
     def discard(self, target: Hold | Claim) -> None:
         """Send no more beats for the target."""
@@ -419,19 +419,19 @@ class Heartbeat:
             return
         lease_seconds = min(hold.pace_seconds for hold in holds)
         operations = [hold.operation for hold in holds]
-        answers = self._state.backend.renew(holds, self._patience_seconds(lease_seconds))
+        responses = self._state.backend.renew(holds, self._patience_seconds(lease_seconds))
         now = now_seconds()
-        for hold, answer, operation in zip(holds, answers, operations, strict=True):
-            if isinstance(answer, Renewed):
-                beat_answered(self._state, hold, answer, operation)
-                self._beat_every(hold, hold.next_beat_seconds(now))
-            elif isinstance(answer, Exception):
-                if isinstance(answer, BackendUnavailableError):
-                    self._state.outage.began(answer, self._state.backend.server_of(hold.bound))
+        for hold, response, operation in zip(holds, responses, operations, strict=True):
+            if isinstance(response, Renewed):
+                beat_answered(self._state, hold, response, operation)
+                self._beat_every(hold, hold.next_renewal_seconds(now))
+            elif isinstance(response, Exception):
+                if isinstance(response, BackendUnavailableError):
+                    self._state.outage.began(response, self._state.backend.server_of(hold.bound))
                 elif hold.state is LeaseState.HELD:
                     text = "a beat for lock %r failed; trying again until its lease ends: %s"
-                    logger.warning(text, hold.bound.name, answer)
-                beat_failed(self._state, hold)
+                    logger.warning(text, hold.bound.name, response)
+                renewal_failed(self._state, hold)
                 retry_seconds = min(MAX_RETRY_SECONDS, hold.pace_seconds / 10)
                 self.add(hold, min(retry_seconds, max(0.0, hold.deadline - now)))
             else:
@@ -445,7 +445,7 @@ class Heartbeat:
         now = now_seconds()
         holds = []
         for hold in due:
-            if not hold.wants_beats():
+            if not hold.is_active():
                 self.discard(hold)
             elif not hold.owner.alive():
                 report_owner_ended(self._state, hold)
@@ -461,10 +461,10 @@ class Heartbeat:
         if not claims:
             return
         lease_seconds = min(claim.lease_seconds for claim in claims)
-        answers = self._state.backend.beat(claims, self._patience_seconds(lease_seconds))
-        for claim, answer in zip(claims, answers, strict=True):
-            if self._state.beat_answered(claim, answer):
-                self._beat_every(claim, claim.beat_every_seconds)
+        responses = self._state.backend.beat(claims, self._patience_seconds(lease_seconds))
+        for claim, response in zip(claims, responses, strict=True):
+            if self._state.beat_answered(claim, response):
+                self._beat_every(claim, claim.keepalive_interval_seconds)
             else:
                 self.discard(claim)
 
@@ -681,7 +681,7 @@ class Schedules:
         for delay_seconds, schedule in self._by_delay.items():
             due: list[Any] = []
             for target, due_at in schedule.items():
-                latest = now + EARLY_SHARE * delay_seconds if due else now
+                latest = now + EARLY_FRACTION * delay_seconds if due else now
                 if due_at > latest or len(due) == MAX_AT_ONCE:
                     break
                 due.append(target)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from fencedlock._core.backend import DETACHED, RELEASED, NotOurs, ReleaseAnswer, Renewed
+from fencedlock._core.backend import DETACHED, RELEASED, NotOurs, ReleaseResponse, Renewed
 from fencedlock._core.claims import (
     HELD_TOO_LONG_REASON,
     KEPT,
@@ -69,9 +69,9 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
                 if hold.lease_seconds == settings.lease_seconds
                 else state.request_seconds(hold.lease_seconds)  # renew(ttl) has changed the lease
             )
-            answer = claim.bound.release(hold, seconds, 2)
+            response = claim.bound.release(hold, seconds, 2)
         elif seconds := hold.patience.left():
-            answer = claim.bound.release(hold, seconds, 1)
+            response = claim.bound.release(hold, seconds, 1)
             hold.patience.restart()
         else:
             release_in_background(state, hold, None)
@@ -83,10 +83,10 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         if not isinstance(error, FencedLockError):
             raise
         return
-    if answer is not RELEASED:
-        raise_unless_none(unless_checked(hold, error_of_answer(state, hold, answer)))
-    if hold.told_at_risk:
-        tell_safe(state, hold)
+    if response is not RELEASED:
+        raise_unless_none(unless_checked(hold, error_of_response(state, hold, response)))
+    if hold.reported_at_risk:
+        report_safe(state, hold)
 
 
 def end_here(hold: Hold, keep_seconds: float = 0.0) -> bool:
@@ -114,8 +114,8 @@ def end_here(hold: Hold, keep_seconds: float = 0.0) -> bool:
 def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     """End the hold here, but not on the server, where it lasts for this time. Return its secret."""
     with detaching(state, hold, lease_seconds) as secret:
-        answer = hold.bound.release(hold, state.request_seconds(hold.lease_seconds), 2)
-        raise_unless_none(error_of_answer(state, hold, answer))
+        response = hold.bound.release(hold, state.request_seconds(hold.lease_seconds), 2)
+        raise_unless_none(error_of_response(state, hold, response))
     return secret
 
 
@@ -193,20 +193,22 @@ def release_in_background(state: ClientState, hold: Hold, error: BaseException |
         logger.warning(text, hold.bound.name, error)
 
 
-def error_of_answer(state: ClientState, hold: Hold, answer: ReleaseAnswer) -> LockLostError | None:
+def error_of_response(
+    state: ClientState, hold: Hold, response: ReleaseResponse
+) -> LockLostError | None:
     """Return the error of a release that the server has answered so. None if the hold is over.
 
     "Not ours" to the first copy of the request means that the hold was taken from us. To a later
     copy it may mean that the first one ended the hold, or that the lease ran out while we asked,
     which harms nobody because the body was done. Whoever closes the client may have released it.
     """
-    if answer is RELEASED:
+    if response is RELEASED:
         return None
-    assert isinstance(answer, NotOurs)
-    is_over = answer.ended >= hold.granted or (
+    assert isinstance(response, NotOurs)
+    is_over = response.ended >= hold.granted or (
         now_seconds() >= hold.deadline and not hold.successor
     )
-    if (answer.replayed or state.closed) and is_over:
+    if (response.replayed or state.closed) and is_over:
         return None
     report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, NOT_OURS_REASON)
     return lost_error(hold)
@@ -221,7 +223,7 @@ def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
         raise_if_lost(state, hold)
     except LockLostError as error:
         forget(state, hold)
-        if hold.claim.ticket.unanswered:  # an old packet may still be under way
+        if hold.claim.backend_state.unanswered:  # an old packet may still be under way
             release_later(state, hold)
         elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
             # The server may not know how short the lease was, or beats without an answer have
@@ -241,9 +243,9 @@ def release_unused(state: ClientState, hold: Hold) -> None:
 
     def release(timeout_seconds: float) -> None:
         is_first, hold.is_returned = not hold.is_returned, True
-        answer = hold.bound.release(hold, timeout_seconds)
+        response = hold.bound.release(hold, timeout_seconds)
         if is_first:
-            error_of_answer(state, hold, answer)
+            error_of_response(state, hold, response)
 
     _clean_up(state, hold, release)
 
@@ -267,8 +269,8 @@ def forget(state: ClientState, hold: Hold) -> None:
     if hold.claim.lines is not None:
         hold.claim.lines.leave(hold.claim)
     state.heartbeat.discard(hold)
-    if hold.told_at_risk:
-        tell_safe(state, hold)
+    if hold.reported_at_risk:
+        report_safe(state, hold)
 
 
 def release_dropped(state: ClientState, hold: Hold) -> None:
@@ -276,7 +278,7 @@ def release_dropped(state: ClientState, hold: Hold) -> None:
 
     The heartbeat calls this.
     """
-    if not hold.wants_beats() or hold.siblings.get(hold.owner.id) is not hold:
+    if not hold.is_active() or hold.siblings.get(hold.owner.id) is not hold:
         return
     if hold.depth > 1:
         set_depth(state, hold, hold.depth - 1)
@@ -287,7 +289,7 @@ def release_dropped(state: ClientState, hold: Hold) -> None:
 
 def release_collected(state: ClientState, hold: Hold) -> None:
     """Release a hold whose last handle was collected. The heartbeat calls this."""
-    if hold.wants_beats():
+    if hold.is_active():
         text = "the last handle of held lock %r was collected; it is released"
         logger.warning(text, hold.bound.name)
         forget(state, hold)
@@ -368,7 +370,7 @@ def _tell_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -
         if not hold.happened(event, reason):
             return False
         state.losses += 1
-        hold.told_at_risk = False
+        hold.reported_at_risk = False
         if call is not None and not hold.has_notice:
             what = f"the lock was lost: {reason}"
             state.calls.add("on_lost", hold.bound.name, what, lambda: call(reason))
@@ -410,40 +412,40 @@ def report_owner_ended(state: ClientState, hold: Hold) -> None:
     report_lost(state, hold, LeaseEvent.OWNER_DIED, f"its {kind} ended without a release{advice}")
 
 
-def beat_failed(state: ClientState, hold: Hold) -> None:
+def renewal_failed(state: ClientState, hold: Hold) -> None:
     """Record that a beat was not answered or refused, and tell ``on_at_risk`` of the first one."""
     if state.statistics is not None:
         state.statistics._count("renewal_failures", hold.bound.name)
-    call = None if hold.told_at_risk else _callback(state, hold, "on_at_risk")
+    call = None if hold.reported_at_risk else _callback(state, hold, "on_at_risk")
     with hold.changing:
-        hold.happened(LeaseEvent.BEAT_FAILED)
+        hold.happened(LeaseEvent.RENEWAL_FAILED)
         if hold.has_notice:
             return
-        if call is not None and hold.state is LeaseState.UNKNOWN and not hold.told_at_risk:
+        if call is not None and hold.state is LeaseState.UNKNOWN and not hold.reported_at_risk:
             what = "its beats are not answered"
             state.calls.add(
                 "on_at_risk", hold.bound.name, what, lambda: call(hold.remaining(now_seconds()))
             )
-            hold.told_at_risk = True
+            hold.reported_at_risk = True
 
 
-def beat_answered(state: ClientState, hold: Hold, answer: Renewed, operation: int) -> None:
+def beat_answered(state: ClientState, hold: Hold, response: Renewed, operation: int) -> None:
     """Record an answer to a beat or a nested operation, and tell ``on_safe`` if one had failed."""
-    hold.extend(answer.deadline, operation)
+    hold.extend(response.deadline, operation)
     if state.statistics is not None:
         state.statistics._count("renewals", hold.bound.name)
-    if hold.told_at_risk:
-        tell_safe(state, hold)
+    if hold.reported_at_risk:
+        report_safe(state, hold)
 
 
-def tell_safe(state: ClientState, hold: Hold) -> None:
+def report_safe(state: ClientState, hold: Hold) -> None:
     """Tell ``on_safe`` that a hold of which ``on_at_risk`` was told is safe again, or released."""
     call = _callback(state, hold, "on_safe")
     with hold.changing:
-        if hold.told_at_risk and hold.state in (LeaseState.HELD, LeaseState.RELEASED):
+        if hold.reported_at_risk and hold.state in (LeaseState.HELD, LeaseState.RELEASED):
             if call is not None:
                 state.calls.add("on_safe", hold.bound.name, "its beats are answered again", call)
-            hold.told_at_risk = False
+            hold.reported_at_risk = False
 
 
 def _callback(state: ClientState, hold: Hold, kind: str) -> Callable[..., object] | None:
@@ -518,12 +520,12 @@ def release_nested(state: ClientState, hold: Hold) -> None:
 def set_depth(state: ClientState, hold: Hold, depth: int) -> None:
     """Set the depth, and have the server learn of it soon."""
     if hold.change_depth(depth):
-        state.heartbeat.tell_soon(hold)
+        state.heartbeat.sync_soon(hold)
 
 
-def tell_depth(state: ClientState, hold: Hold) -> None:
+def sync_depth(state: ClientState, hold: Hold) -> None:
     """Have the server know the depth of the hold now, if it answers."""
-    if not hold.is_told and hold.state is LeaseState.HELD:
+    if not hold.is_synced and hold.state is LeaseState.HELD:
         try:
             _tell(state, hold, state.request_seconds(hold.lease_seconds))
         except FencedLockError:
@@ -539,8 +541,8 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float 
     state.raise_if_past_quarantine(lease_seconds)
     raise_if_lost(state, hold)
     timeout_seconds = state.request_seconds(min(hold.lease_seconds, lease_seconds))
-    if deadline != _NEVER and hold.claim.patient:
-        timeout_seconds = state.seconds_to_ask(hold.claim, deadline)
+    if deadline != _NEVER and hold.claim.blocking:
+        timeout_seconds = state.seconds_for_claim(hold.claim, deadline)
     try:
         hold.change_lease(lease_seconds, now_seconds())
         _tell(state, hold, timeout_seconds, deadline, manual=True)
@@ -574,26 +576,26 @@ def _tell(
     """
     operation, failures, give_up_at = hold.operation, 0, now_seconds() + timeout_seconds
     while True:
-        (answer,) = state.backend.renew([hold], timeout_seconds, exact=manual)
+        (response,) = state.backend.renew([hold], timeout_seconds, exact=manual)
         failures += 1
-        if not isinstance(answer, BackendUnavailableError) or now_seconds() >= deadline:
+        if not isinstance(response, BackendUnavailableError) or now_seconds() >= deadline:
             break
         if deadline != _NEVER:
-            timeout_seconds = state.seconds_to_ask(hold.claim, deadline)
+            timeout_seconds = state.seconds_for_claim(hold.claim, deadline)
         if failures == 1:
             continue
         left = give_up_at - now_seconds()
         if left <= 0 or not manual:
             break
         time.sleep(min(left, pause_seconds(failures)))
-    if isinstance(answer, Renewed):
-        beat_answered(state, hold, answer, operation)
-    elif isinstance(answer, Exception):
+    if isinstance(response, Renewed):
+        beat_answered(state, hold, response, operation)
+    elif isinstance(response, Exception):
         try:
-            raise answer
+            raise response
         finally:
             # An error in a variable of a frame that it has passed keeps all frames alive.
-            del answer
+            del response
     else:
         report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
         raise lost_error(hold)

@@ -13,10 +13,10 @@ from fencedlock._core.claims import CLOSED_REASON, Hold, LeaseEvent
 from fencedlock._errors import FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
-from fencedlock._platform.process import become_own, in_child
+from fencedlock._platform.process import in_child, reset_if_forked
 from fencedlock._platform.threads import SharedWeakSet, wait_for_starting_threads
 from fencedlock._runtime.acquiring import give_up
-from fencedlock._runtime.client_state import ClientState, Resource, all_states
+from fencedlock._runtime.client_state import ClientState, LockEntry, all_states
 from fencedlock._runtime.heartbeat import Heartbeat
 from fencedlock._runtime.holding import forget, release_later, report_lost
 from fencedlock._runtime.owners import Owner, current_owner
@@ -45,7 +45,7 @@ class LockTable(ClientState):
         self._will_close = False
         """True once a child of multiprocessing has been asked to release everything at its end."""
 
-    def resource(self, name: str, part: str = "") -> Resource:
+    def entry(self, name: str, part: str = "") -> LockEntry:
         """Return what all handles of this name share.
 
         Raises ConfigurationError for what can't be a name.
@@ -53,12 +53,12 @@ class LockTable(ClientState):
         self.raise_if_closed()
         key = (name, part) if part else name
         with self.mutex:
-            resource: Resource | None = self.resources.get(key) if isinstance(name, str) else None
-            if resource is None:
-                made = Resource(self, name)
+            entry: LockEntry | None = self.entries.get(key) if isinstance(name, str) else None
+            if entry is None:
+                made = LockEntry(self, name)
                 # A destructor may have made one meanwhile.
-                resource = self.resources.setdefault(key, made)
-            return resource
+                entry = self.entries.setdefault(key, made)
+            return entry
 
     # --- forks
 
@@ -79,9 +79,9 @@ class LockTable(ClientState):
         before = self.backend
         self._begin()
         self.backend.inherit(before)
-        for resource in list(self.resources.values()):
-            resource.holds = {}
-            resource.bound = self.backend.bind_lock(resource.name)
+        for entry in list(self.entries.values()):
+            entry.holds = {}
+            entry.bound = self.backend.bind_lock(entry.name)
 
     # --- the end
 
@@ -91,7 +91,7 @@ class LockTable(ClientState):
         If there is anything to do, the heartbeat's thread does it, because no signal handler
         interrupts that thread.
         """
-        become_own()
+        reset_if_forked()
         self.closed, self._closer = True, current_owner()
         deadline = Deadline(CLOSE_SECONDS)
         for session in list(self.sessions.values()):
@@ -252,7 +252,7 @@ def release_all(**_: object) -> None:
 
 
 def _release(ending: list[LockTable]) -> None:
-    become_own()
+    reset_if_forked()
     deadline = Deadline(CLOSE_SECONDS)
     for table in ending:
         table.begin_exit(deadline)

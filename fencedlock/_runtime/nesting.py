@@ -11,11 +11,11 @@ import weakref
 from contextvars import ContextVar
 
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.pools import READ, Demand, is_deadlocked
+from fencedlock._core.shared_locks import READ, PermitRequest, is_deadlocked
 from fencedlock._core.waiting import Stalled
 from fencedlock._errors import ConfigurationError, WouldDeadlockError
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.client_state import Resource, holds_named
+from fencedlock._runtime.client_state import LockEntry, holds_named
 from fencedlock._runtime.joining import waiting_for_caller
 from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.takeover import ASK_SECONDS
@@ -46,11 +46,16 @@ def enclosing_holds(name: str) -> list[Hold]:
 
 def _valid_holds() -> list[Hold]:
     holds = [reference() for reference in _enclosing.get()]
-    return [hold for hold in holds if hold is not None and hold.wants_beats()]
+    return [hold for hold in holds if hold is not None and hold.is_active()]
 
 
 def prepare(
-    resource: Resource, claim: Claim, demand: Demand, previous: Claim | None, *, is_endless: bool
+    entry: LockEntry,
+    claim: Claim,
+    permit_request: PermitRequest,
+    previous: Claim | None,
+    *,
+    is_endless: bool,
 ) -> None:
     """Give a new claim its demand. ``previous`` is the claim that the same call has made before.
 
@@ -58,65 +63,65 @@ def prepare(
     is being raised from there.
     """
     was_paused = previous is not None and previous.issued is None and not previous.lined_at
-    if demand.permits > demand.limit.value > 0 and not was_paused:
+    if permit_request.permits > permit_request.limit.value > 0 and not was_paused:
         raise ConfigurationError(
-            f"semaphore {resource.name!r} has a limit of {demand.limit.value}, so {demand.permits} "
-            "permits would never be free: ask for fewer",
-            lock=resource.name,
+            f"semaphore {entry.name!r} has a limit of {permit_request.limit.value}, so "
+            f"{permit_request.permits} permits would never be free: ask for fewer",
+            lock=entry.name,
         )
-    enclosing = enclosing_holds(resource.name)
-    if previous is not None and previous.demand is not None:
-        demand = demand._replace(parents=previous.demand.parents)
+    enclosing = enclosing_holds(entry.name)
+    if previous is not None and previous.permit_request is not None:
+        permit_request = permit_request._replace(parents=previous.permit_request.parents)
     elif enclosing and is_endless:
-        parents = [hold.claim_id for hold in _in_the_way(enclosing, demand)]
-        demand = demand._replace(parents=tuple(parents))
-    claim.ask_for(demand)
-    if demand.permits == READ and (sponsor := _sponsor_for(resource, claim, enclosing)):
+        parents = [hold.claim_id for hold in _in_the_way(enclosing, permit_request)]
+        permit_request = permit_request._replace(parents=tuple(parents))
+    claim.ask_for(permit_request)
+    if permit_request.permits == READ and (sponsor := _sponsor_for(entry, claim, enclosing)):
         claim.sponsor_by(sponsor)
 
 
-def _in_the_way(holds: list[Hold], demand: Demand) -> list[Hold]:
+def _in_the_way(holds: list[Hold], permit_request: PermitRequest) -> list[Hold]:
     """Return these holds, or none if all of them only read, as the claim does."""
-    permits = {hold.permits for hold in holds} | {demand.permits}
+    permits = {hold.permits for hold in holds} | {permit_request.permits}
     return [] if permits == {READ} else holds
 
 
-def _sponsor_for(resource: Resource, claim: Claim, enclosing: list[Hold]) -> Hold | None:
+def _sponsor_for(entry: LockEntry, claim: Claim, enclosing: list[Hold]) -> Hold | None:
     """Return the hold that lets a new reader skip the queue, if there is one."""
-    writers = resource.state.resources.get((resource.name, "write"))
+    writers = entry.state.entries.get((entry.name, "write"))
     if writers is not None and (own_write := writers.holds.get(claim.owner.id)):
         return own_write
     last = _last_sponsor.get()
     for hold in [*enclosing, None if last is None else last()]:
-        if hold is None or hold.permits != READ or hold.bound.name != resource.name:
+        if hold is None or hold.permits != READ or hold.bound.name != entry.name:
             continue
         # Readers that start each other would starve a writer if they outlasted the first one.
-        if hold.wants_beats() and (hold.claim.root or hold).wants_beats():
+        if hold.is_active() and (hold.claim.root or hold).is_active():
             return hold
     return None
 
 
-def review(resource: Resource, claim: Claim, stall: Stalled) -> bool:
+def review(entry: LockEntry, claim: Claim, stall: Stalled) -> bool:
     """Help a stalled claim, in its own thread or task. Return True if it may be deadlocked."""
-    demand = claim.demand
-    assert demand is not None
-    if demand.permits == READ:
-        _join_older_reader(resource, claim, stall.waiting_since)
+    permit_request = claim.permit_request
+    assert permit_request is not None
+    if permit_request.permits == READ:
+        _join_older_reader(entry, claim, stall.waiting_since)
     if not stall.is_endless:
         return False
-    waiting = _holds_that_await_caller(resource.name)
-    waiting += [hold for hold in enclosing_holds(resource.name) if hold.acquirer is current_owner()]
-    parents = {hold.claim_id for hold in _in_the_way(waiting, demand)}
-    if not parents.issubset(demand.parents):
-        claim.start_over(tuple(sorted(parents.union(demand.parents))))
+    waiting = _holds_that_await_caller(entry.name)
+    waiting += [hold for hold in enclosing_holds(entry.name) if hold.acquirer is current_owner()]
+    parents = {hold.claim_id for hold in _in_the_way(waiting, permit_request)}
+    if not parents.issubset(permit_request.parents):
+        claim.start_over(tuple(sorted(parents.union(permit_request.parents))))
         return False
     is_overdue = now_seconds() >= stall.waiting_since + MAX_STALLS * claim.stall_seconds
-    return bool(parents or (demand.parents and is_overdue))
+    return bool(parents or (permit_request.parents and is_overdue))
 
 
 def _holds_in_process(name: str) -> list[Hold]:
     """Return the valid holds of this name, of all clients: a job may connect for itself."""
-    return [hold for _, hold in holds_named(name) if hold.wants_beats()]
+    return [hold for _, hold in holds_named(name) if hold.is_active()]
 
 
 def _holds_that_await_caller(name: str) -> list[Hold]:
@@ -125,7 +130,7 @@ def _holds_that_await_caller(name: str) -> list[Hold]:
     return [hold for hold in holds if (hold.acquirer or hold.owner) in waiting]
 
 
-def _join_older_reader(resource: Resource, claim: Claim, waiting_since: float) -> None:
+def _join_older_reader(entry: LockEntry, claim: Claim, waiting_since: float) -> None:
     """Let a stalled reader skip the queue if a reader of this process may be waiting for it.
 
     That may be any hold that is older than the wait, because letting a reader in does no harm.
@@ -133,28 +138,28 @@ def _join_older_reader(resource: Resource, claim: Claim, waiting_since: float) -
     a writer.
     """
     waited_seconds = now_seconds() - waiting_since
-    holds = _holds_in_process(resource.name)
+    holds = _holds_in_process(entry.name)
     # A hold of another client may be on another server, so those of this client come first.
-    for hold in sorted(holds, key=lambda hold: hold.bound is not resource.bound):
+    for hold in sorted(holds, key=lambda hold: hold.bound is not entry.bound):
         is_older = hold.permits == READ and hold.began_at <= waiting_since
         if is_older and waited_seconds / claim.stall_seconds >= 2**hold.claim.generation:
             claim.sponsor_by(hold, has_stalled=True)
             _last_sponsor.set(weakref.ref(hold))
-            resource.state.look_again(claim.id)
+            entry.state.request_poll(claim.id)
             return
 
 
-def raise_if_parents_wait(resource: Resource, claim: Claim) -> None:
+def raise_if_parents_wait(entry: LockEntry, claim: Claim) -> None:
     """Raise WouldDeadlockError if all holders wait for their own work. Asks the server."""
-    assert claim.demand is not None
-    info = resource.recent_info(ASK_SECONDS)
-    if info is None or claim.grant is not None or claim.must_ask or not is_deadlocked(info):
+    assert claim.permit_request is not None
+    info = entry.recent_info(ASK_SECONDS)
+    if info is None or claim.grant is not None or claim.must_poll or not is_deadlocked(info):
         return
-    if any(each.owner in claim.demand.parents for each in info.holders):
+    if any(each.owner in claim.permit_request.parents for each in info.holders):
         raise WouldDeadlockError(
-            f"this call runs inside a hold of {claim.demand.kind} {resource.name!r}, and waits for "
-            "it again while every holder has such a call waiting: release the outer hold first. "
-            "If the holder does not wait for this call, give this call a timeout= argument",
-            lock=resource.name,
+            f"this call runs inside a hold of {claim.permit_request.kind} {entry.name!r}, and "
+            "waits for it again while every holder has such a call waiting: release the outer hold "
+            "first. If the holder does not wait for this call, give this call a timeout= argument",
+            lock=entry.name,
             owner=claim.id,
         )

@@ -41,7 +41,7 @@ class NoticeTimer:
         self._released.set()
 
     def _watch(self) -> None:
-        while self._hold.wants_beats():
+        while self._hold.is_active():
             seconds = self._hold.notice_at() - now_seconds()
             if seconds <= 0:
                 report_notice(self._state, self._hold)

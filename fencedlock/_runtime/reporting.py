@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future
 from typing import Any, NamedTuple
 
-from fencedlock._core.backend import ClaimAnswer, LockInfo, Waiting
+from fencedlock._core.backend import ClaimResponse, LockInfo, Waiting
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.waiting import SLOW_SECONDS
 from fencedlock._errors import BackendUnavailableError, ConfigurationError, FencedLockError
@@ -52,9 +52,9 @@ class Outage:
             text = "%s. Locks that are held stay so until their leases end; calls are tried again"
             logger.warning(text, str(error).rstrip("."))
 
-    def answered(self, answer: ClaimAnswer, server: Hashable) -> None:
+    def answered(self, response: ClaimResponse, server: Hashable) -> None:
         """Record that a question for a lock was answered."""
-        if isinstance(answer, Waiting) and answer.no_service:
+        if isinstance(response, Waiting) and response.no_service:
             return
         since = self.since.pop(server, None) or self.since.pop(None, None)
         if since is not None:

@@ -109,9 +109,9 @@ class Statistics:
                 Sample(name, labels, row[-1], tuple(itertools.accumulate(map(int, row[:-1]))))
             )
         state, now = self._state(), now_seconds()
-        resources = filter(None, [each() for each in state.resources.valuerefs()] if state else [])
-        holds = [hold for each in resources for hold in list(each.holds.values())]
-        held = [self._labels(hold.claim) for hold in holds if hold.wants_beats()]
+        entries = filter(None, [each() for each in state.entries.valuerefs()] if state else [])
+        holds = [hold for each in entries for hold in list(each.holds.values())]
+        held = [self._labels(hold.claim) for hold in holds if hold.is_active()]
         waits = [
             (self._labels(each), now - (each.began_at or now))
             for each in (list(state.claims.values()) if state else [])
@@ -141,7 +141,9 @@ class Statistics:
     def _labels(self, claim: Claim) -> tuple[str, str]:
         if claim.owner.is_candidate:
             return "election", self._group(claim.bound.name)
-        return claim.demand.kind if claim.demand else "lock", self._group(claim.bound.name)
+        return claim.permit_request.kind if claim.permit_request else "lock", self._group(
+            claim.bound.name
+        )
 
     def _row(self, claim: Claim, outcome: str) -> list[float]:
         return self._times.setdefault((*self._labels(claim), outcome), [0.0] * (len(BOUNDS) + 2))
@@ -152,11 +154,11 @@ class Statistics:
             self._counts[key] += 1
 
     def _entered(self, settings: HandleSettings, hold: Hold, now: float) -> None:
-        claim, rows = hold.claim, settings.resource.rows
-        if rows is None or rows[0] is not self._times or rows[1] is not claim.demand:
-            rows = settings.resource.rows = (
+        claim, rows = hold.claim, settings.entry.rows
+        if rows is None or rows[0] is not self._times or rows[1] is not claim.permit_request:
+            rows = settings.entry.rows = (
                 self._times,
-                claim.demand,
+                claim.permit_request,
                 self._row(claim, "acquired"),
                 self._row(claim, ""),
             )
@@ -172,7 +174,7 @@ class Statistics:
         outcome = "busy" if error is None else "cancelled" if is_cancelled else "error"
         seconds = now_seconds() - claim.began_at
         add_time(self._row(claim, outcome), seconds)
-        if claim.patient:
+        if claim.blocking:
             self._tell(claim, outcome, seconds)
 
     def _lost(self, hold: Hold) -> None:

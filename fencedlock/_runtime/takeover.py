@@ -46,7 +46,7 @@ deputy_pid: int = 0
 
 def holder_has_ended(state: ClientState, claim: Claim) -> bool:
     """Return True if the server has told the claim of a holder whose process has ended."""
-    holders = [neighbour_of(rival, state.client_id) for rival in claim.rival.split(",")]
+    holders = [neighbour_of(holder_id, state.client_id) for holder_id in claim.holder_id.split(",")]
     return state.takes_over and any(each.has_ended() for each in holders if each is not None)
 
 
@@ -132,7 +132,7 @@ class Watch:
         return max(1, for_distance, for_locks, for_claims)
 
     def _ask(self, claim: Claim, timeout_seconds: float) -> list[Neighbour] | None:
-        claim.rival = ""
+        claim.holder_id = ""
         began_at = time.thread_time()
         found = take_over(self._state, claim.bound, timeout_seconds, claim.id)
         work_seconds = time.thread_time() - began_at

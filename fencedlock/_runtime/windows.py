@@ -14,9 +14,9 @@ from collections import OrderedDict
 from collections.abc import Generator
 from typing import NamedTuple
 
-from fencedlock._core.backend import ClaimAnswer, Waiting
+from fencedlock._core.backend import ClaimResponse, Waiting
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.pools import READ
+from fencedlock._core.shared_locks import READ
 from fencedlock._core.waiting import Sleep, Stalled
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
@@ -46,12 +46,25 @@ class Wish(NamedTuple):
     @classmethod
     def of(cls, claim: Claim) -> Wish:
         """Return the present wish of a claim. The limit of a semaphore can change."""
-        demand = claim.demand
-        if demand is None:
+        permit_request = claim.permit_request
+        if permit_request is None:
             return cls(claim.bound.name, claim.fair)
-        if demand.limit.was_changed:
-            return cls(claim.bound.name, True, demand.permits, 0, demand.parents, id(demand.limit))
-        return cls(claim.bound.name, True, demand.permits, demand.limit.value, demand.parents)
+        if permit_request.limit.was_changed:
+            return cls(
+                claim.bound.name,
+                True,
+                permit_request.permits,
+                0,
+                permit_request.parents,
+                id(permit_request.limit),
+            )
+        return cls(
+            claim.bound.name,
+            True,
+            permit_request.permits,
+            permit_request.limit.value,
+            permit_request.parents,
+        )
 
 
 class Windows:
@@ -65,7 +78,7 @@ class Windows:
 
         A claim that ``has_waited`` replaces a member whose place was lost, and keeps its turn.
         """
-        if claim.demand is not None and claim.demand.sponsor:
+        if claim.permit_request is not None and claim.permit_request.sponsor:
             return True  # the members may be waiting for its sponsor
         wish = Wish.of(claim)
         with Hold.changing:
@@ -130,10 +143,10 @@ class Window:
                 self._entered_at = now_seconds()
             self._fill()
 
-    def answered(self, claim: Claim, answer: ClaimAnswer) -> None:
+    def answered(self, claim: Claim, response: ClaimResponse) -> None:
         """Note that the server has answered a member."""
         self._error = None
-        self._has_service = not (isinstance(answer, Waiting) and answer.no_service)
+        self._has_service = not (isinstance(response, Waiting) and response.no_service)
         if self._moving is claim:
             self._moving = None
             self._fill()
@@ -175,7 +188,7 @@ class Window:
         """
         if self._moving is None or now_seconds() >= self._moved_at + MOVING_SECONDS:
             return self._size
-        return 0 if self._moving.demand is None else self._size // 2
+        return 0 if self._moving.permit_request is None else self._size // 2
 
     def wait(
         self, claim: Claim, deadline: float, outage_timeout: float
@@ -189,9 +202,9 @@ class Window:
         look_at = claim.lined_at + interval
         while claim in self._line and not claim.closed:
             now = now_seconds()
-            if claim.demand is not None and claim.demand.sponsor:
+            if claim.permit_request is not None and claim.permit_request.sponsor:
                 break
-            claim.must_ask = False  # it was told of a change that is looked at here
+            claim.must_poll = False  # it was told of a change that is looked at here
             if claim.spent or claim.is_paused or Wish.of(claim) != self._wish:
                 claim.closed = True
                 break
@@ -223,9 +236,9 @@ class Window:
 
     def _may_be_awaited(self, claim: Claim, now: float) -> bool:
         """Return True if a holder may be waiting for this claim: see ``nesting.py``."""
-        if claim.demand is None:
+        if claim.permit_request is None:
             return False
-        return claim.demand.permits == READ or now - self._entered_at >= claim.stall_seconds
+        return claim.permit_request.permits == READ or now - self._entered_at >= claim.stall_seconds
 
 
 def _for_claim(error: BackendUnavailableError, claim: Claim) -> BackendUnavailableError:

@@ -25,7 +25,7 @@ from fencedlock._core.claims import Hold, LeaseState
 from fencedlock._errors import ConfigurationError, FencedLockError, LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
-from fencedlock._platform.process import become_own, own
+from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import (
     acquire_nested,
@@ -153,8 +153,8 @@ class TaskLock(Handle):
         It raises what :meth:`fencedlock.RLock.attach` raises. If the task is cancelled meanwhile,
         the hold stays detached, and can be attached later.
         """
-        if not own[0]:
-            become_own()
+        if not initialized[0]:
+            reset_if_forked()
         return self._attach(self._attacher(), secret)
 
     async def _attach(self, owner: Owner | None, secret: str) -> None:
@@ -252,8 +252,8 @@ class TaskLock(Handle):
 
     async def _in_thread(self, function: Callable[..., _T], *arguments: Any) -> _T:
         session = session_of(self._settings.state)
-        answer: _T = await session.in_thread(self._settings.resource.bound, function, *arguments)
-        return answer
+        response: _T = await session.in_thread(self._settings.entry.bound, function, *arguments)
+        return response
 
     def _session(self) -> Session | None:
         """Return the session of the running loop.
@@ -361,15 +361,15 @@ class RLock(TaskLock):
         timeout_seconds = (
             FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
         )
-        if not own[0]:
-            become_own()
+        if not initialized[0]:
+            reset_if_forked()
         owner = self._owner()
         if owner.kind == "task":
             return self._acquire(owner, timeout_seconds)
         return self._acquire_in_task(timeout_seconds)
 
     async def _acquire(self, owner: Owner, timeout_seconds: float) -> bool:
-        hold = self._settings.resource.holds.get(owner.id)
+        hold = self._settings.entry.holds.get(owner.id)
         if hold is not None and hold.state is not LeaseState.RELEASED:
             acquire_nested(self._settings.state, hold)
             return True
@@ -391,8 +391,8 @@ class RLock(TaskLock):
         ConfigurationError, and changes nothing, if ``keep`` is no number of seconds or if this is
         not the last release.
         """
-        if not own[0]:
-            become_own()
+        if not initialized[0]:
+            reset_if_forked()
         hold = self._owned("cannot release un-acquired lock")
         if hold.depth == 1:
             return self._end_hold(hold, keep)
@@ -435,8 +435,8 @@ class Lock(SelfOwned, TaskLock):
         :meth:`fencedlock.asyncio.RLock.acquire` raises.
         """
         timeout_seconds = seconds_to_wait(blocking, timeout)
-        if not own[0]:
-            become_own()
+        if not initialized[0]:
+            reset_if_forked()
         return self._acquire(timeout_seconds)
 
     async def _acquire(self, timeout_seconds: float) -> bool:

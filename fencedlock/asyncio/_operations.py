@@ -7,7 +7,15 @@ from collections.abc import Generator
 from functools import partial
 from typing import Any, NoReturn
 
-from fencedlock._core.backend import Busy, ClaimAnswer, Gone, Grant, ReleaseAnswer, SleepOn, Waiting
+from fencedlock._core.backend import (
+    Busy,
+    ClaimResponse,
+    Gone,
+    Grant,
+    ReleaseResponse,
+    SleepOn,
+    Waiting,
+)
 from fencedlock._core.claims import Claim, Hold, LeaseState
 from fencedlock._core.waiting import (
     Ask,
@@ -35,31 +43,31 @@ from fencedlock._runtime.acquiring import (
     enter,
     give_up,
     leave,
+    log_holder,
     needs_window,
     no_such_hold,
     raise_if_client_closed,
     raise_if_held_by_thread_of_loop,
     record_failure,
     stop_waiting,
-    tell_who_holds,
     withdraw_later,
 )
 from fencedlock._runtime.bulk import Attempt, Releases, Tried, Wanted
 from fencedlock._runtime.client_state import (
     ClientState,
     HandleSettings,
-    Resource,
+    LockEntry,
 )
-from fencedlock._runtime.cohort import QUESTION_SECONDS
+from fencedlock._runtime.cohort import BATCH_REQUEST_SECONDS
 from fencedlock._runtime.holding import (
     detached_by,
     detaching,
     end_here,
-    error_of_answer,
+    error_of_response,
     raise_unless_none,
     release_in_background,
     release_lost,
-    tell_safe,
+    report_safe,
     unless_checked,
 )
 from fencedlock._runtime.owners import Owner, new_claim_id
@@ -80,7 +88,7 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
     """
     state = settings.state
     state.raise_if_closed()
-    patient, ended, statistics = timeout_seconds > 0, "", state.statistics
+    blocking, ended, statistics = timeout_seconds > 0, "", state.statistics
     began_at = 0.0 if statistics is None else now_seconds()
     deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
     previous = None
@@ -90,58 +98,61 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
         session = session_of(state)
         claim = Claim(
             new_claim_id(session.client_id, owner.id),
-            settings.resource.bound,
+            settings.entry.bound,
             owner,
             settings.lease_seconds,
             settings.fair,
-            patient,
+            blocking,
         )
         claim.loop = session.loop_reference
-        if patient:
+        if blocking:
             claim.give_up_at = deadline
         if began_at:
             claim.began_at = began_at
-        answer: Outcome | None = None
+        response: Outcome | None = None
         try:
             if detached:
                 claim.detached = detached
-            elif patient and not settings.fair:
-                claim.lines, claim.batch_until = session.lines, now_seconds() + QUESTION_SECONDS
-                if session.lines.leaders.setdefault(settings.resource.name, claim) is not claim:
-                    answer = await _wait_in_line(session, claim, deadline)
-            elif settings.demand is not None:
+            elif blocking and not settings.fair:
+                claim.lines, claim.batch_until = (
+                    session.lines,
+                    now_seconds() + BATCH_REQUEST_SECONDS,
+                )
+                if session.lines.leaders.setdefault(settings.entry.name, claim) is not claim:
+                    response = await _wait_in_line(session, claim, deadline)
+            elif settings.permit_request is not None:
                 nesting.prepare(
-                    settings.resource,
+                    settings.entry,
                     claim,
-                    settings.demand,
+                    settings.permit_request,
                     previous,
                     is_endless=deadline == _NEVER,
                 )
                 previous = claim
-                answer = Busy() if claim.is_paused else None
+                response = Busy() if claim.is_paused else None
             # The tasks that wait for the first connection are not among the claims yet.
-            if (state.claims or not session.listening) and answer is None and needs_window(claim):
+            if (state.claims or not session.listening) and response is None and needs_window(claim):
                 size = state.backend.window_size
                 if not session.windows.admits(claim, size, has_waited=has_waited):
-                    answer = await _wait_in_window(settings.resource, session, claim, deadline)
-            if answer is None:
+                    response = await _wait_in_window(settings.entry, session, claim, deadline)
+            if response is None:
                 seconds = (
                     settings.request_seconds
-                    if deadline == _NEVER or not patient
-                    else state.seconds_to_ask(claim, deadline)
+                    if deadline == _NEVER or not blocking
+                    else state.seconds_for_claim(claim, deadline)
                 )
                 # A fair claim takes its place by its first question, so that the tasks of a loop
                 # stand in the order in which they asked.
-                join = patient and (session.listening or settings.fair)
-                answer = await (
-                    _ask_and_sleep(settings.resource, session, claim, seconds, deadline)
+                join = blocking and (session.listening or settings.fair)
+                response = await (
+                    _ask_and_sleep(settings.entry, session, claim, seconds, deadline)
                     if join and session.listening
                     else _ask(session, claim, join, seconds)
                 )
             grant = (
-                answer
-                if type(answer) is tuple
-                else claim.grant or await _wait(settings.resource, session, claim, answer, deadline)
+                response
+                if type(response) is tuple
+                else claim.grant or await _wait(settings.entry, session, claim, response, deadline)
             )
             if grant is not None and enter(settings, owner, claim, grant):
                 if claim.wakeup is not None:
@@ -162,12 +173,12 @@ async def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
                 statistics._failed(claim, error)
             raise
         if grant is None and (detached or not claim.spent or now_seconds() >= deadline):
-            if claim.rival == ended or not holder_has_ended(state, claim):
+            if claim.holder_id == ended or not holder_has_ended(state, claim):
                 if statistics is not None:
                     statistics._failed(claim, None)
                 return False
             await session.in_thread(claim.bound, take_over, state, claim.bound)
-            ended, patient = claim.rival, False
+            ended, blocking = claim.holder_id, False
         # The client was closed, or the grant lapsed on its way. In the second case, ask anew.
         raise_if_client_closed(state, claim.bound.name)
 
@@ -178,7 +189,7 @@ async def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
         raise no_such_hold(settings)
 
 
-async def _wait_in_line(session: Session, claim: Claim, deadline: float) -> ClaimAnswer | None:
+async def _wait_in_line(session: Session, claim: Claim, deadline: float) -> ClaimResponse | None:
     """Wait for the other tasks of the loop. Return None if this one has to ask the server."""
     # Twin of fencedlock._runtime.acquiring.ThreadWait.in_line.
     state, lines = session.state, session.lines
@@ -196,8 +207,8 @@ async def _wait_in_line(session: Session, claim: Claim, deadline: float) -> Clai
 
 
 async def _wait_in_window(
-    resource: Resource, session: Session, claim: Claim, deadline: float
-) -> ClaimAnswer | None:
+    entry: LockEntry, session: Session, claim: Claim, deadline: float
+) -> ClaimResponse | None:
     """Wait in the line of the claim's window. Return None if the claim has to ask the server."""
     state = session.state
     assert claim.window is not None
@@ -206,15 +217,15 @@ async def _wait_in_window(
     for step in claim.window.wait(claim, deadline, state.outage_timeout):
         raise_if_client_closed(state, claim.bound.name)
         if isinstance(step, Stalled):
-            nesting.review(resource, claim, step)
+            nesting.review(entry, claim, step)
         else:
             await wakeup.wait(step.until - now_seconds())
     return Gone() if claim.closed else None
 
 
 async def _ask_and_sleep(
-    resource: Resource, session: Session, claim: Claim, timeout_seconds: float, deadline: float
-) -> ClaimAnswer | BackendUnavailableError:
+    entry: LockEntry, session: Session, claim: Claim, timeout_seconds: float, deadline: float
+) -> ClaimResponse | BackendUnavailableError:
     """Ask for a place in the queue, and sleep once if there is something to wait for.
 
     The task is not woken by the answer "wait", which would cost one more round of the loop on the
@@ -224,19 +235,21 @@ async def _ask_and_sleep(
     state = session.state
     claim.wakeup = wakeup = TaskWakeup(session)
 
-    def sleep(answer: Waiting, future: asyncio.Future[Any]) -> bool:
+    def sleep(response: Waiting, future: asyncio.Future[Any]) -> bool:
         with state.mutex:
-            claim.waiting(answer)
-        if claim.grant is not None or claim.must_ask:
+            claim.waiting(response)
+        if claim.grant is not None or claim.must_poll:
             return False
         if state.closed or state.outage.since:
             return False
         try:
-            raise_if_held_by_thread_of_loop(resource, claim)
+            raise_if_held_by_thread_of_loop(entry, claim)
         except WouldDeadlockError:
             return False  # the task is told by _wait
         state.heartbeat.watch_soon()
-        wakeup.end(future, min(claim.first_beat_at, claim.recheck_at, deadline) - now_seconds())
+        wakeup.end(
+            future, min(claim.first_keepalive_at, claim.recheck_at, deadline) - now_seconds()
+        )
         return True
 
     try:
@@ -251,7 +264,7 @@ async def _ask(
     join: bool,
     timeout_seconds: float,
     sleep: SleepOn | None = None,
-) -> ClaimAnswer | BackendUnavailableError:
+) -> ClaimResponse | BackendUnavailableError:
     """Ask for the lock once. With ``join``, take a place in its queue if it is not free."""
     # Twin of fencedlock._runtime.acquiring.ask.
     state, before = session.state, claim.may_exist
@@ -259,19 +272,19 @@ async def _ask(
         if join and not session.listening:
             began_at = now_seconds()
             await session.listen(min(timeout_seconds, LISTENING_SECONDS))
-            timeout_seconds = state.seconds_to_ask(claim, began_at + timeout_seconds)
+            timeout_seconds = state.seconds_for_claim(claim, began_at + timeout_seconds)
         # Whoever closes the client has set this before, and then looks for claims.
         state.claims[claim.id] = claim
         raise_if_client_closed(state, claim.bound.name)
         claim.may_exist = True
-        answer = await session.calls.acquire(claim, join, timeout_seconds, sleep)
+        response = await session.calls.acquire(claim, join, timeout_seconds, sleep)
         if claim.window is not None:
-            claim.window.answered(claim, answer)
+            claim.window.answered(claim, response)
         if claim.other_limit:
             state.warn_of_two_limits(claim)
         if state.outage.since:
-            state.outage.answered(answer, state.backend.server_of(claim.bound))
-        return answer
+            state.outage.answered(response, state.backend.server_of(claim.bound))
+        return response
     except BackendError as error:
         if record_failure(error, state, claim, may_exist=before):
             return error
@@ -279,7 +292,7 @@ async def _ask(
 
 
 async def _wait(
-    resource: Resource, session: Session, claim: Claim, outcome: Outcome, deadline: float
+    entry: LockEntry, session: Session, claim: Claim, outcome: Outcome, deadline: float
 ) -> Grant | None:
     """Wait for a grant after this outcome of the first question. None if there is none in time."""
     if claim.closed:  # as in fencedlock._runtime.acquiring
@@ -287,11 +300,11 @@ async def _wait(
         claim.spent = True
         return None
     state = session.state
-    if claim.patient and (resource.holds or claim.demand) and not claim.detached:
-        raise_if_held_by_thread_of_loop(resource, claim)
+    if claim.blocking and (entry.holds or claim.permit_request) and not claim.detached:
+        raise_if_held_by_thread_of_loop(entry, claim)
     claim.wakeup = wakeup = TaskWakeup(session)
     state.claims[claim.id] = claim
-    if claim.patient:
+    if claim.blocking:
         state.heartbeat.watch_soon()
     steps = wait_for_grant(
         claim,
@@ -299,24 +312,24 @@ async def _wait(
         deadline,
         state.outage_timeout,
         now_seconds,
-        join=claim.patient and session.listening,
+        join=claim.blocking and session.listening,
     )
-    answer: Outcome | None = None
+    response: Outcome | None = None
     while True:
         try:
             with state.mutex:
-                step = steps.send(answer)
+                step = steps.send(response)
         except StopIteration as stop:
             grant: Grant | None = stop.value
             return grant
-        answer = await _take(resource, session, claim, wakeup, step)
+        response = await _take(entry, session, claim, wakeup, step)
         # A grant stays, so a task that was woken by it needs no mutex to see it.
-        if claim.grant is not None and answer is None:
+        if claim.grant is not None and response is None:
             return claim.grant
 
 
 async def _take(
-    resource: Resource, session: Session, claim: Claim, wakeup: TaskWakeup, step: Step
+    entry: LockEntry, session: Session, claim: Claim, wakeup: TaskWakeup, step: Step
 ) -> Outcome | None:
     state = session.state
     raise_if_client_closed(state, claim.bound.name)
@@ -325,7 +338,7 @@ async def _take(
         raise_if_client_closed(state, claim.bound.name)
     elif isinstance(step, Ask):
         outcome = await _ask(
-            session, claim, step.join, state.seconds_to_ask(claim, step.give_up_at)
+            session, claim, step.join, state.seconds_for_claim(claim, step.give_up_at)
         )
         if not isinstance(outcome, tuple):
             # Closing the client withdraws its claims.
@@ -334,10 +347,10 @@ async def _take(
     elif isinstance(step, KeepPlace):
         session.keep(claim)
     elif isinstance(step, Stalled):
-        if nesting.review(resource, claim, step):
-            await session.in_thread(claim.bound, nesting.raise_if_parents_wait, resource, claim)
+        if nesting.review(entry, claim, step):
+            await session.in_thread(claim.bound, nesting.raise_if_parents_wait, entry, claim)
     else:
-        telling = session.in_thread(claim.bound, tell_who_holds, state, claim, claim.give_up_at)
+        telling = session.in_thread(claim.bound, log_holder, state, claim, claim.give_up_at)
         session.start(telling).add_done_callback(_look_at)
     return None
 
@@ -454,18 +467,18 @@ def release(
 
 
 def _answered(
-    state: ClientState, hold: Hold, ending: Release, answer: ReleaseAnswer | BaseException
+    state: ClientState, hold: Hold, ending: Release, response: ReleaseResponse | BaseException
 ) -> None:
     error = None
     try:
-        if isinstance(answer, BaseException):
-            release_in_background(state, hold, answer)
+        if isinstance(response, BaseException):
+            release_in_background(state, hold, response)
             return
         # Until now, whoever closes the client has waited for this hold.
         state.heartbeat.discard(hold)
-        error = unless_checked(hold, error_of_answer(state, hold, answer))
-        if error is None and hold.told_at_risk:
-            tell_safe(state, hold)
+        error = unless_checked(hold, error_of_response(state, hold, response))
+        if error is None and hold.reported_at_risk:
+            report_safe(state, hold)
     finally:
         ending.end(error)  # also if a handler of the log raises
 
@@ -475,8 +488,8 @@ async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     # Twin of fencedlock._runtime.holding.detach.
     session, seconds = session_of(state), state.request_seconds(hold.lease_seconds)
     with detaching(state, hold, lease_seconds) as secret:
-        answer = await session.in_thread(hold.bound, hold.bound.release, hold, seconds, 2)
-        raise_unless_none(error_of_answer(state, hold, answer))
+        response = await session.in_thread(hold.bound, hold.bound.release, hold, seconds, 2)
+        raise_unless_none(error_of_response(state, hold, response))
     return secret
 
 
@@ -492,7 +505,7 @@ def release_nested(state: ClientState, hold: Hold) -> Release:
 async def try_together(wanted: list[Wanted], deadline: float) -> Tried:
     """Take the first of these locks that are free."""
     # Twin of fencedlock._api.multi._try_together.
-    bound = wanted[0].settings.resource.bound
+    bound = wanted[0].settings.entry.bound
     session = session_of(wanted[0].settings.state)
     attempt = Attempt(wanted, deadline, session.client_id, session.loop_reference)
     try:

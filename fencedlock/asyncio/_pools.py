@@ -110,7 +110,7 @@ class Semaphore(SemaphoreBase[Permit]):
             if session is None:
                 self._tell_server(partly, told)
             else:  # in no task, which the end of the loop would cancel
-                bound = self._handle._settings.resource.bound
+                bound = self._handle._settings.entry.bound
                 session.submit(bound, self._tell_server, partly, told)
         return ends[0] if len(ends) == 1 else _Releases(ends)
 

@@ -14,10 +14,10 @@ from fencedlock._core.backend import LoopCalls
 from fencedlock._core.claims import BoundLock, Claim
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
-from fencedlock._platform.process import become_own, own
+from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.acquiring import give_up
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.cohort import ENTRY_SECONDS, FIRST_LOOK_SECONDS, LOOK_SECONDS, Lines
+from fencedlock._runtime.cohort import ENTRY_SECONDS, FIRST_LOOK_SECONDS, LOOK_SECONDS, Cohorts
 from fencedlock._runtime.heartbeat import Schedules
 from fencedlock._runtime.owners import this_thread
 from fencedlock._runtime.windows import Windows
@@ -46,7 +46,7 @@ class Session:
         self.client_id: str = f"{state.client_id}-{next(_numbers)}"
         """The ids of the claims of the loop's tasks begin with it."""
         self.closed: bool = False
-        self.lines: Lines = Lines(has_batches=state.backend.has_batches)
+        self.lines: Cohorts = Cohorts(has_batches=state.backend.has_batches)
         self.windows: Windows = Windows()
         self._look_timer: asyncio.TimerHandle | None = None
         self._thread = this_thread.owner
@@ -188,7 +188,7 @@ class Session:
     def keep(self, claim: Claim) -> None:
         """Send a beat for a waiting claim now, and then regularly until it is discarded."""
         with self.state.mutex:  # whoever closes the client discards claims, too
-            self._schedules.plan(claim, claim.beat_every_seconds, 0.0)
+            self._schedules.plan(claim, claim.keepalive_interval_seconds, 0.0)
         self._beat_by(0.0)
 
     def discard(self, claim: Claim) -> None:
@@ -216,9 +216,9 @@ class Session:
 
     async def _beat(self, claims: list[Claim]) -> None:
         lease_seconds = min(claim.lease_seconds for claim in claims)
-        answers = await self.calls.beat(claims, self.state.request_seconds(lease_seconds))
-        for claim, answer in zip(claims, answers, strict=True):
-            if not self.state.beat_answered(claim, answer):
+        responses = await self.calls.beat(claims, self.state.request_seconds(lease_seconds))
+        for claim, response in zip(claims, responses, strict=True):
+            if not self.state.beat_answered(claim, response):
                 self.discard(claim)
 
     # --- messages
@@ -281,8 +281,8 @@ def session_of(state: ClientState) -> Session:
     Raises RuntimeError if no loop runs, and ConfigurationError if the client is closed.
     """
     loop = asyncio.get_running_loop()
-    if not own[0]:
-        become_own()
+    if not initialized[0]:
+        reset_if_forked()
     session = state.sessions.get(loop)
     if session is not None:
         assert isinstance(session, Session)

@@ -32,7 +32,7 @@ from fencedlock._errors import (
     LockLostError,
 )
 from fencedlock._platform.clock import Deadline, now_seconds
-from fencedlock._platform.process import become_own
+from fencedlock._platform.process import reset_if_forked
 from fencedlock.asyncio import Lock as TaskLock
 from fencedlock.asyncio._session import session_of
 from fencedlock.compat._grants import Grant
@@ -246,7 +246,7 @@ class Bridge:
     def _end_later(self, end: Callable[[float], object], seconds_left: float) -> None:
         expires_at = now_seconds() + seconds_left
         what = f"the release of lock {self._name!r}"
-        self._client._table.heartbeat.clean_up(what, end, lambda: expires_at, self._bound())
+        self._client._state.heartbeat.clean_up(what, end, lambda: expires_at, self._bound())
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this class
@@ -256,12 +256,12 @@ class Bridge:
 
     async def _call(self, operation: Callable[..., _T], *arguments: object) -> _T:
         """Call an operation of the bound lock, whose last argument is the timeout."""
-        return operation(*arguments, self._client._table.backend.request_timeout_seconds)
+        return operation(*arguments, self._client._state.backend.request_timeout_seconds)
 
     def _bound(self) -> ExpiringLock:
-        become_own()
-        self._client._table.raise_if_closed()
-        bound = self._client._table.backend.bind_lock(self._name)
+        reset_if_forked()
+        self._client._state.raise_if_closed()
+        bound = self._client._state.backend.bind_lock(self._name)
         if not isinstance(bound, ExpiringLock):
             raise ConfigurationError(
                 f"the bridge of lock {self._name!r} can't use etcd or a quorum: give it a client "
@@ -279,7 +279,7 @@ class AsyncBridge(Bridge):
         await asyncio.sleep(seconds)
 
     async def _call(self, operation: Callable[..., _T], *arguments: object) -> _T:
-        table = self._client._table
+        table = self._client._state
         seconds = table.backend.request_timeout_seconds
         result: _T = await session_of(table).in_thread(
             self._bound(), operation, *arguments, seconds

@@ -15,7 +15,7 @@ from prometheus_client import Metric, registry, values
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import default_client
 from fencedlock._platform import interrupts
-from fencedlock._platform.process import become_own, in_child
+from fencedlock._platform.process import in_child, reset_if_forked
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.reporting import logger
 from fencedlock._runtime.statistics import BOUNDS, METRICS, Event, Sample, Statistics
@@ -126,7 +126,7 @@ class _ProcessFiles:
 
     def add(self, statistics: Statistics) -> None:
         """Write these counts from now on, also in forked children."""
-        become_own()
+        reset_if_forked()
         with self._mutex:
             if statistics in self._statistics:
                 return
@@ -172,7 +172,7 @@ class _ProcessFiles:
 
     def flush(self) -> None:
         """Write the counts now."""
-        become_own()  # otherwise a copy that was forked in C would write its parent's counts
+        reset_if_forked()  # otherwise a copy that was forked in C would write its parent's counts
         self._write()
 
     def _write(self) -> None:

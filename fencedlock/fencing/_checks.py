@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fencedlock._core.pools import READ
+from fencedlock._core.shared_locks import READ
 from fencedlock._errors import ConfigurationError, StaleTokenError
 from fencedlock._runtime.client_state import all_states, holds_named
 from fencedlock._runtime.nesting import enclosing_holds

@@ -53,8 +53,8 @@ class EtcdFence:
                 ReadyConnections(client, os.getpid()), BackendSettings(namespace, self._timeout)
             )
             self._backend: Callable[[], Any] = lambda: backend
-        elif isinstance(client, Client) and isinstance(client._table.backend, EtcdBackend):
-            table = client._table
+        elif isinstance(client, Client) and isinstance(client._state.backend, EtcdBackend):
+            table = client._state
             self._backend = lambda: table.backend  # read each time: a forked child has another one
         else:
             raise ConfigurationError(

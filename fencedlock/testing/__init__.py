@@ -18,7 +18,7 @@ from fencedlock._core.claims import NOT_OURS_REASON, Hold, LeaseEvent
 from fencedlock._errors import ConfigurationError, NotOwnedError
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.client_state import ClientState, holds_named
-from fencedlock._runtime.holding import beat_answered, beat_failed, report_lost
+from fencedlock._runtime.holding import beat_answered, renewal_failed, report_lost
 from fencedlock._token import FencingToken
 
 __all__ = ["at_risk", "hold_elsewhere", "lose", "one_of", "shared_fixture"]
@@ -50,7 +50,7 @@ def at_risk(lock: Any) -> Iterator[None]:
     holds = _holds(lock)
     for state, hold in holds:
         hold.is_muted = True
-        beat_failed(state, hold)
+        renewal_failed(state, hold)
         _wait_for_callbacks(state, hold)
     try:
         yield
@@ -78,9 +78,9 @@ def hold_elsewhere(lock: Any, *, client: Client | None = None) -> Iterator[Fenci
     elif isinstance(lock, Pool):
         lock = getattr(lock, "write", lock._handle)
     other = (client or lock._client).Lock(lock.name)
-    other._settings.demand = lock._settings.demand
+    other._settings.permit_request = lock._settings.permit_request
     # It is no hold of this process for assert_held() and lose().
-    other._settings.resource = other._client._table.resource(lock.name, "elsewhere")
+    other._settings.entry = other._client._state.entry(lock.name, "elsewhere")
     with other.within(WAIT_SECONDS) as token:
         yield token
 
@@ -89,14 +89,14 @@ def _holds(lock: Any) -> list[tuple[ClientState, Hold]]:
     if isinstance(lock, _MultiLockBase):
         return [each for member in lock.locks for each in _holds(member)]
     name = lock if isinstance(lock, str) else lock.name
-    found = [each for each in holds_named(name) if each[1].wants_beats()]
+    found = [each for each in holds_named(name) if each[1].is_active()]
     if isinstance(lock, Handle):
-        own, resource = lock._hold(), lock._settings.resource
+        own, entry = lock._hold(), lock._settings.entry
         takes_all = own is None and not isinstance(lock, SelfOwned)
-        found = [(of, hold) for of, hold in found if hold is own or (takes_all and of is resource)]
+        found = [(of, hold) for of, hold in found if hold is own or (takes_all and of is entry)]
     if not found:
         raise NotOwnedError(f"nobody in this process holds lock {name!r}", lock=name)
-    return [(resource.state, hold) for resource, hold in found]
+    return [(entry.state, hold) for entry, hold in found]
 
 
 def _wait_for_callbacks(state: ClientState, hold: Hold) -> None:

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import pytest
 
 from fencedlock._api.pools import MAX_VALUE, Reader, Writer, checked_count
-from fencedlock._core.pools import Demand, Limit
+from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._errors import ConfigurationError, FencedLockError
 
-SHARED = Reader._demand
-ALONE = Writer._demand
+SHARED = Reader._permit_request
+ALONE = Writer._permit_request
 
 MARK_ERRORS = (FencedLockError, TypeError, ValueError)
 """What the arguments of a mark may raise."""
@@ -24,14 +24,14 @@ class Need(NamedTuple):
     """What a test has to hold. All tests take their needs in the order of the names."""
 
     name: str
-    demand: Demand
+    permit_request: PermitRequest
     timeout: float | None
 
     @classmethod
     def permit(cls, name: str, count: int, timeout: float | None) -> Need:
         """Return the need for one of so many. The plain name is that of a read-write lock."""
-        demand = Demand(1, Limit(checked_count("permits", count, 1, MAX_VALUE)))
-        return cls(f"{name} (1 of {count})", demand, timeout)
+        permit_request = PermitRequest(1, Limit(checked_count("permits", count, 1, MAX_VALUE)))
+        return cls(f"{name} (1 of {count})", permit_request, timeout)
 
 
 def fencedlock(
@@ -52,7 +52,7 @@ def fencedlock(
 
 def in_order(needs: Iterable[Need]) -> list[Need]:
     """Sort needs by name. Of two needs for one name, the exclusive one comes first, and counts."""
-    return sorted(needs, key=lambda need: (need.name, need.demand.permits))
+    return sorted(needs, key=lambda need: (need.name, need.permit_request.permits))
 
 
 def is_skipped(item: pytest.Item) -> bool:

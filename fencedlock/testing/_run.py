@@ -27,7 +27,7 @@ from fencedlock._api.connecting import connect
 from fencedlock._api.election import Leader
 from fencedlock._api.pools import Permit
 from fencedlock._core.backend import LockInfo
-from fencedlock._core.pools import Demand
+from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import ConfigurationError, FencedLockError
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.takeover import take_over
@@ -98,20 +98,20 @@ class Run:
         )
 
     def _hold(
-        self, name: str, demand: Demand, timeout: float | None = None, note: str = ""
+        self, name: str, permit_request: PermitRequest, timeout: float | None = None, note: str = ""
     ) -> Permit:
         if name not in self._handles:
             self._handles[name] = _Hold(name, client=self._client)
-        if self._client._table.outage.since:
+        if self._client._state.outage.since:
             self._client.ping()  # so that not every test waits out the same outage
-        hold = self._handles[name]._another(demand, timeout, note)
+        hold = self._handles[name]._another(permit_request, timeout, note)
         if not hold.acquire(timeout=hold._timeout):
             raise hold._not_in_time(hold._timeout)
         return hold
 
     def _living(self, name: str) -> LockInfo:
         """Return the state of a name, without the holders on this host that have died."""
-        table = self._client._table
+        table = self._client._state
         take_over(table, table.backend.bind_lock(name))
         return self._client.inspect(name)
 

@@ -69,7 +69,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
             return [claim.wakeup._sleep for claim in self._claims() if claim.wakeup._sleep]
 
         def _claims(self) -> list[Any]:
-            claims: list[Any] = list(client._table.claims.values())
+            claims: list[Any] = list(client._state.claims.values())
             return [claim for claim in claims if claim.bound.name == self.name and claim.wakeup]
 
         async def is_quiet(self) -> bool:

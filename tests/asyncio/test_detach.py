@@ -116,7 +116,7 @@ def test_a_cancelled_detach_releases_the_lock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nobody has the secret then."""
-    bound = client._table.resource(name).bound
+    bound = client._state.entry(name).bound
     began, go_on = threading.Event(), threading.Event()
     release = type(bound).release
 
@@ -172,7 +172,7 @@ def test_a_server_that_is_away_is_asked_again(
         task = asyncio.create_task(other.attach(secret))
 
         async def is_away() -> bool:
-            return client._table.outage.since is not None
+            return client._state.outage.since is not None
 
         await eventually(is_away)
         server.thaw()
@@ -261,7 +261,7 @@ def test_another_task_tries_again_after_one_was_cancelled(
 def test_a_detach_that_is_cancelled_at_the_end_of_its_loop_is_given_up(
     client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bound = client._table.resource(name).bound
+    bound = client._state.entry(name).bound
     release, go_on = type(bound).release, threading.Event()
 
     def slow(*arguments: Any) -> Any:

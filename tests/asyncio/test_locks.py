@@ -535,7 +535,7 @@ def test_a_closed_client_ends_the_waiting(client: fencedlock.Client, name: str) 
             await waiter
         with pytest.raises(fencedlock.ConfigurationError, match="closed"):
             await lock.acquire()
-        assert client._table.sessions == {}
+        assert client._state.sessions == {}
 
     asyncio.run(main())
 

@@ -40,7 +40,7 @@ def test_a_lock_serves_one_loop_after_another(client: fencedlock.Client, name: s
 
     runs = [asyncio.run(main()) for _ in range(3)]
     assert runs == sorted(runs)
-    assert client._table.sessions == {}
+    assert client._state.sessions == {}
 
 
 def test_loops_in_two_threads_exclude_each_other(client: fencedlock.Client, name: str) -> None:
@@ -168,7 +168,7 @@ def test_a_loop_that_was_closed_without_a_shutdown_leaves_nothing(
             pass
 
     asyncio.run(main())
-    assert len(client._table.sessions) == 0
+    assert len(client._state.sessions) == 0
     gc.collect()
     eventually_here(lambda: (gc.collect() and False) or ended() is None)
     eventually_here(lambda: backend.leftovers(name) <= {":withdrawn"})
@@ -181,9 +181,9 @@ def test_a_closed_client_closes_the_connections_of_a_loop_that_does_not_run(
     loop = asyncio.new_event_loop()
     lock = FairLock(name, client=client)
     loop.run_until_complete(loop.create_task(_visit_by_task(lock)))
-    assert client._table.sessions
+    assert client._state.sessions
     client.close()
-    assert not client._table.sessions
+    assert not client._state.sessions
     eventually_here(
         lambda: not any(thread.name == "fencedlock-inbox" for thread in threading.enumerate())
     )
@@ -213,7 +213,7 @@ def test_a_loop_may_run_in_one_thread_after_another(client: fencedlock.Client, n
         thread.join()
     loop.run_until_complete(loop.shutdown_asyncgens())
     loop.close()
-    assert not client._table.sessions
+    assert not client._state.sessions
 
 
 def test_on_lost_is_called_although_the_loop_is_closed(
@@ -360,7 +360,7 @@ async def main():
     async with lock as token:
         child = os.fork()
         if child == 0:
-            os._exit(0 if not lock.owned() and client._table.sessions == {{}} else 1)
+            os._exit(0 if not lock.owned() and client._state.sessions == {{}} else 1)
         _, status = os.waitpid(child, 0)
         assert status == 0, status
         lock.ensure_held()
@@ -485,7 +485,7 @@ def test_tasks_of_a_loop_that_was_closed_wait_no_more(client: fencedlock.Client,
         loop.close()
         asyncio.run(use_another_loop())
         eventually_here(lambda: not client.inspect(name).waiters)
-        assert not client._table.claims
+        assert not client._state.claims
     abandoned[0]._log_destroy_pending = False  # type: ignore[attr-defined]
 
 

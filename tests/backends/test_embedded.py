@@ -284,7 +284,7 @@ def test_a_full_server_is_not_taken_for_a_dead_one(folder: Path, connect: Connec
 
 
 def _new_connection(client: fencedlock.Client) -> Any:
-    return client._table.backend.connections._connector()  # type: ignore[attr-defined]
+    return client._state.backend.connections._connector()  # type: ignore[attr-defined]
 
 
 def test_a_connection_that_is_opened_while_the_client_closes_does_not_keep_the_server(

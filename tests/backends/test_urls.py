@@ -105,7 +105,7 @@ def test_a_client_shows_no_password(url: str, connect: Connect) -> None:
     assert without_password(url) == SHOWN[url]
     lock = client.RLock("x")
     assert SECRET not in repr(lock) + repr(client.recipe) + repr(client) + repr(
-        client._table.backend
+        client._state.backend
     )
     client.close()
     assert SECRET not in repr(client)
@@ -242,7 +242,7 @@ QUERY = "ttl=12.5&namespace=shop%2Fa&outage_timeout=7&socket_timeout=2"
 class TestSettings:
     def test_they_stand_in_the_query(self, url: str, connect: Connect) -> None:
         client = connect(f"{url}?{QUERY}")
-        table = client._table
+        table = client._state
         assert (table.ttl, table.outage_timeout) == (12.5, 7)
         assert table.backend.request_timeout_seconds == 2
         assert client._namespace == "shop/a"
@@ -251,7 +251,7 @@ class TestSettings:
         client = connect(
             f"{url}?{QUERY}", ttl=30, namespace="fencedlock", outage_timeout=30, socket_timeout=5
         )
-        table = client._table
+        table = client._state
         assert (table.ttl, table.outage_timeout) == (30, 30)
         assert table.backend.request_timeout_seconds == 5
         assert client._namespace == "fencedlock"
@@ -280,11 +280,11 @@ def test_wrong_namespaces(text: str) -> None:
 
 @pytest.mark.parametrize("scheme", ["redis", "embedded"])
 def test_token_memory_stands_in_the_query(scheme: str, connect: Connect) -> None:
-    backend = connect(f"{SCHEMES[scheme]}?token_memory=3600")._table.backend
+    backend = connect(f"{SCHEMES[scheme]}?token_memory=3600")._state.backend
     assert backend.scripts is scripts_of(3600.0)  # type: ignore[attr-defined]
     again = pickle.loads(pickle.dumps(connect(SCHEMES[scheme], token_memory=90).RLock("x")))
-    assert again._client._table.backend.scripts is scripts_of(90.0)
-    assert connect(SCHEMES[scheme])._table.backend.scripts is scripts_of()  # type: ignore[attr-defined]
+    assert again._client._state.backend.scripts is scripts_of(90.0)
+    assert connect(SCHEMES[scheme])._state.backend.scripts is scripts_of()  # type: ignore[attr-defined]
 
 
 def test_etcd_has_no_token_memory() -> None:
@@ -322,7 +322,7 @@ class TestEnvironment:
         monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")
         monkeypatch.setenv("FENCEDLOCK_OUTAGE_TIMEOUT", "7")
         monkeypatch.setenv("FENCEDLOCK_SOCKET_TIMEOUT", "")
-        table = fencedlock.RLock("x")._client._table
+        table = fencedlock.RLock("x")._client._state
         assert (table.ttl, table.outage_timeout, table.backend.request_timeout_seconds) == (
             3,
             7,
@@ -346,7 +346,7 @@ class TestEnvironment:
         self, monkeypatch: pytest.MonkeyPatch, connect: Connect
     ) -> None:
         monkeypatch.setenv("FENCEDLOCK_TTL", "12")
-        assert connect("redis://localhost:1/0")._table.ttl == 30
+        assert connect("redis://localhost:1/0")._state.ttl == 30
 
 
 # --- TLS

@@ -15,7 +15,7 @@ from typing import Any
 import redis
 
 import fencedlock
-from fencedlock._core.backend import ClaimAnswer
+from fencedlock._core.backend import ClaimResponse
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._runtime.owners import this_thread
 from tests.benchmarks.contestants import CONTESTANTS, LEASE_SECONDS, LEAST, PEER, REDIS_PY
@@ -75,7 +75,7 @@ class Scene:
         ]
         self._handles = [client.FairLock(name) for client in self._clients]
         for client in self._clients:
-            client._table.listen(5)
+            client._state.listen(5)
         self._numbers = itertools.count()
 
     def claim(self) -> Claim:
@@ -83,7 +83,7 @@ class Scene:
         handle, client = self._handles[number % 2], self._clients[number % 2]
         return Claim(
             f"{client.id}/bench/{number}",
-            handle._settings.resource.bound,
+            handle._settings.entry.bound,
             this_thread.owner,
             LEASE_SECONDS,
             True,
@@ -98,17 +98,17 @@ class Scene:
         return Hold(claim, token, deadline, abandoned, self._handles[0]._settings.handle, {})
 
     def renew(self, hold: Hold) -> None:
-        self._clients[0]._table.backend.renew([hold], _TIMEOUT_SECONDS)
+        self._clients[0]._state.backend.renew([hold], _TIMEOUT_SECONDS)
 
     def beat(self, claim: Claim) -> None:
-        self._clients[0]._table.backend.beat([claim], _TIMEOUT_SECONDS)
+        self._clients[0]._state.backend.beat([claim], _TIMEOUT_SECONDS)
 
     def close(self) -> None:
         for client in self._clients:
             client.close()
 
 
-def ask(claim: Claim, *, queue: bool = True) -> ClaimAnswer:
+def ask(claim: Claim, *, queue: bool = True) -> ClaimResponse:
     return claim.bound.acquire(claim, queue, _TIMEOUT_SECONDS)
 
 

@@ -371,7 +371,7 @@ class Bench:
             self.admin.pexpire(KEY, left_ms - 1000 * PASSING)
         info = self.native.inspect(KEY)
         if info.token is not None:
-            bound = self.native._table.backend.bind_lock(KEY)
+            bound = self.native._state.backend.bind_lock(KEY)
             assert isinstance(bound, ExpiringLock)
             bound.expire_detached(info.token, max(0, info.remaining - PASSING), 60)
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._runtime.holding import beat_failed
+from fencedlock._runtime.holding import renewal_failed
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.servers import LockServer, RedisServer
@@ -122,10 +122,10 @@ def test_no_interrupt_of_a_renewal_leaves_its_holder_without_word(
     watch = Watch()
     lock = connect(server.url, ttl=1, **watch.callbacks).RLock(name)
     with lock:
-        (hold,) = lock._settings.resource.holds.values()
+        (hold,) = lock._settings.entry.holds.values()
         for number in range(1, 1000):
             told = len(watch.told)
-            beat_failed(lock._settings.state, hold)
+            renewal_failed(lock._settings.state, hold)
             interrupt = Interrupt(number, TimeLimit)
             try:
                 interrupt.run(lock.renew)
@@ -203,4 +203,4 @@ def test_callbacks_travel_with_a_pickled_lock(
     again = pickle.loads(pickle.dumps(lock))
     assert again._callbacks == lock._callbacks
     assert again._callbacks.on_at_risk is max
-    assert pickle.loads(pickle.dumps(client))._table.callbacks.on_safe is repr
+    assert pickle.loads(pickle.dumps(client))._state.callbacks.on_safe is repr

@@ -34,7 +34,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 def _long_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acquiring, "BATCH_SECONDS", 600)
     for module in (acquiring, operations, lines):
-        monkeypatch.setattr(module, "QUESTION_SECONDS", 600)
+        monkeypatch.setattr(module, "BATCH_REQUEST_SECONDS", 600)
 
 
 @pytest.fixture
@@ -62,8 +62,8 @@ def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
     tokens = sorted(int(each.result()) - int(first) for each in here)
     assert tokens[:15] == list(range(1, 16))
     assert 16 <= int(lone.result()) - int(first) <= tokens[15] - 16
-    assert not client._table.lines.leaders
-    assert not client._table.lines.waiting
+    assert not client._state.lines.leaders
+    assert not client._state.lines.waiting
 
 
 @pytest.mark.parametrize("why", ["time", "ttl", "renewed", "depth"])
@@ -114,7 +114,7 @@ def test_all_holders_of_a_lost_batch_are_told(
     lock = client.RLock(name, on_lost=lambda *_: told.set())
     with lock as first:
         following = line_up()
-        client._table.heartbeat.discard(lock._owned())  # no beat falls into a real batch
+        client._state.heartbeat.discard(lock._owned())  # no beat falls into a real batch
         client.force_release(name)
     assert following.answer()
     assert int(visit(client.FairLock(name))) >= int(first) + 16
@@ -130,7 +130,7 @@ def test_force_release_serves_the_line_behind_a_thread_that_hangs(
     with pytest.raises(fencedlock.LockLostError), lock:
         following = line_up()
         lock._owned().claim.batch_until = 0
-        client._table.heartbeat.discard(lock._owned())
+        client._state.heartbeat.discard(lock._owned())
         client.force_release(name)
         assert following.answer()
 
@@ -138,7 +138,7 @@ def test_force_release_serves_the_line_behind_a_thread_that_hangs(
 def test_no_token_is_below_a_raised_floor(
     connect: Connect, own_server: NewRedis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acquiring, "QUESTION_SECONDS", 1.0)
+    monkeypatch.setattr(acquiring, "BATCH_REQUEST_SECONDS", 1.0)
     url = own_server().url
     lock = connect(url).RLock("x")
     with ThreadPoolExecutor() as pool, lock as first:
@@ -172,7 +172,7 @@ def test_a_release_may_be_interrupted_anywhere(
         if lock.owned():
             lock.release()
         assert following.answer()
-        eventually(lambda: not client._table.heartbeat._cleanups)
+        eventually(lambda: not client._state.heartbeat._cleanups)
         following.ask("renew", name)  # nobody has released it behind its back
         assert not following.ask("abandoned", name)
         following.ask("release", name)
@@ -214,7 +214,7 @@ def test_what_was_passed_to_a_stopped_loop_is_released(
 ) -> None:
     told = threading.Event()
     lock = fencedlock.asyncio.RLock(name, client=client)
-    client._table.callbacks = client._table.callbacks._replace(on_lost=lambda *_: told.set())
+    client._state.callbacks = client._state.callbacks._replace(on_lost=lambda *_: told.set())
 
     async def turn() -> FencingToken:
         async with lock as token:
@@ -224,10 +224,10 @@ def test_what_was_passed_to_a_stopped_loop_is_released(
         async with lock:
             following = asyncio.create_task(turn())
             await asyncio.sleep(0)
-            client._table.heartbeat.discard(lock._owned())
+            client._state.heartbeat.discard(lock._owned())
             if is_lost:
                 client.force_release(name)
-        (claim,) = client._table.claims.values()
+        (claim,) = client._state.claims.values()
         claim.batch_until = 0
         eventually(lambda: claim.closed and (told.is_set() or not is_lost))  # the loop stands still
         meanwhile = visit(client.FairLock(name))

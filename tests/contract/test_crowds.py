@@ -33,7 +33,7 @@ pytestmark = pytest.mark.not_on_quorum
 
 
 def window_of(client: Client) -> int:
-    return client._table.backend.window_size
+    return client._state.backend.window_size
 
 
 async def until(condition: Callable[[], Any]) -> None:
@@ -189,7 +189,7 @@ def test_the_line_of_an_rlock_does_not_flood_the_server_after_an_outage(
 ) -> None:
     server = new_server()
     client = connect(server.url, socket_timeout=0.5, outage_timeout=100, ttl=600)
-    other, state = connect(server.url, ttl=600), client._table
+    other, state = connect(server.url, ttl=600), client._state
     lock, holder = make("RLock", name, client), other.Lock(name)
     count = 5 * window_of(client)
 

@@ -161,7 +161,7 @@ def test_a_smaller_limit_does_not_block_while_long_holds_last(actor: NewActor, n
 
 def test_a_waiter_outlasts_a_limit_that_rises_in_steps(actor: NewActor, name: str) -> None:
     waiter, other = actor(), actor()
-    semaphore, claims = waiter.make("Semaphore", name, 0), waiter.client._table.claims
+    semaphore, claims = waiter.make("Semaphore", name, 0), waiter.client._state.claims
     waiting = waiter.begin(semaphore.acquire, n=2)
     first = eventually(lambda: set(claims))
     other.do(semaphore.release)

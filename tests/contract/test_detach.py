@@ -546,10 +546,10 @@ class TestPackets:
         lock = remote.RLock(name, on_lost=lambda lock, reason: lost.append(reason))
         lock.acquire()
         token = lock.token
-        (hold,) = remote._table.resource(name).holds.values()
+        (hold,) = remote._state.entry(name).holds.values()
         hold.operation += 1  # so that the beat writes the depth
         wire.rule = lambda request: HOLD if wire.is_operation(request) else None
-        beat = threading.Thread(target=remote._table.backend.renew, args=([hold], 5))
+        beat = threading.Thread(target=remote._state.backend.renew, args=([hold], 5))
         beat.start()
         eventually(lambda: wire.held)
         wire.rule = lambda request: None
@@ -657,7 +657,7 @@ def test_the_server_is_away_for_a_moment(
     got: list[Any] = []
     thread = threading.Thread(target=lambda: got.append(other.attach(secret, name)))
     thread.start()
-    eventually(lambda: other._table.outage.since is not None)
+    eventually(lambda: other._state.outage.since is not None)
     server.thaw()
     thread.join(60)
     assert got[0].token == token
@@ -691,21 +691,21 @@ def test_a_client_that_is_closed_while_it_attaches_leaves_it_detached(
     lock.acquire()
     token, secret = lock.token, lock.detach(ttl=60)
     mine = other.Lock(name)
-    ask = type(mine._settings.resource.bound).acquire
+    ask = type(mine._settings.entry.bound).acquire
 
     def close_and_attach(*arguments: Any) -> Any:
         answer = ask(*arguments)
-        other._table.closed = True
+        other._state.closed = True
         return answer
 
     with (
-        mock.patch.object(type(mine._settings.resource.bound), "acquire", close_and_attach),
+        mock.patch.object(type(mine._settings.entry.bound), "acquire", close_and_attach),
         pytest.raises(fencedlock.AcquireCancelledError),
     ):
         mine.attach(secret)
     with client.Lock(name).attaching(secret) as same:
         assert same == token
-    other._table.closed = False
+    other._state.closed = False
 
 
 def test_a_secret_that_is_passed_as_the_name_is_not_shown(
@@ -723,7 +723,7 @@ def test_a_secret_that_is_passed_as_the_name_is_not_shown(
 def test_the_expiry_of_a_detached_hold_is_changed_by_its_token(
     client: fencedlock.Client, name: str, server_kind: str
 ) -> None:
-    bound = client._table.backend.bind_lock(name)
+    bound = client._state.backend.bind_lock(name)
     if not isinstance(bound, ExpiringLock):
         assert server_kind.startswith("etcd")
         return

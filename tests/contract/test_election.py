@@ -508,9 +508,9 @@ def test_the_notice_of_a_single_term_reaches_all_who_watch_it_once(
     assert term.lost.is_set()
     with pytest.raises(LockLostError, match="about to end"):
         term.ensure_held()
-    eventually(lambda: not term._owned().wants_beats())
+    eventually(lambda: not term._owned().is_active())
     server.thaw()
-    client._table.calls.wait(Deadline(60))
+    client._state.calls.wait(Deadline(60))
     assert left.empty()
     with pytest.raises(LockLostError):
         ours.call("resign")
@@ -570,7 +570,7 @@ def test_one_renewal_that_times_out_deposes_nobody(
     with client.Election(name, ttl=TTL_SECONDS).campaign() as term:
         hold = term._owned()
         deadline = hold.deadline
-        monkeypatch.setattr(client._table.backend, "renew", time_out_once)
+        monkeypatch.setattr(client._state.backend, "renew", time_out_once)
         eventually(lambda: hold.deadline > deadline or term.lost.is_set())
         assert not term.lost.is_set()
 

@@ -18,7 +18,7 @@ PROMPT_SECONDS = 1.5
 
 @pytest.fixture(autouse=True)
 def _as_on_another_host(client: fencedlock.Client) -> None:
-    client._table.takes_over = False
+    client._state.takes_over = False
 
 
 def kill_waiter(

@@ -109,7 +109,7 @@ def test_a_lost_hold_may_be_removed_while_its_handle_is_collected(
     client: fencedlock.Client, name: str
 ) -> None:
     lock = client.Lock(name)
-    holds: dict[int, Any] = lock._settings.resource.holds
+    holds: dict[int, Any] = lock._settings.entry.holds
 
     class RemovedWhenRead:
         """Does at the worst moment what the heartbeat does at any moment."""

@@ -201,10 +201,10 @@ def test_a_beat_that_comes_late_does_not_lengthen_the_time(
     lock = remote.RLock(name)
     lock.acquire()
     lock.renew()  # so that the server has loaded the script
-    (hold,) = remote._table.resource(name).holds.values()
+    (hold,) = remote._state.entry(name).holds.values()
     hold.operation += 1  # so that the beat writes the depth
     wire.rule = lambda request: HOLD if wire.is_operation(request) else None
-    beat = threading.Thread(target=lambda: remote._table.backend.renew([hold], 5))
+    beat = threading.Thread(target=lambda: remote._state.backend.renew([hold], 5))
     beat.start()
     eventually(lambda: wire.held)
     wire.rule = lambda request: None

@@ -36,7 +36,7 @@ def stalls_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shortens the time until a wait counts as stalled, without the risks of a short lease."""
     usual = vars(Claim)["stall_seconds"].fget
     monkeypatch.setattr(Claim, "stall_seconds", property(lambda claim: usual(claim) / 50))
-    monkeypatch.setattr(Claim, "first_beat_at", 0.0)
+    monkeypatch.setattr(Claim, "first_keepalive_at", 0.0)
     monkeypatch.setattr(nesting, "MAX_STALLS", 10**6)
 
 

@@ -38,7 +38,7 @@ def remote(wire: Any, connect: Connect) -> fencedlock.Client:
     """
     remote = connect(wire.url, ttl=TTL_SECONDS, socket_timeout=REQUEST_SECONDS)
     with remote.RLock("warm up"):
-        remote._table.listen(5)
+        remote._state.listen(5)
     return remote
 
 
@@ -241,7 +241,7 @@ class TestLatePackets:
         """Another thread closes the client while the request is under way."""
         remote = connect(wire.url, ttl=60, socket_timeout=3)
         with remote.RLock("warm up"):
-            remote._table.listen(5)
+            remote._state.listen(5)
         lock, errors = remote.FairLock(name), []
 
         def acquire() -> None:
@@ -382,9 +382,7 @@ def test_a_late_forced_release_leaves_the_next_hold_alone(
     with lock as before:
         pass
     with lock as token:
-        assert (
-            client._table.resource(name).bound.force_release(int(before), REQUEST_SECONDS) is False
-        )
+        assert client._state.entry(name).bound.force_release(int(before), REQUEST_SECONDS) is False
         assert client.inspect(name).token == int(token)
         lock.renew()
 
@@ -468,10 +466,10 @@ class TestBeatsGoOn:
             raise BackendError("WRONGTYPE")
 
         done = threading.Event()
-        remote._table.heartbeat.clean_up(
+        remote._state.heartbeat.clean_up(
             "one that is refused", refuse, lambda: time.monotonic() + 5
         )
-        remote._table.heartbeat.clean_up(
+        remote._state.heartbeat.clean_up(
             "one that works", lambda timeout_seconds: done.set(), lambda: time.monotonic() + 5
         )
         assert done.wait(10)

@@ -162,7 +162,7 @@ def _hold(semaphore: fencedlock.Semaphore) -> None:
 @pytest.mark.parametrize("who", ["holder", "holder elsewhere", "waiter"])
 def test_a_killed_process_keeps_nothing(who: str, client: Client, name: str, queued: Queue) -> None:
     """Only the lease of the holder elsewhere ends before the test does."""
-    client._table.takes_over = who == "holder"
+    client._state.takes_over = who == "holder"
     ours = client.Semaphore(name, 4)
     theirs = client.Semaphore(name, 4, ttl=3 if who == "holder elsewhere" else 600)
     process = multiprocessing.get_context("forkserver").Process(
@@ -353,7 +353,7 @@ def test_a_statement_that_ends_after_the_exit_does_not_raise_the_limit(
     """A daemon thread may do that."""
     semaphore = client.Semaphore(name, 2)
     with suppress(fencedlock.NotOwnedError), semaphore:
-        lifecycle._release([client._table])
+        lifecycle._release([client._state])
     assert semaphore.limit == 2
 
 

@@ -34,7 +34,7 @@ def test_many_releases_in_an_outage(
     for lock in locks:
         lock.release()
     wire.rule = lambda request: None
-    eventually(lambda: not remote._table.heartbeat._cleanups)
+    eventually(lambda: not remote._state.heartbeat._cleanups)
     eventually(lambda: not list(client.locks(name)))
 
 
@@ -49,14 +49,14 @@ def test_closing_goes_on_while_releases_are_answered(
     locks = [leaving.RLock(f"{name}/{number}") for number in range(301)]
     for lock in locks:
         lock.acquire()
-    release_some, delays = leaving._table.backend.release_some, [0.7] * 4
+    release_some, delays = leaving._state.backend.release_some, [0.7] * 4
 
     def slowly(*arguments: Any) -> int:
         time.sleep(delays.pop() if delays else 0)
         return release_some(*arguments)
 
     monkeypatch.setattr(lifecycle, "CLOSE_SECONDS", 2.0)
-    monkeypatch.setattr(leaving._table.backend, "release_some", slowly)
+    monkeypatch.setattr(leaving._state.backend, "release_some", slowly)
     leaving.close()
     assert not list(client.locks(name))
     first = client.RLock(locks[0].name)

@@ -171,7 +171,7 @@ def test_loops_that_nobody_closes_are_not_kept(client: fencedlock.Client, name: 
     loops = [asyncio.new_event_loop() for _ in range(5)]
     for loop in loops * 2:
         loop.run_until_complete(visit())
-        assert len(client._table.sessions) <= 2
+        assert len(client._state.sessions) <= 2
     first = weakref.ref(loops[0])
     while loops:
         loops.pop().close()

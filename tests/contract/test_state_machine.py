@@ -267,7 +267,7 @@ class LockMachine(RuleBasedStateMachine):
         self.model.take()
         # They would ask by themselves at the end of the lease that they were told of.
         for owner in list(self.waiting):
-            self.clients[owner]._table.reconnected()
+            self.clients[owner]._state.reconnected()
         self.granted(self.model.hand_over())
 
     @rule()

@@ -70,7 +70,7 @@ def test_a_hold_that_is_detached_at_the_last_moment_stays(
         return True
 
     monkeypatch.setattr(takeover.Neighbour, "has_ended", detach_and_end)
-    takeover.take_over(client._table, client._table.backend.bind_lock(name), 60)
+    takeover.take_over(client._state, client._state.backend.bind_lock(name), 60)
     assert client.inspect(name).detached
 
 

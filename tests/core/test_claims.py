@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from fencedlock._core.backend import Waiting
-from fencedlock._core.claims import MAX_SPAN_SECONDS, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock._core.claims import MAX_WAITER_TTL_SECONDS, Claim, Hold, LeaseEvent, LeaseState
 from tests.support.claims import LEASE_SECONDS
 
 
@@ -35,7 +35,7 @@ class TestMessagesOfGrants:
         waits(claim, 10.0, issued=5)
         claim.notified(token, abandoned=False, now=12.0)
         assert claim.grant is None
-        assert not claim.must_ask
+        assert not claim.must_poll
 
     def test_a_later_answer_that_knows_of_fewer_tokens_makes_none_of_them_new(
         self, claim: Claim
@@ -51,7 +51,7 @@ class TestMessagesOfGrants:
         waits(claim, 10.0, issued=5)
         claim.notified(6, abandoned=False, now=10.0 + LEASE_SECONDS)
         assert claim.grant is None
-        assert claim.must_ask
+        assert claim.must_poll
 
     def test_one_that_overtakes_the_answer_counts_with_it(self, claim: Claim) -> None:
         claim.notified(6, abandoned=False, now=9.0)
@@ -72,7 +72,7 @@ class TestMessagesOfGrants:
     def test_a_waiter_counts_as_alive_for_its_span_at_most(self, claim: Claim) -> None:
         claim.lease_seconds = 60.0
         waits(claim, 10.0, issued=5)
-        assert claim.alive_until == 10.0 + MAX_SPAN_SECONDS
+        assert claim.alive_until == 10.0 + MAX_WAITER_TTL_SECONDS
 
 
 class TestLeases:
@@ -95,8 +95,8 @@ class TestLeases:
         assert hold.lasts_until == 100.0  # the server may not have heard of it
 
     def test_a_loss_is_told_once_and_stays(self, hold: Hold) -> None:
-        assert hold.happened(LeaseEvent.BEAT_FAILED) is True
-        assert hold.happened(LeaseEvent.BEAT_FAILED) is False
+        assert hold.happened(LeaseEvent.RENEWAL_FAILED) is True
+        assert hold.happened(LeaseEvent.RENEWAL_FAILED) is False
         assert hold.state is LeaseState.UNKNOWN
         assert hold.happened(LeaseEvent.DEADLINE_PASSED, "late") is True
         assert hold.happened(LeaseEvent.NOT_OURS, "taken") is False

@@ -16,7 +16,7 @@ def test_nothing_leaves_lost_and_only_a_refusal_leaves_released() -> None:
 
 def test_a_failed_beat_never_loses_the_lease() -> None:
     for state in (LeaseState.HELD, LeaseState.UNKNOWN):
-        assert LEASE_TRANSITIONS[state, LeaseEvent.BEAT_FAILED] is LeaseState.UNKNOWN
+        assert LEASE_TRANSITIONS[state, LeaseEvent.RENEWAL_FAILED] is LeaseState.UNKNOWN
 
 
 def test_every_event_of_a_live_lease_is_decided() -> None:

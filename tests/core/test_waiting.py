@@ -10,11 +10,11 @@ from fencedlock._core.waiting import (
     SLOW_SECONDS,
     Ask,
     KeepPlace,
+    LogHolder,
     Outcome,
     Pause,
     Sleep,
     Step,
-    TellHolder,
     wait_for_grant,
 )
 from fencedlock._errors import BackendError, BackendUnavailableError
@@ -68,7 +68,7 @@ def test_a_grant_is_the_end(claim: Claim) -> None:
 
 
 def test_a_busy_lock_is_the_end_for_a_claim_that_may_not_wait(claim: Claim) -> None:
-    claim.patient, claim.may_exist = False, True
+    claim.blocking, claim.may_exist = False, True
     assert Driver(claim, Busy()).end(0) is None
     assert not claim.may_exist
 
@@ -78,7 +78,7 @@ def test_a_claim_that_may_wait_asks_for_a_place(claim: Claim) -> None:
 
 
 def test_a_busy_lock_does_not_unmake_a_packet_without_an_answer(claim: Claim) -> None:
-    claim.patient, claim.ticket.unanswered = False, True
+    claim.blocking, claim.backend_state.unanswered = False, True
     assert Driver(claim, Busy()).end(0) is None
     assert claim.may_exist
 
@@ -101,9 +101,9 @@ def test_it_asks_again_when_the_lease_of_the_holder_may_have_ended(kept: Claim) 
 def test_it_asks_again_when_it_is_told_to(kept: Claim) -> None:
     driver = Driver(kept, waiting(0))
     driver.step(0)
-    kept.must_ask = True
+    kept.must_poll = True
     assert isinstance(driver.step(1), Ask)
-    assert not kept.must_ask
+    assert not kept.must_poll
 
 
 def test_a_message_of_a_grant_ends_the_sleep(kept: Claim) -> None:
@@ -124,7 +124,7 @@ def test_the_heartbeat_learns_of_a_claim_when_its_first_beat_is_due(claim: Claim
 def test_a_long_wait_is_told_once(kept: Claim) -> None:
     driver = Driver(kept, waiting(0))
     assert driver.step(0) == Sleep(SLOW_SECONDS)
-    assert driver.step(SLOW_SECONDS) == TellHolder()
+    assert driver.step(SLOW_SECONDS) == LogHolder()
     assert driver.step(SLOW_SECONDS) == Sleep(100.0)
 
 
@@ -180,7 +180,7 @@ def test_an_answer_ends_the_outage(claim: Claim) -> None:
 
 
 def test_a_claim_that_may_not_wait_raises_at_once(claim: Claim) -> None:
-    claim.patient = False
+    claim.blocking = False
     driver = Driver(claim, BackendUnavailableError("gone"))
     assert driver.step(2) == Pause(2)
     with pytest.raises(BackendUnavailableError):

@@ -168,7 +168,7 @@ def used(url: str, name: str, counter: str) -> None:
     lock, path = client.FairLock(name), Path(counter)
     path.write_text("0")
     with lock:
-        eventually(lambda: client._table.heartbeat._worker.running)
+        eventually(lambda: client._state.heartbeat._worker.running)
 
     def work(copy: Copy) -> None:
         own = client.RLock(f"{name}/{os.getpid()}")
@@ -419,12 +419,12 @@ def mutexes(url: str, name: str) -> None:
     world = World(url, name)
     with world.other:
         pass
-    backend: Any = world.client._table.backend
+    backend: Any = world.client._state.backend
     taken, done = threading.Event(), threading.Event()
 
     def be_busy() -> None:
         with (
-            world.client._table.mutex,
+            world.client._state.mutex,
             backend._inbox._turn,
             backend.floors._mutex,
             connecting._mutex,
@@ -472,7 +472,7 @@ def waiting(url: str, name: str) -> None:
     thread = threading.Thread(target=visit)
     thread.start()
     eventually(lambda: client.inspect(name).waiters)
-    inbox: Any = client._table.backend._inbox  # type: ignore[attr-defined]
+    inbox: Any = client._state.backend._inbox  # type: ignore[attr-defined]
     stream = inbox._stream
     assert stream is not None
 
@@ -502,21 +502,21 @@ class _notifications:  # noqa: N801 - a context manager
     """Records the notifications of this client."""
 
     def __init__(self, client: fencedlock.Client) -> None:
-        self._table: Any = client._table
+        self._state: Any = client._state
         self.heard: list[str] = []
 
     def __enter__(self) -> list[str]:
-        notification = self._table.notify
+        notification = self._state.notify
 
         def hear(claim_id: str, *grant: object) -> None:
             self.heard.append(claim_id)
             notification(claim_id, *grant)
 
-        self._table.notify = hear
+        self._state.notify = hear
         return self.heard
 
     def __exit__(self, *_: object) -> None:
-        del self._table.notify
+        del self._state.notify
 
 
 # --- a copy that is made in a signal handler, in the middle of acquire
@@ -738,7 +738,7 @@ def _original(url: str, name: str) -> None:
     if holds:
         lock.acquire()
         # After unshare() no thread can be started.
-        eventually(lambda: client._table.heartbeat._worker.running)
+        eventually(lambda: client._state.heartbeat._worker.running)
     id_before = client.id
     _in_new_namespace(lambda _: _copy(client, lock, id_before, holds=holds))
     if holds:

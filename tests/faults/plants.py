@@ -73,7 +73,7 @@ def grant_to_the_dead() -> None:
 
 def deadline_from_the_reply() -> None:
     """The lease is counted from the time of the answer instead of that of the request."""
-    read_claim, read_renew = RedisBackend.read_claim_answer, RedisBackend.read_renew_answer
+    read_claim, read_renew = RedisBackend.read_claim_response, RedisBackend.read_renew_response
 
     def later(answer: Any, asked_at: float) -> Any:
         late_seconds = now_seconds() - asked_at
@@ -83,10 +83,10 @@ def deadline_from_the_reply() -> None:
             return answer[0], answer[1] + late_seconds, *answer[2:]
         return answer
 
-    RedisBackend.read_claim_answer = lambda self, claim, reply, asked_at: later(  # type: ignore[method-assign]
+    RedisBackend.read_claim_response = lambda self, claim, reply, asked_at: later(  # type: ignore[method-assign]
         read_claim(self, claim, reply, asked_at), asked_at
     )
-    RedisBackend.read_renew_answer = lambda self, _hold, reply, asked_at: later(  # type: ignore[method-assign]
+    RedisBackend.read_renew_response = lambda self, _hold, reply, asked_at: later(  # type: ignore[method-assign]
         read_renew(self, _hold, reply, asked_at), asked_at
     )
 
@@ -147,7 +147,7 @@ def child_keeps_holds() -> None:
     become_child = LockTable.become_child
 
     def wrong(self: LockTable) -> None:
-        kept = [(resource, resource.holds) for resource in list(self.resources.values())]
+        kept = [(resource, resource.holds) for resource in list(self.entries.values())]
         become_child(self)
         for resource, holds in kept:
             resource.holds = holds
@@ -179,8 +179,8 @@ def past_the_deadline() -> None:
 
 def asks_from_the_line() -> None:
     """A claim stays in the line while it asks the server."""
-    lines.Lines.stays = lambda self, claim, now, deadline: False  # type: ignore[method-assign]
-    lines.Lines.step_out = lambda self, claim, now, deadline: None  # type: ignore[method-assign]
+    lines.Cohorts.stays = lambda self, claim, now, deadline: False  # type: ignore[method-assign]
+    lines.Cohorts.step_out = lambda self, claim, now, deadline: None  # type: ignore[method-assign]
 
 
 def no_quarantine() -> None:

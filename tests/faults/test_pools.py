@@ -24,7 +24,7 @@ import fencedlock
 from fencedlock._backends.redis.scripts import scripts_of
 from fencedlock._core.backend import RELEASED
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.pools import READ, WRITE, Demand, Limit
+from fencedlock._core.shared_locks import READ, WRITE, Limit, PermitRequest
 from fencedlock._runtime.owners import current_owner
 from tests.faults import pools, rules
 from tests.faults.history import History, load
@@ -46,7 +46,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 
 def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: int) -> None:
     """Take random steps. The model is two lists, and knows nothing of the library's rules."""
-    rng, state = random.Random(1), client._table
+    rng, state = random.Random(1), client._state
     bound = state.backend.bind_lock(name)
     holds: list[Hold] = []
     queue: list[Any] = []
@@ -54,20 +54,24 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
     """The holds that each claim has found when it arrived."""
 
     def has_room(claim: Any, others: list[Hold]) -> bool:
-        together = [hold.permits for hold in others if hold in holds] + [claim.demand.permits]
+        together = [hold.permits for hold in others if hold in holds] + [
+            claim.permit_request.permits
+        ]
         return (
-            len(together) == 1 if WRITE in together else sum(together) <= claim.demand.limit.value
+            len(together) == 1
+            if WRITE in together
+            else sum(together) <= claim.permit_request.limit.value
         )
 
     def overtakes(claim: Any, earlier: Any) -> bool:
-        is_larger = claim.demand.limit.value > earlier.demand.limit.value
+        is_larger = claim.permit_request.limit.value > earlier.permit_request.limit.value
         return is_larger and not has_room(earlier, found[earlier])
 
     state.listen(60)
     for step in range(steps):
         claim = Claim(f"{client.id}/{step}/0", bound, current_owner(), 60, True, True)
         limit = rng.choice([3, 3, 5, 8]) if kind == "semaphore" else 0
-        claim.ask_for(Demand(rng.choice(PERMITS[kind]), Limit(limit)))
+        claim.ask_for(PermitRequest(rng.choice(PERMITS[kind]), Limit(limit)))
         what = rng.choice(["ask"] * 4 + ["release"] * 2 + ["force", "withdraw"])
         if what == "ask" and len(queue) < 4:
             queue.append(claim)

@@ -192,7 +192,7 @@ class Worker:
         """Return the connections in use and the calls under way. An exception in the middle of a
         call must leave none behind.
         """
-        backend: Any = self.client._table.backend
+        backend: Any = self.client._state.backend
         if self.settings.url.startswith("etcd"):
             calls = [str(visit) for visit in list(backend.connections._gate.inside)]
             # The stream of the inbox is always inside the gate.
@@ -332,7 +332,7 @@ class Worker:
 
 def look_for_inheritance(recorder: Recorder, process: str, client: fencedlock.Client) -> None:
     """Write it down if a forked child holds anything."""
-    inherited = [hold.bound.name for hold in client._table.heartbeat.holds()]
+    inherited = [hold.bound.name for hold in client._state.heartbeat.holds()]
     if inherited:
         text = f"the child holds what its parent holds: {inherited}"
         recorder.write(process, NOTE, "unexpected", text=text)

@@ -61,7 +61,7 @@ class Etcd:
     def __init__(self, _kind: str, database: Database) -> None:
         client: Any = connect(f"etcd://127.0.0.1:{database['port']}")
         self.fence, self.close = EtcdFence(client), client.close
-        self.call = client._table.backend.connections.call
+        self.call = client._state.backend.connections.call
 
     def update(self, token: FencingToken, change: Change, *, fenced: bool = True) -> int:
         key = token.lock.encode()

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import frontrun
 
-from fencedlock._backends.etcd.leases import EtcdTicket, Places
+from fencedlock._backends.etcd.leases import EtcdClaimState, Places
 from fencedlock._backends.redis.lock import Floors
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
@@ -36,7 +36,7 @@ class Target:
     schedule = None
     deadline = 0.0
 
-    def wants_beats(self) -> bool:
+    def is_active(self) -> bool:
         return True
 
 
@@ -44,7 +44,9 @@ class Beats:
     """A heartbeat whose thread is one of those that race."""
 
     def __init__(self) -> None:
-        state: Any = SimpleNamespace(mutex=make_mutex(), backend=SimpleNamespace(needs_beats=True))
+        state: Any = SimpleNamespace(
+            mutex=make_mutex(), backend=SimpleNamespace(leases_expire=True)
+        )
         self.heartbeat = Heartbeat(state, lambda: None, lambda _deadline: None)
         self.heartbeat._worker.running = True
         self.heartbeat._wake_at = 0.0  # the thread has just woken
@@ -82,7 +84,7 @@ class Numbers:
     """The numbers of two places in queues."""
 
     def __init__(self) -> None:
-        self.places, self.ticket = Places(), EtcdTicket()
+        self.places, self.ticket = Places(), EtcdClaimState()
         self.ticket.number = self.places.take()
         self.taken: list[int] = []
 

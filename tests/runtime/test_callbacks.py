@@ -93,7 +93,7 @@ def test_a_release_that_has_begun_is_done_before_its_client_is_closed(
     client = connect(server.url, ttl=10)
     lock = client.RLock(name)
     lock.acquire()
-    table, closed = client._table, threading.Event()
+    table, closed = client._state, threading.Event()
     backend, release = table.backend, RedisLock.release
     close = backend.close
     closer = threading.Thread(target=client.close)
@@ -192,7 +192,7 @@ def test_a_loss_is_recorded_when_its_client_is_closed_and_its_handle_is_gone(
     client = connect(server.url, ttl=10, on_lost=lambda lock, reason: None)
     kept, lock = client.RLock(name), client.RLock(name)
     lock.acquire()
-    (hold,) = kept._settings.resource.holds.values()
+    (hold,) = kept._settings.entry.holds.values()
     del lock
     gc.collect()
     state = kept._settings.state

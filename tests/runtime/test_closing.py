@@ -56,7 +56,7 @@ def in_threads(client: Client, name: str, users: int, timeout: float, closer: Cl
         sys.settrace(closer.trace)
         with suppress(FencedLockError), lock.within(timeout):
             if next(turns) < users:
-                eventually(lambda: client.closed or client._table.claims)
+                eventually(lambda: client.closed or client._state.claims)
 
     with ThreadPoolExecutor(users) as threads:
         list(threads.map(use, range(users)))

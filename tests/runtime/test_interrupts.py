@@ -132,7 +132,7 @@ class _Stage:
 
         Interrupts of a call that connects have a test of their own.
         """
-        backend: Any = self.client._table.backend
+        backend: Any = self.client._state.backend
         ping = b"*1\r\n$4\r\nPING\r\n"
 
         def ask_on_another(_wire: object, packed: bytes) -> object:
@@ -145,7 +145,7 @@ class _Stage:
         outcome: list[bool] = []
 
         def use() -> None:
-            with self.client._table.mutex:
+            with self.client._state.mutex:
                 pass
             lock = self.client.RLock(f"{self.lock.name}/works")
             outcome.append(lock.acquire(timeout=5))
@@ -253,7 +253,7 @@ def test_at_each_place_of_a_multilock(is_busy: bool, stage: _Stage, name: str) -
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 @pytest.mark.parametrize("size", [1, 2], ids=["in the line", "as a member"])
 def test_at_each_place_of_a_wait_in_a_window(size: int, stage: _Stage, name: str) -> None:
-    state, lock = stage.client._table, stage.client.FairLock(name)
+    state, lock = stage.client._state, stage.client.FairLock(name)
     state.backend.window_size = size
 
     def visit() -> None:

@@ -212,7 +212,7 @@ def test_ctrl_c_while_waiting_leaves_nothing_behind(
 
     def interrupt() -> None:
         # It waits once the answer has come: a request that is cut short is remembered for long.
-        claims = client._table.claims
+        claims = client._state.claims
         eventually(lambda: any(claim.issued is not None for claim in list(claims.values())))
         ctrl_c()
 
@@ -294,7 +294,7 @@ def test_close_releases_holds_and_ends_waiting(
 
 
 def _threads_of(client: fencedlock.Client) -> list[threading.Thread | None]:
-    return [client._table.heartbeat._worker._thread]
+    return [client._state.heartbeat._worker._thread]
 
 
 @pytest.mark.parametrize("when", ["acquire", "begin"])
@@ -308,9 +308,9 @@ def test_closing_ends_an_acquisition_whose_grant_is_on_its_way(
 ) -> None:
     """The grant has just been received, or has just been registered as a hold."""
     leaving = connect(server.url)
-    leaving._table.listen(5)
+    leaving._state.listen(5)
     lock = leaving.RLock(name)
-    bound = type(leaving._table.resource(name).bound)
+    bound = type(leaving._state.entry(name).bound)
     where = bound if when == "acquire" else Heartbeat
     original, withdraw, believed = getattr(where, when), bound.withdraw, list[Any]()
 
@@ -320,7 +320,7 @@ def test_closing_ends_an_acquisition_whose_grant_is_on_its_way(
         return answer
 
     def withdrawing(*arguments: Any) -> None:
-        believed.extend(each for each in leaving._table.heartbeat.holds() if each.wants_beats())
+        believed.extend(each for each in leaving._state.heartbeat.holds() if each.is_active())
         withdraw(*arguments)
 
     with monkeypatch.context() as patch:
@@ -352,7 +352,7 @@ def test_ctrl_c_in_a_renewal_leaves_no_hold_without_its_beats(
 ) -> None:
     """A renewal also plans the beats of earlier holds, of this thread and of others."""
     locks = [client.RLock(f"{name}/{number}") for number in range(2)]
-    heartbeat = client._table.heartbeat
+    heartbeat = client._state.heartbeat
     with heartbeat._mutex:  # so that the heartbeat's thread has moved none of them yet
         for lock in locks:
             lock.acquire()
@@ -374,7 +374,7 @@ def test_ctrl_c_in_the_middle_of_a_release_lets_nobody_believe_in_the_lock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lock, stranger = client.RLock(name), connect(server.url).RLock(name)
-    bound = client._table.resource(name).bound
+    bound = client._state.entry(name).bound
     lock.acquire()
     release = type(bound).release
 
@@ -412,7 +412,7 @@ def _interrupt(*_: object, **__: object) -> None:
 def test_a_client_that_is_dropped_ends_its_threads(server: LockServer, name: str) -> None:
     dropped = fencedlock.connect(server.url)
     with dropped.RLock(name):
-        heartbeat = dropped._table.heartbeat
+        heartbeat = dropped._state.heartbeat
         assert heartbeat.started
     del dropped
     gc.collect()
@@ -435,7 +435,7 @@ def test_locks_that_come_by_pickle_share_one_client(server: LockServer, name: st
 
 def test_a_forced_release_names_its_token(client: fencedlock.Client, name: str) -> None:
     with client.RLock(name) as token:
-        bound = client._table.backend.bind_lock(name)
+        bound = client._state.backend.bind_lock(name)
         assert bound.force_release(int(token) - 1, 5) is False
         assert client.inspect(name).token == int(token)
 
@@ -453,7 +453,7 @@ def test_a_destructor_that_locks_may_run_in_the_middle_of_anything(
     client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(f"{name}/destructor")
-    table = client._table
+    table = client._state
     with table.mutex, table.heartbeat._mutex:
         doomed = _LocksWhenCollected(lock)
         del doomed
@@ -464,7 +464,7 @@ def test_closing_while_a_grant_becomes_a_hold_leaves_nothing(
     server: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = connect(server.url)
-    monkeypatch.setattr(client._table.heartbeat, "begin", lambda *_: client.close())
+    monkeypatch.setattr(client._state.heartbeat, "begin", lambda *_: client.close())
     with pytest.raises(fencedlock.AcquireCancelledError):
         client.RLock(name).acquire()
     assert not connect(server.url).inspect(name).locked

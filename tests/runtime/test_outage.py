@@ -347,7 +347,7 @@ class TestRefusals:
         holds = [hold for lock in locks if (hold := lock._hold())]
         with server.client() as raw:
             raw.script_flush()
-        answers = client._table.backend.renew(holds, 5)
+        answers = client._state.backend.renew(holds, 5)
         assert [type(answer) for answer in answers] == [Renewed] * 3
         for lock in locks:
             lock.release()

@@ -200,4 +200,4 @@ def test_a_client_may_be_made_while_a_check_looks_through_all_clients() -> None:
         looking = iter(all_states)
         seen = [next(looking)]
         with fencedlock.connect("redis://unused"):
-            assert first._table in [*seen, *looking]
+            assert first._state in [*seen, *looking]

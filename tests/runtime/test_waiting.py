@@ -14,7 +14,7 @@ from fencedlock._core.waiting import Sleep, Step, wait_for_grant
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._runtime import acquiring
 from fencedlock._runtime.acquiring import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
-from fencedlock._runtime.client_state import Resource
+from fencedlock._runtime.client_state import LockEntry
 from fencedlock._runtime.owners import Owner
 
 NOW = 100.0
@@ -24,11 +24,11 @@ NOTIFICATIONS = (None, (5, False), (9, True))
 """None has come, an old one, and one that grants."""
 
 
-def a_claim(notification: tuple[int, bool] | None, must_ask: bool) -> Claim:
+def a_claim(notification: tuple[int, bool] | None, must_poll: bool) -> Claim:
     bound = SimpleNamespace(name="x", begin=lambda: SimpleNamespace(unanswered=False))
     owner = cast("Owner", SimpleNamespace(id=1, thread=None))
-    claim = Claim("c/1/1", cast("BoundLock", bound), owner, LEASE_SECONDS, fair=True, patient=True)
-    claim.notification, claim.must_ask = notification, must_ask
+    claim = Claim("c/1/1", cast("BoundLock", bound), owner, LEASE_SECONDS, fair=True, blocking=True)
+    claim.notification, claim.must_poll = notification, must_poll
     return claim
 
 
@@ -55,7 +55,7 @@ def first_step(claim: Claim, answer: Waiting, deadline: float) -> Step | Grant |
 
 
 @pytest.mark.parametrize(
-    ("notification", "must_ask", "recheck_after", "deadline_after", "granted"),
+    ("notification", "must_poll", "recheck_after", "deadline_after", "granted"),
     list(
         itertools.product(
             NOTIFICATIONS,
@@ -68,7 +68,7 @@ def first_step(claim: Claim, answer: Waiting, deadline: float) -> Step | Grant |
 )
 def test_the_first_sleep_is_as_long_as_its_step_says(
     notification: tuple[int, bool] | None,
-    must_ask: bool,
+    must_poll: bool,
     recheck_after: float,
     deadline_after: float,
     granted: bool,
@@ -76,9 +76,9 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
 ) -> None:
     monkeypatch.setattr(acquiring, "now_seconds", lambda: NOW)
     answer, deadline = Waiting(ASKED_AT, 7, NOW + recheck_after), NOW + deadline_after
-    step = first_step(a_claim(notification, must_ask), answer, deadline)
+    step = first_step(a_claim(notification, must_poll), answer, deadline)
 
-    claim = a_claim(notification, must_ask)
+    claim = a_claim(notification, must_poll)
     backend = Backend(claim, (8, NOW + 1, False, True) if granted else None)
     state: Any = SimpleNamespace(
         mutex=make_mutex(),
@@ -88,7 +88,7 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
         client_id="c",
         claims={},
     )
-    wait = ThreadWait(cast("Resource", SimpleNamespace(state=state)), claim, deadline, None)
+    wait = ThreadWait(cast("LockEntry", SimpleNamespace(state=state)), claim, deadline, None)
     grant = wait._sleep_once(answer)
 
     if isinstance(step, Sleep):
@@ -104,7 +104,7 @@ def test_a_sleep_without_a_grant_goes_on_by_the_steps(monkeypatch: pytest.Monkey
     """The steps begin with the same answer, which was recorded already, and end the wait."""
     clock = [NOW]
     monkeypatch.setattr(acquiring, "now_seconds", lambda: clock[0])
-    claim = a_claim(None, must_ask=False)
+    claim = a_claim(None, must_poll=False)
     deadline = NOW + 0.02
 
     def wait(_claim: object, _wakeup: object, seconds: float) -> None:
@@ -121,7 +121,7 @@ def test_a_sleep_without_a_grant_goes_on_by_the_steps(monkeypatch: pytest.Monkey
         outage_timeout=5.0,
     )
     grant = ThreadWait(
-        cast("Resource", SimpleNamespace(state=state)), claim, deadline, None
+        cast("LockEntry", SimpleNamespace(state=state)), claim, deadline, None
     ).for_grant(Waiting(ASKED_AT, 7, NOW + 60.0))
     assert grant is None
     assert claim.closed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fencedlock._backends.etcd.connections import Connections, Renewal
-from fencedlock._backends.etcd.leases import ticket_of
+from fencedlock._backends.etcd.leases import claim_state_of
 from fencedlock._backends.etcd.lock import EtcdLock
 from fencedlock._backends.etcd.messages import GREATER, VERSION, LockTransactions, messages
 from fencedlock._core.claims import Claim
@@ -31,7 +31,7 @@ def no_tombstones() -> None:
     end_claim = EtcdLock._end_claim
 
     def wrong(self: EtcdLock, claim: Claim, *arguments: Any, **options: Any) -> Any:
-        ticket_of(claim).unanswered = False
+        claim_state_of(claim).unanswered = False
         return end_claim(self, claim, *arguments, **options)
 
     EtcdLock._end_claim = wrong  # type: ignore[method-assign]

@@ -22,16 +22,16 @@ def client_of_child(parent: Client, make_backend: BackendFactory) -> tuple[Clien
     """
     child = Client.__new__(Client)
     child.recipe = None
-    table: Any = copy.copy(parent._table)
-    child._table = table
+    table: Any = copy.copy(parent._state)
+    child._state = table
     table._make_backend = make_backend
     table.make_handle = weakref.WeakMethod(child.RLock)
     table.backend = _memory_of(table.backend)
     table.claims = {id_: copy.copy(claim) for id_, claim in table.claims.items()}
     for claim in table.claims.values():
         claim.wakeup = None  # the thread that slept is not in the child
-    resources = [copy.copy(resource) for resource in table.resources.values()]
-    table.resources = weakref.WeakValueDictionary({each.name: each for each in resources})
+    resources = [copy.copy(resource) for resource in table.entries.values()]
+    table.entries = weakref.WeakValueDictionary({each.name: each for each in resources})
     for resource in resources:
         resource.state = table
         # Otherwise both copies would return one variable for reuse, and two locks would share it.

@@ -256,11 +256,11 @@ class Run:
                 self._end()
             finally:
                 for client in self.clients:  # a heartbeat goes on after any error
-                    client._table.heartbeat._stop_by = Deadline(0.0)
+                    client._state.heartbeat._stop_by = Deadline(0.0)
                 world.close(self._processes)
                 for client in self.clients:
-                    lifecycle.tables.discard(client._table)
-                    del client._table
+                    lifecycle.tables.discard(client._state)
+                    del client._state
         return self._judge()
 
     def connect(self, process: Process, link: Link) -> Client:

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
 from fencedlock._backends.etcd.inbox import Inbox
-from fencedlock._backends.etcd.leases import EtcdTicket, Lease, Leases, Places, ticket_of
+from fencedlock._backends.etcd.leases import EtcdClaimState, Lease, Leases, Places, claim_state_of
 from fencedlock._backends.etcd.lock import EtcdLock, release_answer
 from fencedlock._backends.etcd.messages import after, lock_keys, locks_prefix, messages, name_of
 from fencedlock._backends.thread_calls import ThreadCalls
@@ -16,13 +16,13 @@ from fencedlock._core.backend import (
     Backend,
     BackendSettings,
     Busy,
-    ClaimAnswer,
+    ClaimResponse,
     Gone,
     Listener,
     NotOurs,
-    ReleaseAnswer,
-    RenewAnswer,
+    ReleaseResponse,
     Renewed,
+    RenewResponse,
 )
 from fencedlock._core.checks import checked_namespace
 from fencedlock._core.claims import Claim, Hold
@@ -83,13 +83,13 @@ class EtcdBackend(Backend):
 
     def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         round_ = _Round(self, timeout_seconds)
         return [round_.answer(round_.beat, claim) for claim in claims]
 
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
-    ) -> list[RenewAnswer | Exception]:
+    ) -> list[RenewResponse | Exception]:
         round_ = _Round(self, timeout_seconds)
         return [
             round_.answer(round_.renew_exactly if exact else round_.renew, hold) for hold in holds
@@ -98,7 +98,7 @@ class EtcdBackend(Backend):
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         some = holds[:_TOGETHER]
         if len(some) < _TOGETHER or any(
-            ticket_of(each).unanswered or each.successor or len(ticket_of(each).marks) > 1
+            claim_state_of(each).unanswered or each.successor or len(claim_state_of(each).marks) > 1
             for each in some
         ):
             return super().release_some(holds, timeout_seconds)
@@ -107,39 +107,39 @@ class EtcdBackend(Backend):
 
     def try_each(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         return _in_transactions(self._try_together, claims, timeout_seconds)
 
-    def _try_together(self, claims: Sequence[Claim], timeout_seconds: float) -> list[ClaimAnswer]:
+    def _try_together(self, claims: Sequence[Claim], timeout_seconds: float) -> list[ClaimResponse]:
         give_up_at = now_seconds() + timeout_seconds
         requests = [_lock_of(claim).try_request(claim, give_up_at) for claim in claims]
         for claim in claims:
-            ticket_of(claim).unanswered = True
+            claim_state_of(claim).unanswered = True
         if True in [claim.closed for claim in claims]:  # as in EtcdLock._ask_for
             return [Gone() for _ in claims]
         at_least = self.highest_revision
         answer, sent = self._together(requests, give_up_at - now_seconds())
         self.saw_revision(answer.header.revision, at_least)
-        answers: list[ClaimAnswer] = []
+        answers: list[ClaimResponse] = []
         for claim, response in zip(claims, answer.responses, strict=True):
-            ticket_of(claim).unanswered = sent > 1
+            claim_state_of(claim).unanswered = sent > 1
             own = response.response_txn
             own.header.revision = answer.header.revision
             lock = _lock_of(claim)
             answers.append(
-                lock.granted_by(own, claim, ticket_of(claim)) if own.succeeded else Busy()
+                lock.granted_by(own, claim, claim_state_of(claim)) if own.succeeded else Busy()
             )
         return answers
 
     def release_each(
         self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseAnswer | Exception]:
+    ) -> list[ReleaseResponse | Exception]:
         return _in_transactions(self._release_together, holds, timeout_seconds)
 
     def _release_together(
         self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseAnswer]:
-        if True in [ticket_of(hold).unanswered for hold in holds]:  # they need tombstones
+    ) -> list[ReleaseResponse]:
+        if True in [claim_state_of(hold).unanswered for hold in holds]:  # they need tombstones
             return [hold.bound.release(hold, timeout_seconds) for hold in holds]
         requests = [_lock_of(hold).release_request(hold) for hold in holds]
         answer, sent = self._together(requests, timeout_seconds)
@@ -170,7 +170,7 @@ class EtcdBackend(Backend):
             start = answer.kvs[-1].key + b"\0"
 
     def forgets_at(self, target: Claim | Hold, since: float) -> float:
-        lease = ticket_of(target).maybe_lease
+        lease = claim_state_of(target).maybe_lease
         if lease is None:
             return since + target.lease_seconds
         if self.lock_delay_seconds and isinstance(target, Hold):
@@ -254,28 +254,30 @@ class _Round:
         except FencedLockError as error:
             return error
 
-    def beat(self, claim: Claim) -> ClaimAnswer:
+    def beat(self, claim: Claim) -> ClaimResponse:
         """Keep the place of a waiting claim."""
-        ticket, bound = ticket_of(claim), _lock_of(claim)
-        if ticket.maybe_lease is None:
+        backend_state, bound = claim_state_of(claim), _lock_of(claim)
+        if backend_state.maybe_lease is None:
             return Gone()
-        self._refresh(ticket.lease)
-        if not self._still_has(ticket, bound.keys.place_of(claim.id, ticket.number), ticket.place):
+        self._refresh(backend_state.lease)
+        if not self._still_has(
+            backend_state, bound.keys.place_of(claim.id, backend_state.number), backend_state.place
+        ):
             return Gone()
         return bound.waiting(claim.recheck_at)
 
-    def renew(self, hold: Hold) -> RenewAnswer:
+    def renew(self, hold: Hold) -> RenewResponse:
         """Keep a hold, and write its last operation if the server has not confirmed it yet."""
         leases = self._backend.leases
         with _lock_of(hold).changing:
-            lease = ticket_of(hold).lease
+            lease = claim_state_of(hold).lease
             # An earlier renewal, which asked for another length, was not answered.
             if lease.length != leases.length(hold.lease_seconds):
                 lease = leases.good(hold.lease_seconds, self._seconds_left())
             self._refresh(lease)
             return self._renewed(hold, lease)
 
-    def renew_exactly(self, hold: Hold) -> RenewAnswer:
+    def renew_exactly(self, hold: Hold) -> RenewResponse:
         """Keep a hold for its whole length from now on."""
         leases = self._backend.leases
         with _lock_of(hold).changing:
@@ -285,16 +287,18 @@ class _Round:
                 leases.renew(lease, self._seconds_left())
             return self._renewed(hold, lease)
 
-    def _renewed(self, hold: Hold, lease: Lease) -> RenewAnswer:
-        ticket, bound = ticket_of(hold), _lock_of(hold)
-        if ticket.revision < bound.last_grant and not ticket.permit:
+    def _renewed(self, hold: Hold, lease: Lease) -> RenewResponse:
+        backend_state, bound = claim_state_of(hold), _lock_of(hold)
+        if backend_state.revision < bound.last_grant and not backend_state.permit:
             return NotOurs()  # another thread of this client has it
-        if hold.operation != ticket.written or lease is not ticket.lease:
+        if hold.operation != backend_state.written or lease is not backend_state.lease:
             ours = not lease.gone and bound.write(hold, lease, self._seconds_left())
         else:
-            ours = self._still_has(ticket, ticket.permit or bound.keys.holder, ticket.revision)
+            ours = self._still_has(
+                backend_state, backend_state.permit or bound.keys.holder, backend_state.revision
+            )
         # The deadline is that of the lease to which the key is known to be tied.
-        return Renewed(ticket.lease.deadline) if ours else NotOurs()
+        return Renewed(backend_state.lease.deadline) if ours else NotOurs()
 
     def _refresh(self, lease: Lease) -> None:
         if lease.is_fresh(now_seconds()) and lease.asked_at >= self._backend.disconnected_at:
@@ -307,12 +311,12 @@ class _Round:
             self._failed[lease] = error
             raise
 
-    def _still_has(self, ticket: EtcdTicket, key: bytes, revision: int) -> bool:
+    def _still_has(self, backend_state: EtcdClaimState, key: bytes, revision: int) -> bool:
         """Return True if the key still exists and was not made anew."""
-        lease = ticket.lease
+        lease = backend_state.lease
         if lease.gone:
             return False
-        if key in lease.keys or ticket.since >= lease.checked_at:
+        if key in lease.keys or backend_state.since >= lease.checked_at:
             return True
         # The list of a lease's keys may be older than the last transaction. So if the key is not in
         # it, the server is asked for the key.

@@ -29,7 +29,7 @@ from fencedlock._backends.urls import Settings
 from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex, raised_by_handler
-from fencedlock._platform.process import CopiedProcessError, own
+from fencedlock._platform.process import CopiedProcessError, initialized
 from fencedlock._runtime.owners import raise_if_patched_too_late
 
 _CHANNEL_OPTIONS: Final = (
@@ -382,7 +382,7 @@ class Connections:
             visit = object()
             is_probe = False
             try:
-                if not own[0]:
+                if not initialized[0]:
                     raise CopiedProcessError  # the channels belong to the original process
                 self._gate.admit(visit, give_up_at)
                 now = now_seconds()

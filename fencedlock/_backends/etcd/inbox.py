@@ -22,7 +22,7 @@ from fencedlock._backends.etcd.messages import (
 from fencedlock._backends.etcd.pool import GRACE_SECONDS, SUSPICION_SECONDS, Turns, View
 from fencedlock._core.backend import Listener, Waiter
 from fencedlock._core.claims import Claim, client_id_of
-from fencedlock._core.pools import fits, kind_of
+from fencedlock._core.shared_locks import fits, kind_of
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex, raise_if_handlers
@@ -216,7 +216,7 @@ class Inbox:
         with self._mutex:
             watch = self._watch(keys, of_pool=True)
             assert isinstance(watch.queue, PoolQueue)
-            watch.queue.note_demand(claim_id, view)
+            watch.queue.note_permit_request(claim_id, view)
             if not watch.queue.is_awaited:
                 self._begin(watch, before)
             else:
@@ -325,7 +325,7 @@ class Inbox:
         """
         if self._listener is not None:
             if claim_id is not None:
-                self._listener.look_again(claim_id)
+                self._listener.request_poll(claim_id)
             if due is not None:
                 self._listener.maintain_by(due)
 
@@ -862,7 +862,7 @@ class PoolQueue(LockQueue):
         self._demands: dict[str, Waiter] = {}
         """What the places of our claims say."""
 
-    def note_demand(self, claim_id: str, view: View) -> None:
+    def note_permit_request(self, claim_id: str, view: View) -> None:
         """Remember what one of our claims asks for, by its place in this view."""
         for place in view.places:
             if place.waiter.owner == claim_id:
@@ -878,7 +878,11 @@ class PoolQueue(LockQueue):
 
     def has_changed_its_demand(self, claim: Claim) -> bool:
         placed = self._demands.get(claim.id)
-        return placed is None or claim.demand is None or placed.limit != claim.demand.limit.value
+        return (
+            placed is None
+            or claim.permit_request is None
+            or placed.limit != claim.permit_request.limit.value
+        )
 
     def changed(self, kv: Any, *, is_deleted: bool) -> None:
         """Apply an event."""

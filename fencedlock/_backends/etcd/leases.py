@@ -26,14 +26,14 @@ from fencedlock._backends.etcd.messages import (
     locks_prefix,
     messages,
 )
-from fencedlock._core.claims import COUNTED_SHARE, Claim, Hold
+from fencedlock._core.claims import TRUSTED_FRACTION, Claim, Hold
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 
 _Result = TypeVar("_Result")
 
-MIN_SHARE = 2 / 3
+MIN_FRACTION = 2 / 3
 """The least share of its lease that a grant has before it."""
 
 END_SECONDS = 0.25
@@ -41,7 +41,7 @@ END_SECONDS = 0.25
 has to answer.
 """
 
-FRESH_SHARE = 1 / 6
+FRESH_FRACTION = 1 / 6
 """The share of the lease after a renewal in which further beats send nothing. They would renew the
 same lease, because all locks share it.
 """
@@ -61,7 +61,7 @@ class Lease:
         self.asked_at: float = asked_at
         """The local time from which the present term counts. On the server, it began then or later.
         """
-        self.deadline: float = asked_at + seconds * COUNTED_SHARE
+        self.deadline: float = asked_at + seconds * TRUSTED_FRACTION
         """The local time at which the lease ends."""
         self.gone: bool = False
         """True after the lease has ended, by our clock or on the server."""
@@ -71,11 +71,11 @@ class Lease:
 
     def is_fresh(self, now: float) -> bool:
         """Return True if the lease was renewed so recently that another beat is not needed."""
-        return not self.gone and now < self.asked_at + self.seconds * FRESH_SHARE
+        return not self.gone and now < self.asked_at + self.seconds * FRESH_FRACTION
 
     def is_good(self, now: float) -> bool:
         """Return True if enough of the lease is left for a grant."""
-        return not self.gone and now < self.deadline - self.seconds * MIN_SHARE
+        return not self.gone and now < self.deadline - self.seconds * MIN_FRACTION
 
 
 class Leases:
@@ -293,12 +293,12 @@ class Leases:
             lease.gone = True
             return
         lease.asked_at = asked_at
-        lease.deadline = max(lease.deadline, asked_at + seconds * COUNTED_SHARE)
+        lease.deadline = max(lease.deadline, asked_at + seconds * TRUSTED_FRACTION)
         if keys is not None:  # otherwise the next renewal reads them again
             lease.keys, lease.checked_at = frozenset(keys), asked_at
 
 
-class EtcdTicket:
+class EtcdClaimState:
     """The lease that a claim, or its hold, depends on, and the keys that were made for it."""
 
     __slots__ = (
@@ -363,10 +363,12 @@ class EtcdTicket:
         self.place, self.revision, self.since, self.written = 0, 0, 0.0, 0
 
 
-def ticket_of(target: Claim | Hold) -> EtcdTicket:
+def claim_state_of(target: Claim | Hold) -> EtcdClaimState:
     """Return the ticket of a claim, or of the claim of a hold."""
-    ticket: EtcdTicket = (target.claim if isinstance(target, Hold) else target).ticket
-    return ticket
+    backend_state: EtcdClaimState = (
+        target.claim if isinstance(target, Hold) else target
+    ).backend_state
+    return backend_state
 
 
 class Places:
@@ -389,24 +391,24 @@ class Places:
         except IndexError:
             return next(self._numbers)
 
-    def withdrawn(self, ticket: EtcdTicket) -> int:
+    def withdrawn(self, backend_state: EtcdClaimState) -> int:
         """Record that a withdrawal begins, and return the number of the place that it deletes.
 
         The number is 0 if there is no place.
         """
         with self._mutex:
-            ticket.withdrawals += 1
-            return ticket.number
+            backend_state.withdrawals += 1
+            return backend_state.number
 
-    def give_back(self, ticket: EtcdTicket, withdrawals: int) -> None:
+    def give_back(self, backend_state: EtcdClaimState, withdrawals: int) -> None:
         """Make the number available again, unless more withdrawals than these have begun.
 
         The caller knows that nothing of the place is left, and that no request about it is under
         way.
         """
         with self._mutex:
-            if ticket.number and ticket.withdrawals == withdrawals:
-                number, ticket.number = ticket.number, 0
+            if backend_state.number and backend_state.withdrawals == withdrawals:
+                number, backend_state.number = backend_state.number, 0
                 self._free.append(number)
 
 

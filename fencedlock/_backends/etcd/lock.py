@@ -12,9 +12,9 @@ from fencedlock._backends.etcd.connections import RANGE, TXN, LeaseGoneError
 from fencedlock._backends.etcd.leases import (
     MARK_SECONDS,
     TOMBSTONE_SECONDS,
-    EtcdTicket,
+    EtcdClaimState,
     Lease,
-    ticket_of,
+    claim_state_of,
 )
 from fencedlock._backends.etcd.messages import (
     EQUAL,
@@ -45,18 +45,18 @@ from fencedlock._backends.etcd.pool import GRACE_SECONDS
 from fencedlock._core.backend import (
     RELEASED,
     Busy,
-    ClaimAnswer,
+    ClaimResponse,
     Detail,
     Gone,
     Grant,
     LockInfo,
     NotOurs,
-    ReleaseAnswer,
+    ReleaseResponse,
     Waiter,
     Waiting,
 )
 from fencedlock._core.claims import KEPT, Claim, Hold
-from fencedlock._core.pools import refusal
+from fencedlock._core.shared_locks import refusal
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
@@ -118,10 +118,10 @@ class EtcdLock:
 
     # --- acquire
 
-    def begin(self) -> EtcdTicket:
-        return EtcdTicket()
+    def begin(self) -> EtcdClaimState:
+        return EtcdClaimState()
 
-    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         give_up_at = now_seconds() + timeout_seconds
         inbox = self.cluster.inbox
         if claim.issued is not None and inbox.begin_poll(self.keys, claim):
@@ -131,7 +131,7 @@ class EtcdLock:
             try:
                 if claim.detached:
                     return self._attach(claim, give_up_at)
-                if claim.demand is not None:
+                if claim.permit_request is not None:
                     answer = pool.acquire(self, claim, join=join, give_up_at=give_up_at)
                     return answer or self.waiting(now_seconds() + RECHECK_SECONDS)
                 return self._acquire(claim, join=join, give_up_at=give_up_at)
@@ -141,49 +141,53 @@ class EtcdLock:
                 # Our lease is gone, or the shared one. A place that was tied to our lease is gone
                 # with it.
                 self.cluster.leases.forget_shared()
-                self.cluster.leases.renew(ticket_of(claim).lease, give_up_at - now_seconds())
+                self.cluster.leases.renew(claim_state_of(claim).lease, give_up_at - now_seconds())
         raise BackendUnavailableError("etcd has forgotten three leases in a row")
 
-    def _acquire(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimAnswer:  # noqa: C901
+    def _acquire(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse:  # noqa: C901
         cluster = self.cluster
         shared_id = cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
-        ticket = self._ticket_with_lease(claim, give_up_at)
-        if join and not ticket.number:
-            ticket.number = cluster.places.take()
-        request = self._request_in_turn(claim, ticket, shared_id, join=join)
+        backend_state = self._state_with_lease(claim, give_up_at)
+        if join and not backend_state.number:
+            backend_state.number = cluster.places.take()
+        request = self._request_in_turn(claim, backend_state, shared_id, join=join)
         answer = self._ask_for(claim, request, give_up_at)
         if not answer.succeeded:
             self._raise_if_pool(claim, answer)
-        if not (answer.succeeded or join or claim.patient):
-            answer = self._try_again_if_free(claim, ticket, shared_id, answer)
+        if not (answer.succeeded or join or claim.blocking):
+            answer = self._try_again_if_free(claim, backend_state, shared_id, answer)
         if answer.succeeded:
-            return self.granted_by(answer, claim, ticket)
+            return self.granted_by(answer, claim, backend_state)
         state = LockState(answer.responses[0].response_range.kvs, self.keys)
         if state.holder is not None and read_holder(state.holder.value).owner == claim.id:
             # An earlier copy of the question was granted, and its answer was lost.
-            self._tie(state.holder, ticket.lease, give_up_at)
+            self._tie(state.holder, backend_state.lease, give_up_at)
             abandoned = state.grant is not None and state.grant.version > 1
             return self._granted(
-                claim, ticket, state.holder.create_revision, state.floors, abandoned=abandoned
+                claim,
+                backend_state,
+                state.holder.create_revision,
+                state.floors,
+                abandoned=abandoned,
             )
-        claim.rival = "" if state.holder is None else claim_of_holder(state.holder.value)
+        claim.holder_id = "" if state.holder is None else claim_of_holder(state.holder.value)
         if not join:
-            return Busy(claim.rival)
+            return Busy(claim.holder_id)
         line, joined = answer.responses[1].response_range, answer.responses[2].response_txn
         if joined.succeeded:
-            ticket.place, ticket.since = answer.header.revision, now_seconds()
+            backend_state.place, backend_state.since = answer.header.revision, now_seconds()
         else:
             place, withdrawn = (operation.response_range.kvs for operation in joined.responses)
             if withdrawn:
                 return Gone()
-            if place[0].lease != ticket.lease.id:
+            if place[0].lease != backend_state.lease.id:
                 # The place is tied to a lease that is over here, but not on the server. It must not
                 # keep our turn any more.
                 self._delete_made_at(
                     place[0].create_revision, place[0].key, give_up_at - now_seconds()
                 )
                 raise LeaseGoneError("the claim's place was tied to a lease that is over")
-            ticket.place = place[0].create_revision
+            backend_state.place = place[0].create_revision
         cluster.inbox.wait(
             self.keys,
             claim.id,
@@ -194,23 +198,25 @@ class EtcdLock:
         )
         if not (joined.succeeded or cluster.inbox.follows(self.keys)):
             # No event tells whose turn it is, so this claim looks as a single try does.
-            answer = self._try_again_if_free(claim, ticket, shared_id, answer)
-        return self._granted_or_waiting(answer, claim, ticket)
+            answer = self._try_again_if_free(claim, backend_state, shared_id, answer)
+        return self._granted_or_waiting(answer, claim, backend_state)
 
     def _request_in_turn(
-        self, claim: Claim, ticket: EtcdTicket, shared_id: int, *, join: bool
+        self, claim: Claim, backend_state: EtcdClaimState, shared_id: int, *, join: bool
     ) -> Any:
         """Return the claim's transaction, which also deals with claims that have let a turn pass.
 
         It rewrites their places. That wakes whoever watches them, and tells others not to wait.
         """
         inbox = self.cluster.inbox
-        passed = inbox.places_to_pass(self.keys, claim.id) if ticket.place else None
+        passed = inbox.places_to_pass(self.keys, claim.id) if backend_state.place else None
         pass_over = passed is not None
-        request = self._acquire_request(claim, ticket, shared_id, join=join, pass_over=pass_over)
+        request = self._acquire_request(
+            claim, backend_state, shared_id, join=join, pass_over=pass_over
+        )
         if passed is not None:
             request.success.extend([rewrite(kv, kv.value) for kv in passed])
-        elif join and ticket.place:
+        elif join and backend_state.place:
             suspected = inbox.suspected_places(self.keys, claim.id)
             request.failure.extend([rewrite(kv, kv.value) for kv in suspected])
         return request
@@ -218,8 +224,8 @@ class EtcdLock:
     def try_request(self, claim: Claim, give_up_at: float) -> Any:
         """Return the transaction of a single try, for a caller that sends several together."""
         shared_id = self.cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
-        ticket = self._ticket_with_lease(claim, give_up_at)
-        return self._acquire_request(claim, ticket, shared_id, join=False, pass_over=False)
+        backend_state = self._state_with_lease(claim, give_up_at)
+        return self._acquire_request(claim, backend_state, shared_id, join=False, pass_over=False)
 
     def _raise_if_pool(self, claim: Claim, answer: Any) -> None:
         """Raise ConfigurationError if a failed transaction has found the name in use as a pool."""
@@ -229,33 +235,35 @@ class EtcdLock:
             kvs += answer.responses[1].response_range.kvs[:1]
         kind = pool.View(self.keys, kvs, answer.header.revision).kind
         if kind not in (None, "lock"):
-            raise refusal(self.name, claim.demand, kind)
+            raise refusal(self.name, claim.permit_request, kind)
 
-    def _granted_or_waiting(self, answer: Any, claim: Claim, ticket: EtcdTicket) -> ClaimAnswer:
+    def _granted_or_waiting(
+        self, answer: Any, claim: Claim, backend_state: EtcdClaimState
+    ) -> ClaimResponse:
         if answer.succeeded:
-            return self.granted_by(answer, claim, ticket)
+            return self.granted_by(answer, claim, backend_state)
         return self.waiting(now_seconds() + RECHECK_SECONDS)
 
-    def granted_by(self, answer: Any, claim: Claim, ticket: EtcdTicket) -> Grant:
+    def granted_by(self, answer: Any, claim: Claim, backend_state: EtcdClaimState) -> Grant:
         """Return the grant that a successful transaction has made."""
         state = LockState(answer.responses[0].response_range.kvs, self.keys)
         return self._granted(
             claim,
-            ticket,
+            backend_state,
             answer.header.revision,
             state.floors,
             abandoned=state.grant is not None,
         )
 
-    def _ticket_with_lease(self, claim: Claim, give_up_at: float) -> EtcdTicket:
+    def _state_with_lease(self, claim: Claim, give_up_at: float) -> EtcdClaimState:
         """Return the claim's ticket, with a lease of which enough is left for a grant."""
-        leases, ticket = self.cluster.leases, ticket_of(claim)
-        lease = ticket.maybe_lease
+        leases, backend_state = self.cluster.leases, claim_state_of(claim)
+        lease = backend_state.maybe_lease
         if lease is not None and not lease.is_good(now_seconds()):
             leases.renew(lease, give_up_at - now_seconds())
         if lease is None or lease.gone:
-            ticket.tie(leases.good(claim.lease_seconds, give_up_at - now_seconds()))
-        return ticket
+            backend_state.tie(leases.good(claim.lease_seconds, give_up_at - now_seconds()))
+        return backend_state
 
     def _tie(self, holder: Any, lease: Lease, give_up_at: float) -> None:
         """Tie a granted hold to our present lease, if it is tied to another one.
@@ -287,22 +295,28 @@ class EtcdLock:
 
     def _ask_for(self, claim: Claim, request: Any, give_up_at: float) -> Any:
         """Send a transaction that may grant the claim, and record whether an answer is missing."""
-        ticket = ticket_of(claim)
-        before, ticket.unanswered = ticket.unanswered, True
+        backend_state = claim_state_of(claim)
+        before, backend_state.unanswered = backend_state.unanswered, True
         if claim.closed:  # whoever closes the client has set this before it withdraws the claim
-            ticket.unanswered = before
+            backend_state.unanswered = before
             raise _GivenUpError
         at_least = self.cluster.highest_revision
         answer, sent = self.cluster.connections.call_counted(
             TXN, request, give_up_at - now_seconds()
         )
         if sent == 1:
-            ticket.unanswered = before
+            backend_state.unanswered = before
         self.cluster.saw_revision(answer.header.revision, at_least)
         return answer
 
     def _acquire_request(
-        self, claim: Claim, ticket: EtcdTicket, shared_id: int, *, join: bool, pass_over: bool
+        self,
+        claim: Claim,
+        backend_state: EtcdClaimState,
+        shared_id: int,
+        *,
+        join: bool,
+        pass_over: bool,
     ) -> Any:
         """Return the transaction that takes the lock if it is free and no claim is before this one.
 
@@ -317,19 +331,19 @@ class EtcdLock:
         compare[1].key = tombstone
         if pass_over:
             del compare[2]
-        elif ticket.place:
-            compare[2].result, compare[2].create_revision = GREATER, ticket.place - 1
+        elif backend_state.place:
+            compare[2].result, compare[2].create_revision = GREATER, backend_state.place - 1
         hold, mark = take[1].request_put, take[2].request_put
-        ticket.asked_ms = time.time_ns() // 1_000_000
-        hold.value = holder_value(0, claim.id, 1, claim.owner.holder, ticket.asked_ms)
-        hold.lease, mark.lease = ticket.lease.id, shared_id
-        if ticket.place or ticket.unanswered:
-            take.extend(self._leave(claim, ticket.number))
+        backend_state.asked_ms = time.time_ns() // 1_000_000
+        hold.value = holder_value(0, claim.id, 1, claim.owner.holder, backend_state.asked_ms)
+        hold.lease, mark.lease = backend_state.lease.id, shared_id
+        if backend_state.place or backend_state.unanswered:
+            take.extend(self._leave(claim, backend_state.number))
         if join:
             take_place = request.failure[2].request_txn
-            place = self.keys.place_of(claim.id, ticket.number)
+            place = self.keys.place_of(claim.id, backend_state.number)
             entry = take_place.success[0].request_put
-            entry.key, entry.lease = place, ticket.lease.id
+            entry.key, entry.lease = place, backend_state.lease.id
             entry.value = place_value(claim.id, claim.owner.holder)
             for compared, read, key in zip(
                 take_place.compare, take_place.failure, (place, tombstone), strict=True
@@ -338,7 +352,7 @@ class EtcdLock:
         return request
 
     def _try_again_if_free(
-        self, claim: Claim, ticket: EtcdTicket, shared_id: int, answer: Any
+        self, claim: Claim, backend_state: EtcdClaimState, shared_id: int, answer: Any
     ) -> Any:
         """Try again to take a lock that a single try found free while others wait for it.
 
@@ -353,7 +367,9 @@ class EtcdLock:
             if now_seconds() >= patience_until:
                 return self._ask_for(
                     claim,
-                    self._acquire_request(claim, ticket, shared_id, join=False, pass_over=True),
+                    self._acquire_request(
+                        claim, backend_state, shared_id, join=False, pass_over=True
+                    ),
                     give_up_at,
                 )
             time.sleep(LOOK_SECONDS)
@@ -363,18 +379,18 @@ class EtcdLock:
     def _granted(
         self,
         claim: Claim,
-        ticket: EtcdTicket,
+        backend_state: EtcdClaimState,
         revision: int,
         floors: FloorHistory,
         *,
         abandoned: bool,
     ) -> Grant:
-        ticket.revision, ticket.since = revision, now_seconds()
+        backend_state.revision, backend_state.since = revision, now_seconds()
         self.last_grant = max(self.last_grant, revision)
         self.cluster.inbox.give_up(self.keys, claim.id)
-        if not (ticket.unanswered or ticket.permit):
-            self.cluster.places.give_back(ticket, 0)
-        lease = ticket.lease
+        if not (backend_state.unanswered or backend_state.permit):
+            self.cluster.places.give_back(backend_state, 0)
+        lease = backend_state.lease
         return (
             floors.token_of(revision),
             lease.deadline,
@@ -389,72 +405,74 @@ class EtcdLock:
 
         Return False if the hold is not ours any more. Raises BackendError.
         """
-        known, ticket, (operation, depth, _) = messages(), ticket_of(hold), hold.tell()
-        key, value = self._key(ticket), _value_of(hold, operation, hold.claim_id, depth)
-        returned = ticket.marks[hold.permits :] if hold.returned else []
+        known, backend_state, (operation, depth, _) = messages(), claim_state_of(hold), hold.tell()
+        key, value = self._key(backend_state), _value_of(hold, operation, hold.claim_id, depth)
+        returned = backend_state.marks[hold.permits :] if hold.returned else []
         request = known.TxnRequest(
-            compare=self._may_write(ticket, value),
+            compare=self._may_write(backend_state, value),
             success=[put(key, value, lease.id), *pool.unmark(hold.claim, returned)],
             failure=[get(key)],
         )
         answer = self.cluster.connections.call(TXN, request, timeout_seconds)
         if not answer.succeeded:
             kvs = answer.responses[0].response_range.kvs
-            if not kvs or kvs[0].create_revision != ticket.revision:
+            if not kvs or kvs[0].create_revision != backend_state.revision:
                 return False
             # An earlier copy of this operation, or a later operation, has been written, perhaps
             # with another lease.
             if kvs[0].lease != lease.id:
                 return True
-        ticket.maybe_lease = lease
-        ticket.written = max(ticket.written, operation)
+        backend_state.maybe_lease = lease
+        backend_state.written = max(backend_state.written, operation)
         return True
 
-    def _key(self, ticket: EtcdTicket) -> bytes:
+    def _key(self, backend_state: EtcdClaimState) -> bytes:
         """Return the key that a grant makes."""
-        return ticket.permit or self.keys.holder
+        return backend_state.permit or self.keys.holder
 
-    def _may_write(self, ticket: EtcdTicket, value: bytes) -> list[Any]:
+    def _may_write(self, backend_state: EtcdClaimState, value: bytes) -> list[Any]:
         """Return the conditions that the hold exists, and that this value is later than its own."""
-        is_later = messages().Compare(result=LESS, target=VALUE, key=self._key(ticket), value=value)
-        return [created_at(ticket.revision, self._key(ticket)), is_later]
+        is_later = messages().Compare(
+            result=LESS, target=VALUE, key=self._key(backend_state), value=value
+        )
+        return [created_at(backend_state.revision, self._key(backend_state)), is_later]
 
     def release_request(self, hold: Hold) -> Any:
         """Return the transaction that ends this hold, and no later one."""
         request = messages().TxnRequest.FromString(self._transactions.release)
-        ticket = ticket_of(hold)
-        request.compare[0].create_revision = ticket.revision
-        if ticket.permit:
-            request.compare[0].key = ticket.permit
-            request.success[0].CopyFrom(delete(ticket.permit))
-            request.success.extend(pool.unmark(hold.claim, ticket.marks))
-            if ticket.marks:
-                request.failure[0].CopyFrom(get(ticket.marks[0]))
+        backend_state = claim_state_of(hold)
+        request.compare[0].create_revision = backend_state.revision
+        if backend_state.permit:
+            request.compare[0].key = backend_state.permit
+            request.success[0].CopyFrom(delete(backend_state.permit))
+            request.success.extend(pool.unmark(hold.claim, backend_state.marks))
+            if backend_state.marks:
+                request.failure[0].CopyFrom(get(backend_state.marks[0]))
         return request
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         if hold.successor:
             return self._leave_to_successor(hold, timeout_seconds, attempts)
-        ticket = ticket_of(hold)
+        backend_state = claim_state_of(hold)
 
         def make(marks: list[Any]) -> Any:
             request = self.release_request(hold)
             if marks:
-                tombstone = [*self._leave(hold.claim, ticket.number), *marks]
+                tombstone = [*self._leave(hold.claim, backend_state.number), *marks]
                 request.success.extend(tombstone)
                 request.failure.extend(tombstone)
             return request
 
         answer, sent = self._end_claim(hold.claim, make, timeout_seconds, attempts=attempts)
-        if ticket.permit and not ticket.unanswered:
-            self.cluster.places.give_back(ticket, 0)
+        if backend_state.permit and not backend_state.unanswered:
+            self.cluster.places.give_back(backend_state, 0)
         return release_answer(hold, answer, sent)
 
     def _leave_to_successor(
         self, hold: Hold, timeout_seconds: float, attempts: int
-    ) -> ReleaseAnswer:
+    ) -> ReleaseResponse:
         """End the hold, but leave its key to the successor, with a lease that nobody renews."""
-        known, keys, ticket = messages(), self.keys, ticket_of(hold)
+        known, keys, backend_state = messages(), self.keys, claim_state_of(hold)
         give_up_at = now_seconds() + timeout_seconds
         seconds = hold.succession_seconds(now_seconds())
         lease_id = self.cluster.leases.exact_id(seconds, timeout_seconds)
@@ -464,10 +482,10 @@ class EtcdLock:
         clean = [delete(keys.grant)] if hold.successor == KEPT else []
 
         def make(marks: list[Any]) -> Any:
-            tombstone = [*self._leave(hold.claim, ticket.number), *marks] if marks else []
+            tombstone = [*self._leave(hold.claim, backend_state.number), *marks] if marks else []
             return known.TxnRequest(
-                compare=self._may_write(ticket, value),
-                success=[put(self._key(ticket), value, lease_id), *clean, *tombstone],
+                compare=self._may_write(backend_state, value),
+                success=[put(self._key(backend_state), value, lease_id), *clean, *tombstone],
                 failure=[get(keys.grant, keys.holder_end), *tombstone],
             )
 
@@ -477,46 +495,46 @@ class EtcdLock:
         if answer.succeeded:
             return RELEASED
         state = LockState(answer.responses[0].response_range.kvs, keys)
-        if ticket.permit or (state.holder is not None and state.holder.value == value):
+        if backend_state.permit or (state.holder is not None and state.holder.value == value):
             return RELEASED  # by an earlier copy of this request
         self.cluster.leases.end(lease_id, timeout_seconds)
-        marked = state.grant is not None and state.grant.mod_revision == ticket.revision
+        marked = state.grant is not None and state.grant.mod_revision == backend_state.revision
         return NotOurs(ended=0 if marked else hold.token, replayed=sent > 1)
 
     def _state(self, timeout_seconds: float) -> LockState:
         look = messages().RangeRequest(key=self.keys.floor, range_end=self.keys.holder_end)
         return LockState(self.cluster.connections.call(RANGE, look, timeout_seconds).kvs, self.keys)
 
-    def _attach(self, claim: Claim, give_up_at: float) -> ClaimAnswer:
+    def _attach(self, claim: Claim, give_up_at: float) -> ClaimResponse:
         """Make the claim the owner of the detached hold that it asks for.
 
         Raises LeaseGoneError if somebody has changed the hold meanwhile.
         """
-        ticket, leases = ticket_of(claim), self.cluster.leases
+        backend_state, leases = claim_state_of(claim), self.cluster.leases
         state = self._state(give_up_at - now_seconds())
         found = None if state.holder is None else read_holder(state.holder.value)
         if found is None or found.owner not in (claim.id, claim.detached):
             return Gone()
-        ticket.asked_ms = found.since_ms
-        if ticket.maybe_lease is None or not ticket.lease.is_good(now_seconds()):
+        backend_state.asked_ms = found.since_ms
+        if backend_state.maybe_lease is None or not backend_state.lease.is_good(now_seconds()):
             # If no answer arrives and nobody asks again, the lock opens with this lease. The
             # client's own lease would keep it closed for as long as the client has other locks.
-            ticket.tie(leases.separate(claim.lease_seconds, give_up_at - now_seconds()))
+            backend_state.tie(leases.separate(claim.lease_seconds, give_up_at - now_seconds()))
         if found.owner == claim.id:
             # An earlier copy of the request has attached it, and its answer was lost.
-            ticket.before = found.operation
-            self._tie(state.holder, ticket.lease, give_up_at)
+            backend_state.before = found.operation
+            self._tie(state.holder, backend_state.lease, give_up_at)
         else:
-            ticket.before = found.operation + 1
+            backend_state.before = found.operation + 1
             value = holder_value(
-                ticket.before, claim.id, found.depth, claim.owner.holder, found.since_ms
+                backend_state.before, claim.id, found.depth, claim.owner.holder, found.since_ms
             )
-            self._put_over(state.holder, value, ticket.lease, give_up_at)
+            self._put_over(state.holder, value, backend_state.lease, give_up_at)
             leases.end(state.holder.lease, give_up_at - now_seconds())
         # The mark of an abandoned hold before that of the detached hold has made another version.
         abandoned = state.grant is not None and state.grant.version > 1
         return self._granted(
-            claim, ticket, state.holder.create_revision, state.floors, abandoned=abandoned
+            claim, backend_state, state.holder.create_revision, state.floors, abandoned=abandoned
         )
 
     def _detach_again(self, claim: Claim, timeout_seconds: float) -> None:
@@ -528,18 +546,18 @@ class EtcdLock:
             value = holder_value(
                 found.operation + 1, claim.detached, found.depth, found.holder, found.since_ms
             )
-            self._put_over(holder, value, ticket_of(claim).lease, give_up_at)
+            self._put_over(holder, value, claim_state_of(claim).lease, give_up_at)
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
         known, keys = messages(), self.keys
         self.cluster.inbox.give_up(keys, claim.id)
-        ticket = ticket_of(claim)
-        if ticket.maybe_lease is None:
+        backend_state = claim_state_of(claim)
+        if backend_state.maybe_lease is None:
             return  # nothing was ever sent
         if claim.detached:
             self._detach_again(claim, timeout_seconds)
             return
-        leave = self._leave(claim, self.cluster.places.withdrawn(ticket))
+        leave = self._leave(claim, self.cluster.places.withdrawn(backend_state))
         first, last = first_values_of(claim.id)
         clean = known.TxnRequest(
             # A mark that was there before the grant is that of an earlier hold, and stays.
@@ -547,28 +565,31 @@ class EtcdLock:
             success=[delete(keys.grant)],
         )
         unmark = (
-            pool.unmark(claim, ticket.marks, is_unused=True)
-            if ticket.permit
+            pool.unmark(claim, backend_state.marks, is_unused=True)
+            if backend_state.permit
             else [known.RequestOp(request_txn=clean)]
         )
         compare = [
-            known.Compare(result=GREATER, target=VALUE, key=self._key(ticket), value=first),
-            known.Compare(result=LESS, target=VALUE, key=self._key(ticket), value=last),
+            known.Compare(result=GREATER, target=VALUE, key=self._key(backend_state), value=first),
+            known.Compare(result=LESS, target=VALUE, key=self._key(backend_state), value=last),
         ]
 
         def make(marks: list[Any]) -> Any:
             forget = [*leave, *marks]
             return known.TxnRequest(
                 compare=compare,
-                success=[delete(self._key(ticket)), *unmark, *forget],
+                success=[delete(self._key(backend_state)), *unmark, *forget],
                 failure=forget,
             )
 
         _, sent = self._end_claim(
-            claim, make, timeout_seconds, leaving=ticket.unanswered or ticket.place > 0
+            claim,
+            make,
+            timeout_seconds,
+            leaving=backend_state.unanswered or backend_state.place > 0,
         )
-        if sent == 1 and not ticket.unanswered:
-            self.cluster.places.give_back(ticket, 1)
+        if sent == 1 and not backend_state.unanswered:
+            self.cluster.places.give_back(backend_state, 1)
 
     def _leave(self, claim: Claim, number: int) -> list[Any]:
         """Return the operation that deletes the claim's place, or none if ``number`` is 0."""
@@ -590,8 +611,8 @@ class EtcdLock:
 
         Return the answer, and how often the transaction was sent.
         """
-        cluster, ticket = self.cluster, ticket_of(claim)
-        if not (ticket.unanswered or leaving):
+        cluster, backend_state = self.cluster, claim_state_of(claim)
+        if not (backend_state.unanswered or leaving):
             return cluster.connections.call_counted(
                 TXN, make([]), timeout_seconds, attempts=attempts
             )
@@ -599,7 +620,7 @@ class EtcdLock:
         for last_try in (False, True):
             lease_id = cluster.leases.shared_id(TOMBSTONE_SECONDS, give_up_at - now_seconds())
             marks = []
-            if ticket.unanswered:
+            if backend_state.unanswered:
                 marks.append(put(self.keys.tombstone_of(claim.id), b"", lease_id))
             if leaving:
                 marks.append(put(self.keys.left, claim.id.encode(), lease_id))
@@ -703,18 +724,18 @@ class EtcdLock:
 
 def _value_of(hold: Hold, operation: int, owner: str, depth: int) -> bytes:
     """Return the value of the key of a hold. That of a pool has its permits and its share."""
-    ticket, who = ticket_of(hold), hold.owner.holder
-    if ticket.permit:
-        depth, who = hold.permits, f"{hold.claim.shares[hold.token]} {who}"
-    return holder_value(ticket.before + operation, owner, depth, who, ticket.asked_ms)
+    backend_state, who = claim_state_of(hold), hold.owner.holder
+    if backend_state.permit:
+        depth, who = hold.permits, f"{hold.claim.allocations[hold.token]} {who}"
+    return holder_value(backend_state.before + operation, owner, depth, who, backend_state.asked_ms)
 
 
-def release_answer(hold: Hold, answer: Any, sent: int) -> ReleaseAnswer:
+def release_answer(hold: Hold, answer: Any, sent: int) -> ReleaseResponse:
     """Return what the answer to a release says that was sent so often."""
     if answer.succeeded:
         return RELEASED
     # The grant writes the mark, and only a release of the hold deletes it. If the mark is still
     # there, nobody has released the hold.
     kvs = answer.responses[0].response_range.kvs
-    ended = 0 if kvs and kvs[0].mod_revision == ticket_of(hold).revision else hold.token
+    ended = 0 if kvs and kvs[0].mod_revision == claim_state_of(hold).revision else hold.token
     return NotOurs(ended=ended, replayed=sent > 1)

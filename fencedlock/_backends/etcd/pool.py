@@ -15,7 +15,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fencedlock._backends.etcd.connections import RANGE, TXN, alone
-from fencedlock._backends.etcd.leases import MARK_SECONDS, ticket_of
+from fencedlock._backends.etcd.leases import MARK_SECONDS, claim_state_of
 from fencedlock._backends.etcd.messages import (
     CREATE,
     EQUAL,
@@ -39,14 +39,14 @@ from fencedlock._backends.etcd.messages import (
     read_place,
     rewrite,
 )
-from fencedlock._core.backend import Busy, ClaimAnswer, Gone, Grant, Holder, LockInfo, Waiter
+from fencedlock._core.backend import Busy, ClaimResponse, Gone, Grant, Holder, LockInfo, Waiter
 from fencedlock._core.claims import Claim, client_id_of
-from fencedlock._core.pools import (
+from fencedlock._core.shared_locks import (
     LONG_HOLD_SECONDS,
     READ,
     WRITE,
-    Demand,
-    Share,
+    Allocation,
+    PermitRequest,
     fits,
     free_slots,
     info_of,
@@ -185,7 +185,7 @@ def _read_share(value: bytes, grant: int, remaining: float) -> Holder:
     """Return the holder whose key has this value."""
     found = read_holder(value)
     share, _, who = found.holder.partition(" ")
-    return Share.read(share).holder(
+    return Allocation.read(share).holder(
         found.owner,
         who,
         grant=grant,
@@ -202,8 +202,8 @@ def _read_waiter(value: bytes, remaining: float) -> tuple[Waiter, str]:
     parts = _DEMAND.fullmatch(text)
     if parts is None:
         return Waiter(owner, text, remaining), "lock"
-    demand = Demand.read(parts[1])
-    return demand.waiter(owner, parts[2], remaining), demand.kind
+    permit_request = PermitRequest.read(parts[1])
+    return permit_request.waiter(owner, parts[2], remaining), permit_request.kind
 
 
 class _Noted(NamedTuple):
@@ -313,9 +313,9 @@ class Turns:
             }
 
 
-def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> ClaimAnswer | None:
+def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse | None:
     """Ask for a share of the pool. Return None if the claim waits."""
-    lock._ticket_with_lease(claim, give_up_at)
+    lock._state_with_lease(claim, give_up_at)
     patience_until = min((now_seconds() + give_up_at) / 2, now_seconds() + 2 * GRACE_SECONDS)
     ask = partial(_ask, lock, claim, join, give_up_at)
     while True:
@@ -326,57 +326,62 @@ def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> C
         if join:
             lock.cluster.inbox.wait_in_pool(lock.keys, claim.id, answer)
             return None
-        if claim.patient or now_seconds() >= patience_until:
-            return Busy(claim.rival)
+        if claim.blocking or now_seconds() >= patience_until:
+            return Busy(claim.holder_id)
         time.sleep(GRACE_SECONDS / 10)  # those before a try take their shares, or are dead
 
 
-def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimAnswer | View:
+def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimResponse | View:
     """Take a share or a place. Return the view if there is a place, or a try should look again."""
-    assert claim.demand is not None
+    assert claim.permit_request is not None
     keys = lock.keys
-    ticket = ticket_of(claim)
+    backend_state = claim_state_of(claim)
     conflicts = 0
     was_called = now_seconds() < claim.recheck_at
     # The first guess is that the pool is idle. If that is wrong, the answer has the truth.
-    view = View(keys, [], 0) if lock.was_alone and not ticket.place else read(lock, give_up_at)
+    view = (
+        View(keys, [], 0) if lock.was_alone and not backend_state.place else read(lock, give_up_at)
+    )
     while True:
         place = _choose_keys(lock, claim, view)
-        if ticket.permit in view.kvs:
+        if backend_state.permit in view.kvs:
             return _grant_of(lock, claim, view, give_up_at)
         _meet_holders(lock, claim, view)
         placed = view.kvs.get(place)
-        waiter = claim.demand.waiter(claim.id, claim.owner.holder, 0.0)
-        value = place_value(claim.id, f"{claim.demand} {waiter.holder}")
-        is_placed = placed is not None and (placed.lease, placed.value) == (ticket.lease.id, value)
+        waiter = claim.permit_request.waiter(claim.id, claim.owner.holder, 0.0)
+        value = place_value(claim.id, f"{claim.permit_request} {waiter.holder}")
+        is_placed = placed is not None and (placed.lease, placed.value) == (
+            backend_state.lease.id,
+            value,
+        )
         may_go, is_pending = lock.cluster.inbox.turns.may_go(view, waiter)
         # With a place, others defer to it, and for longer.
-        needs_place = claim.patient and conflicts >= (MAX_CONFLICTS if waiter.permits == 1 else 1)
-        if is_sponsored(claim.demand, view.holders):
+        needs_place = claim.blocking and conflicts >= (MAX_CONFLICTS if waiter.permits == 1 else 1)
+        if is_sponsored(claim.permit_request, view.holders):
             compare, writes = _taking(lock, claim, waiter, view, give_up_at)
         elif may_go and not needs_place:
             _pass_over_the_dead(lock, waiter, view, give_up_at)
             if _may_choose(waiter, view):
-                shares = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
-                compare, writes = _taking_one_of(shares, lock, claim, view, give_up_at)
+                allocations = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
+                compare, writes = _taking_one_of(allocations, lock, claim, view, give_up_at)
             else:
                 compare, writes = _taking(lock, claim, waiter, view, give_up_at)
             compare += [_nothing_new(keys.queue, view)] * (placed is None)
             was_called = view.revision > 0
             conflicts += 1 if was_called else 0  # a wrong first guess is no conflict
         elif not join:
-            return view if is_pending else Busy(claim.rival)
+            return view if is_pending else Busy(claim.holder_id)
         elif is_placed and not was_called:
-            ticket.place = view.kvs[place].create_revision
-            ticket.since = now_seconds()
+            backend_state.place = view.kvs[place].create_revision
+            backend_state.since = now_seconds()
             return view
         else:  # a claim that has missed its turn writes its place again, to show that it lives
             compare = []
-            writes = [put(place, value, ticket.lease.id)]
+            writes = [put(place, value, backend_state.lease.id)]
             conflicts = 0
             was_called = False
         tombstone = keys.tombstone_of(claim.id)
-        compare += [created_at(0, key) for key in (keys.holder, ticket.permit, tombstone)]
+        compare += [created_at(0, key) for key in (keys.holder, backend_state.permit, tombstone)]
         compare.append(_same(place, view))
         looks = [get(tombstone), get(keys.floor, keys.queue_end)]
         request = messages().TxnRequest(compare=compare, success=writes + looks, failure=looks)
@@ -404,27 +409,27 @@ def _choose_keys(lock: EtcdLock, claim: Claim, view: View) -> bytes:
     claim, which is in the value, tells whose a key is.
     """
     keys = lock.keys
-    ticket = ticket_of(claim)
-    assert claim.demand is not None
-    prefix = keys.permits + (_OF_RWLOCK if claim.demand.kind == "rwlock" else b"")
+    backend_state = claim_state_of(claim)
+    assert claim.permit_request is not None
+    prefix = keys.permits + (_OF_RWLOCK if claim.permit_request.kind == "rwlock" else b"")
     while True:
-        ticket.number = ticket.number or lock.cluster.places.take()
-        place = keys.place_of(claim.id, ticket.number)
-        ticket.permit = prefix + place.removeprefix(keys.queue)
+        backend_state.number = backend_state.number or lock.cluster.places.take()
+        place = keys.place_of(claim.id, backend_state.number)
+        backend_state.permit = prefix + place.removeprefix(keys.queue)
         placed = view.kvs.get(place)
-        held = view.kvs.get(ticket.permit)
+        held = view.kvs.get(backend_state.permit)
         is_place_ours = placed is None or read_place(placed.value)[0] == claim.id
         if is_place_ours and (held is None or claim_of_holder(held.value) == claim.id):
             return place
-        ticket.number = 0
+        backend_state.number = 0
 
 
 def _meet_holders(lock: EtcdLock, claim: Claim, view: View) -> None:
     """Tell the claim who holds. Raises ConfigurationError if the name has another kind."""
-    assert claim.demand is not None
-    if view.kind is not None and view.kind != claim.demand.kind:
-        raise refusal(lock.name, claim.demand, view.kind)
-    claim.rival = ",".join(sorted({client_id_of(each.owner) for each in view.holders}))
+    assert claim.permit_request is not None
+    if view.kind is not None and view.kind != claim.permit_request.kind:
+        raise refusal(lock.name, claim.permit_request, view.kind)
+    claim.holder_id = ",".join(sorted({client_id_of(each.owner) for each in view.holders}))
     if view.holders:
         claim.saw_limit(view.holders[-1].limit)
 
@@ -434,7 +439,7 @@ def _taking(
 ) -> tuple[list[Any], list[Any]]:
     """Return the conditions and the writes of a grant."""
     keys = lock.keys
-    ticket = ticket_of(claim)
+    backend_state = claim_state_of(claim)
     reader = _reader_to_join(claim, view)
     if reader is None:
         compare = [_nothing_new(keys.permits, view)]
@@ -442,18 +447,23 @@ def _taking(
         key, revision = view.key_of(reader.grant)
         compare = [created_at(revision, key), _same(keys.floor, view)]
     joined = 0 if reader is None else reader.token
-    share = Share(joined, waiter.limit, free_slots(waiter.permits, view.holders))
-    ticket.marks = _marks(keys, waiter.permits, share)
+    share = Allocation(joined, waiter.limit, free_slots(waiter.permits, view.holders))
+    backend_state.marks = _marks(keys, waiter.permits, share)
     return compare, _writes(lock, claim, share, give_up_at)
 
 
-def _writes(lock: EtcdLock, claim: Claim, share: Share, give_up_at: float) -> list[Any]:
+def _writes(lock: EtcdLock, claim: Claim, share: Allocation, give_up_at: float) -> list[Any]:
     """Return the operations that grant this share."""
-    assert claim.demand is not None
-    ticket, permits = ticket_of(claim), claim.demand.permits
-    ticket.asked_ms = time.time_ns() // 1_000_000
-    value = holder_value(0, claim.id, permits, f"{share} {claim.owner.holder}", ticket.asked_ms)
-    writes = [put(ticket.permit, value, ticket.lease.id), *lock._leave(claim, ticket.number)]
+    assert claim.permit_request is not None
+    backend_state, permits = claim_state_of(claim), claim.permit_request.permits
+    backend_state.asked_ms = time.time_ns() // 1_000_000
+    value = holder_value(
+        0, claim.id, permits, f"{share} {claim.owner.holder}", backend_state.asked_ms
+    )
+    writes = [
+        put(backend_state.permit, value, backend_state.lease.id),
+        *lock._leave(claim, backend_state.number),
+    ]
     if marks := _marks(lock.keys, permits, share):
         lease_id = lock.cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
         writes += _grouped([put(mark, claim.id.encode(), lease_id) for mark in marks])
@@ -469,17 +479,17 @@ def _may_choose(waiter: Waiter, view: View) -> bool:
     return waiter.permits == 1 and view.revision > 0 and highest < waiter.limit
 
 
-def _choices(waiter: Waiter, view: View, most: int) -> list[Share]:
+def _choices(waiter: Waiter, view: View, most: int) -> list[Allocation]:
     """Return the lowest free slots, but not those that the waiters before this one need."""
     ahead = itertools.takewhile(lambda place: place.waiter.owner != waiter.owner, view.places)
     needed = sum(max(0, place.waiter.permits) for place in ahead)
     room = waiter.limit - sum(each.permits for each in view.holders) - needed
     slots = free_slots(max(1, min(room, most)), view.holders)
-    return [Share(0, waiter.limit, (slot,)) for slot in slots]
+    return [Allocation(0, waiter.limit, (slot,)) for slot in slots]
 
 
 def _taking_one_of(
-    shares: list[Share], lock: EtcdLock, claim: Claim, view: View, give_up_at: float
+    allocations: list[Allocation], lock: EtcdLock, claim: Claim, view: View, give_up_at: float
 ) -> tuple[list[Any], list[Any]]:
     """Return the conditions and the writes that grant the first of these slots that is still free.
 
@@ -487,10 +497,10 @@ def _taking_one_of(
     that was free in the view and whose mark is unchanged. Claims on other slots do not conflict.
     """
     keys, known = lock.keys, messages()
-    marks = [keys.mark_of(share.slots[0]) for share in shares]
-    ticket_of(claim).marks = marks
+    marks = [keys.mark_of(share.slots[0]) for share in allocations]
+    claim_state_of(claim).marks = marks
     otherwise: list[Any] = []
-    for share, mark in zip(reversed(shares), reversed(marks), strict=True):
+    for share, mark in zip(reversed(allocations), reversed(marks), strict=True):
         writes = _writes(lock, claim, share, give_up_at)
         choice = known.TxnRequest(compare=[_same(mark, view)], success=writes, failure=otherwise)
         otherwise = [known.RequestOp(request_txn=choice)]
@@ -500,34 +510,36 @@ def _taking_one_of(
 
 def _reader_to_join(claim: Claim, view: View) -> Holder | None:
     """Return a reader whose token the claim shares, and which is likely to stay for a moment."""
-    assert claim.demand is not None
+    assert claim.permit_request is not None
     floors = view.state.floors
     floor = floors.token_of(floors.since)
     readers = [each for each in view.holders if each.permits == READ and each.token > floor]
-    sponsors = [each for each in readers if each.owner == claim.demand.sponsor]
+    sponsors = [each for each in readers if each.owner == claim.permit_request.sponsor]
     return (sponsors or readers)[-1] if readers else None
 
 
 def _grant_of(lock: EtcdLock, claim: Claim, view: View, give_up_at: float) -> Grant:
     """Return the grant of a claim whose key exists."""
-    ticket = ticket_of(claim)
+    backend_state = claim_state_of(claim)
     floors = view.state.floors
-    ours = view.kvs[ticket.permit]
-    lock._tie(ours, ticket.lease, give_up_at)
+    ours = view.kvs[backend_state.permit]
+    lock._tie(ours, backend_state.lease, give_up_at)
     found = read_holder(ours.value)
-    share = Share.read(found.holder.partition(" ")[0])
+    share = Allocation.read(found.holder.partition(" ")[0])
     claim.allot(floors.token_of(ours.create_revision), share)
-    ticket.marks = _marks(lock.keys, found.depth, share)
+    backend_state.marks = _marks(lock.keys, found.depth, share)
     lock.was_alone = len(view.holders) == 1 and not view.places
     if share.slots:
-        abandoned = any(getattr(view.kvs.get(mark), "version", 0) > 1 for mark in ticket.marks)
+        abandoned = any(
+            getattr(view.kvs.get(mark), "version", 0) > 1 for mark in backend_state.marks
+        )
     else:
         writers = [each.permits for each in view.holders].count(WRITE)
         abandoned = getattr(view.state.grant, "version", 0) > writers
-    return lock._granted(claim, ticket, ours.create_revision, floors, abandoned=abandoned)
+    return lock._granted(claim, backend_state, ours.create_revision, floors, abandoned=abandoned)
 
 
-def _marks(keys: LockKeys, permits: int, share: Share) -> list[bytes]:
+def _marks(keys: LockKeys, permits: int, share: Allocation) -> list[bytes]:
     """Return the keys by which the next holder learns that this hold was not released."""
     return [keys.grant] if permits == WRITE else [keys.mark_of(slot) for slot in share.slots]
 

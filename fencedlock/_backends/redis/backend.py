@@ -23,10 +23,10 @@ from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.backend import (
     RELEASED,
     Backend,
-    ClaimAnswer,
+    ClaimResponse,
     Listener,
-    ReleaseAnswer,
-    RenewAnswer,
+    ReleaseResponse,
+    RenewResponse,
 )
 from fencedlock._core.claims import Claim, Hold, ThreadWaker
 from fencedlock._errors import BackendError, FencedLockError
@@ -47,7 +47,7 @@ If there were more, other requests would have to wait for the server.
 """
 
 _Target = TypeVar("_Target", Hold, Claim)
-_Answer: TypeAlias = ClaimAnswer | RenewAnswer | ReleaseAnswer
+_Answer: TypeAlias = ClaimResponse | RenewResponse | ReleaseResponse
 _Make: TypeAlias = Callable[[_Target, int], bytes]
 _Read: TypeAlias = Callable[[_Target, bytes, float], _Answer | None]
 
@@ -64,11 +64,11 @@ class RedisBackend(RedisServer, Backend):
 
     def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         def make(claim: Claim, not_after_us: int) -> bytes:
             return _bound(claim).pack_acquire(claim, not_after_us, "beat")
 
-        return self._ask(claims, make, self.read_claim_answer, timeout_seconds)
+        return self._ask(claims, make, self.read_claim_response, timeout_seconds)
 
     def renew(
         self,
@@ -76,13 +76,13 @@ class RedisBackend(RedisServer, Backend):
         timeout_seconds: float,
         *,
         exact: bool = False,  # noqa: ARG002
-    ) -> list[RenewAnswer | Exception]:
+    ) -> list[RenewResponse | Exception]:
         # ``exact`` makes no difference, because every renewal sets the lease that the hold's latest
         # operation asks for, from now on.
         def make(hold: Hold, not_after_us: int) -> bytes:
             return _bound(hold).pack_renew(hold, not_after_us)
 
-        return self._ask(holds, make, self.read_renew_answer, timeout_seconds)
+        return self._ask(holds, make, self.read_renew_response, timeout_seconds)
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         def make(hold: Hold, _not_after_us: int) -> bytes:
@@ -96,29 +96,29 @@ class RedisBackend(RedisServer, Backend):
 
     def try_each(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         repeated: set[Claim] = set()
 
         def make(claim: Claim, not_after_us: int) -> bytes:
             # As in RedisLock.acquire, the ticket is changed before the claim is looked at.
-            claim.ticket.not_after_us = max(claim.ticket.not_after_us, not_after_us)
+            claim.backend_state.not_after_us = max(claim.backend_state.not_after_us, not_after_us)
             return _bound(claim).pack_acquire(claim, 0 if claim.closed else not_after_us, "try")
 
-        answers = self._ask(claims, make, self.read_claim_answer, timeout_seconds, repeated)
+        answers = self._ask(claims, make, self.read_claim_response, timeout_seconds, repeated)
         for claim, answer in zip(claims, answers, strict=True):
             if claim not in repeated and not isinstance(answer, Exception):
-                claim.ticket.not_after_us = 0
+                claim.backend_state.not_after_us = 0
         return answers
 
     def release_each(
         self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseAnswer | Exception]:
+    ) -> list[ReleaseResponse | Exception]:
         repeated: set[Hold] = set()
 
         def make(hold: Hold, _not_after_us: int) -> bytes:
             return _bound(hold).pack_release(hold)
 
-        def read(hold: Hold, reply: bytes, _asked_at: float) -> ReleaseAnswer:
+        def read(hold: Hold, reply: bytes, _asked_at: float) -> ReleaseResponse:
             return released_or_not(reply, 2 if hold in repeated else 1)
 
         return self._ask(holds, make, read, timeout_seconds, repeated)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from fencedlock._backends.redis.backend import CHUNK, RedisBackend
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.inbox import Inbox
-from fencedlock._backends.redis.lock import Floors, RedisLock, RedisTicket
+from fencedlock._backends.redis.lock import Floors, RedisClaimState, RedisLock
 from fencedlock._backends.redis.loop_calls import InboxLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack, scripts_of
 from fencedlock._backends.redis.wire import Connector, Wire
@@ -20,13 +20,13 @@ from fencedlock._core.backend import (
     Backend,
     BackendSettings,
     Busy,
-    ClaimAnswer,
+    ClaimResponse,
     Detail,
     Gone,
     Listener,
     LockInfo,
-    ReleaseAnswer,
-    RenewAnswer,
+    ReleaseResponse,
+    RenewResponse,
     Waiting,
 )
 from fencedlock._core.claims import BoundLock, Claim, Hold, ThreadWaker, client_id_of
@@ -140,10 +140,10 @@ class _Inboxes:
         if self._listener is not None:
             inbox.open(self._listener, timeout_seconds)
 
-    def look_again(self, claim: Claim) -> None:
+    def request_poll(self, claim: Claim) -> None:
         """Have a claim ask the node that has its lock now, and wait there."""
         if self._listener is not None:
-            self._listener.look_again(claim.id)
+            self._listener.request_poll(claim.id)
 
     def leave(self, node: RedisBackend) -> None:
         """Leave a node that is no master any more, and have all claims send a beat.
@@ -178,7 +178,7 @@ class _Inboxes:
             node.forget_inbox(self._client_id)
 
 
-class ClusterTicket(RedisTicket):
+class ClusterClaimState(RedisClaimState):
     """Also remembers the master at which the claim waits."""
 
     node: RedisBackend | None = None
@@ -191,7 +191,7 @@ class ClusterLock:
 
     __slots__ = ("_cluster", "_key", "_present", "name", "slot")
 
-    begin = ClusterTicket
+    begin = ClusterClaimState
 
     def __init__(self, cluster: ClusterBackend, name: str) -> None:
         from redis.crc import key_slot
@@ -272,26 +272,30 @@ class ClusterLock:
 
     def _raise_if_queued(self, lock: RedisLock, claim: Claim) -> None:
         """Raise an error if the claim has a place in a queue that this call can't see."""
-        if type(lock) is _HashOnly and not claim.ticket.polls and now_seconds() < claim.alive_until:
+        if (
+            type(lock) is _HashOnly
+            and not claim.backend_state.polls
+            and now_seconds() < claim.alive_until
+        ):
             raise self._half_moved()
 
-    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
-        ticket: ClusterTicket = claim.ticket
-        if ticket.polls:
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
+        backend_state: ClusterClaimState = claim.backend_state
+        if backend_state.polls:
             return Gone()  # so its owner asks with a new claim
 
-        def ask(lock: RedisLock, left: float) -> ClaimAnswer:
+        def ask(lock: RedisLock, left: float) -> ClaimResponse:
             self._raise_if_queued(lock, claim)
             has_queue = type(lock) is not _HashOnly
             answer = lock.acquire(claim, join and has_queue, left)
             if join and isinstance(answer, Busy):
-                ticket.polls = True
+                backend_state.polls = True
                 return Waiting(now_seconds(), 0, now_seconds() + POLL_SECONDS, answer.owner)
             return answer
 
         return self._ask(ask, timeout_seconds, waiting=claim if join else None)
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         return self._ask(lambda lock, left: lock.release(hold, left, attempts), timeout_seconds)
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
@@ -542,30 +546,30 @@ class ClusterBackend(Backend):
 
     def try_each(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         return self._at_nodes(claims, lambda node, some: node.try_each(some, timeout_seconds))
 
     def release_each(
         self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseAnswer | Exception]:
+    ) -> list[ReleaseResponse | Exception]:
         return self._at_nodes(holds, lambda node, some: node.release_each(some, timeout_seconds))
 
     def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
-        def ask(node: RedisBackend, some: list[Claim]) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
+        def ask(node: RedisBackend, some: list[Claim]) -> list[ClaimResponse | Exception]:
             answers = node.beat(some, timeout_seconds)
             for claim in some:
-                if claim.ticket.node is not node:
-                    self._inboxes_of(claim).look_again(claim)
+                if claim.backend_state.node is not node:
+                    self._inboxes_of(claim).request_poll(claim)
             return answers
 
         return self._at_nodes(claims, ask)
 
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
-    ) -> list[RenewAnswer | Exception]:
-        def ask(node: RedisBackend, some: list[Hold]) -> list[RenewAnswer | Exception]:
+    ) -> list[RenewResponse | Exception]:
+        def ask(node: RedisBackend, some: list[Hold]) -> list[RenewResponse | Exception]:
             answers = node.renew(some, timeout_seconds, exact=exact)
             return [
                 self._renew_elsewhere(hold, answer, timeout_seconds)
@@ -575,8 +579,8 @@ class ClusterBackend(Backend):
         return self._at_nodes(holds, ask)
 
     def _renew_elsewhere(
-        self, hold: Hold, answer: RenewAnswer | Exception, timeout_seconds: float
-    ) -> RenewAnswer | Exception:
+        self, hold: Hold, answer: RenewResponse | Exception, timeout_seconds: float
+    ) -> RenewResponse | Exception:
         """Renew a hold at the node that its key has moved to, while its slot is still moving."""
         led = _leads_to(answer.__cause__) if isinstance(answer, Exception) else None
         if led is None:
@@ -622,7 +626,7 @@ class ClusterBackend(Backend):
 
     def listen_at(self, node: RedisBackend, claim: Claim, timeout_seconds: float) -> None:
         """Open the inbox at a node where a claim is about to wait."""
-        claim.ticket.node = node
+        claim.backend_state.node = node
         self._inboxes_of(claim).open_at(node, timeout_seconds)
 
     def tell_switch(
@@ -631,7 +635,7 @@ class ClusterBackend(Backend):
         self._on_switch, self._wake_by = on_switch, wake_by
 
     def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:
-        node: RedisBackend | None = claim.ticket.node
+        node: RedisBackend | None = claim.backend_state.node
         if node is None:
             wakeup.wait(timeout_seconds)
         else:
@@ -672,7 +676,7 @@ class _ClusterCalls(InboxLoopCalls):
 
     _backend: ClusterBackend
 
-    async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+    async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         if self._backend.server_of(claim.bound) is None:
             slot, deadline = _bound(claim).slot, Deadline(timeout_seconds)
             await self._in_thread(self._backend.master_of, slot, deadline)

@@ -15,7 +15,7 @@ from fencedlock._backends.redis.wire import SIGNS, Connector, Wire, is_plain
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers, raised_by_handler
-from fencedlock._platform.process import CopiedProcessError, own
+from fencedlock._platform.process import CopiedProcessError, initialized
 from fencedlock._platform.wakeup import Wakeup
 
 MAX_CONNECTIONS = 32
@@ -116,7 +116,7 @@ class Connections:
         It is idle and was used a moment ago. Return None if there is none, or if polling does not
         tell when an answer has come. The user returns it to :meth:`take_line`.
         """
-        if not own[0]:
+        if not initialized[0]:
             return None
         try:
             wire = self._idle.pop()
@@ -135,7 +135,7 @@ class Connections:
         reply: bytes | None = None
         try:
             received = wire.sock.recv(_LINE_BYTES)
-            if not own[0]:
+            if not initialized[0]:
                 raise CopiedProcessError  # the answer is the original's
             if received[-2:] == b"\r\n" and received.find(b"\n") == len(received) - 1:
                 if received[:1] in SIGNS:
@@ -186,7 +186,7 @@ class Connections:
         while True:
             wire: Wire | None = None
             try:
-                if not own[0]:
+                if not initialized[0]:
                     raise CopiedProcessError  # the connections are the original's
                 try:
                     wire = self._idle.pop()
@@ -215,7 +215,7 @@ class Connections:
                         reply = wire.lines(reply, 1)[0]
                 else:
                     reply = talk(wire, packed)
-                if not own[0]:
+                if not initialized[0]:
                     # A signal handler has forked in the middle, so the reply is for the original.
                     raise CopiedProcessError
                 wire.used_at = now
@@ -337,7 +337,7 @@ class Connections:
 
         Raises BackendError if that fails.
         """
-        if not own[0]:
+        if not initialized[0]:
             raise CopiedProcessError  # the connections are the original's
         return self._open(self._kept, now_seconds() + timeout_seconds)
 
@@ -472,7 +472,7 @@ def _do_nothing() -> None:
     """Do nothing. Connections call this until a callback is set."""
 
 
-WAIT_SHARE = 0.25
+WAIT_FRACTION = 0.25
 """The share of a question's time limit for which the server waits for its replicas."""
 
 _GRANTS = (b":", b"+granted ", b"+renewed ")
@@ -512,7 +512,7 @@ class ConfirmedConnections(Connections):
         count = talk.keywords.get("count", 0) if isinstance(talk, partial) else int(talk is None)
         if not count or packed.startswith(self._unconfirmed):
             return super().converse(packed, timeout_seconds, now, attempts, talk, repack, arguments)
-        wait_ms = max(1, int(1000 * WAIT_SHARE * timeout_seconds))
+        wait_ms = max(1, int(1000 * WAIT_FRACTION * timeout_seconds))
         wait = pack("WAIT", str(self._min_replicas), str(wait_ms))
 
         def pack_again(*arguments: Any) -> bytes:

@@ -13,7 +13,7 @@ from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import NOT_NOW, Wire, limit_waiting, make_poll
 from fencedlock._core.backend import Listener
 from fencedlock._core.claims import ThreadWaker
-from fencedlock._core.pools import Share
+from fencedlock._core.shared_locks import Allocation
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex, raise_if_handlers, raised_by_handler
@@ -494,16 +494,16 @@ class _Stream:
     def _deliver(self, message: bytes) -> None:
         words = message.split(b" ")
         has_share = len(words) == 4 and _SHARE.fullmatch(words[3])
-        share = Share.read(words.pop().decode()) if has_share else None
+        share = Allocation.read(words.pop().decode()) if has_share else None
         if len(words) == 3 and words[1].isdigit() and len(words[1]) <= _MAX_TOKEN_DIGITS:
             claim_id, token = words[0].decode(errors="replace"), int(words[1])
             if self._may_be_issued(token):
                 self._listener.notify(claim_id, token, words[2] == b"1", share)
             else:
                 # The floor may have been raised, so the waiter asks the server.
-                self._listener.look_again(claim_id)
+                self._listener.request_poll(claim_id)
         elif len(words) == 2 and words[1] == b"look":
-            self._listener.look_again(words[0].decode(errors="replace"))
+            self._listener.request_poll(words[0].decode(errors="replace"))
         else:
             logger.warning(
                 "ignored a message on the inbox that is no notification: %r", message[:100]

@@ -19,20 +19,20 @@ from fencedlock._core.backend import (
     RELEASED,
     BackendSettings,
     Busy,
-    ClaimAnswer,
+    ClaimResponse,
     Detail,
     Gone,
     LockInfo,
     NotOurs,
-    ReleaseAnswer,
-    RenewAnswer,
+    ReleaseResponse,
     Renewed,
+    RenewResponse,
     Waiter,
     Waiting,
 )
 from fencedlock._core.checks import MAX_TTL_SECONDS
-from fencedlock._core.claims import COUNTED_SHARE, Claim, Hold, client_id_of
-from fencedlock._core.pools import Demand, Share, info_of, refusal
+from fencedlock._core.claims import TRUSTED_FRACTION, Claim, Hold, client_id_of
+from fencedlock._core.shared_locks import Allocation, PermitRequest, info_of, refusal
 from fencedlock._errors import (
     BackendError,
     BackendUnavailableError,
@@ -42,7 +42,7 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 
 
-class RedisTicket:
+class RedisClaimState:
     """Remembers the place of a claim, and until when an unanswered packet may be executed."""
 
     not_after_us: int = 0
@@ -70,7 +70,7 @@ class RedisLock:
 
     __slots__ = ("_key_length", "_keys", "_scripts", "_server", "name")
 
-    begin = RedisTicket
+    begin = RedisClaimState
 
     def __init__(self, server: RedisServer, name: str, keys: tuple[str, ...]) -> None:
         self.name: str = name
@@ -79,19 +79,19 @@ class RedisLock:
         self._keys = bulks(*keys)
         self._key_length = len(bulks(keys[0]))
 
-    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         server, late = self._server, 0
-        ticket: RedisTicket = claim.ticket
-        before_us, mode = ticket.not_after_us, mode_of(claim, join)
+        backend_state: RedisClaimState = claim.backend_state
+        before_us, mode = backend_state.not_after_us, mode_of(claim, join)
         while late < MAX_LATE:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
             pack, arguments = self.pack_acquire, (claim, not_after_us, mode)
             # This is set before the request is sent, because another thread may close the client
             # meanwhile. It is no call of max(), because each acquisition runs it.
-            ticket.not_after_us = not_after_us if not_after_us > before_us else before_us  # noqa: FURB136
+            backend_state.not_after_us = not_after_us if not_after_us > before_us else before_us  # noqa: FURB136
             if claim.closed:  # whoever closes the client has set this before it withdraws the claim
-                ticket.not_after_us = before_us
+                backend_state.not_after_us = before_us
                 return Gone()
             try:
                 reply, sent = server.connections.converse(
@@ -105,13 +105,13 @@ class RedisLock:
                 )
             except BackendUnavailableError as error:
                 if not error.sent:
-                    ticket.not_after_us = before_us
+                    backend_state.not_after_us = before_us
                 raise
             if type(reply) is not bytes:
                 raise server.refused(reply)
             if sent == 1:
-                ticket.not_after_us = before_us
-            answer = server.read_claim_answer(claim, reply, asked_at)
+                backend_state.not_after_us = before_us
+            answer = server.read_claim_response(claim, reply, asked_at)
             if answer is not None:
                 return answer
             late += 1
@@ -129,18 +129,18 @@ class RedisLock:
         )
         not_after = str(not_after_us)
         holder, head = claim.owner.holder, self._scripts.acquire.head
-        if claim.demand is not None:
-            holder = f"{claim.demand} {holder}"
+        if claim.permit_request is not None:
+            holder = f"{claim.permit_request} {holder}"
             head = self._scripts.pool.acquire.head
         arguments = server.acquire_arguments[holder, claim.lease_seconds, mode, claim.fair]
         if mode != "try":
-            ticket: RedisTicket = claim.ticket
-            if not ticket.place:
+            backend_state: RedisClaimState = claim.backend_state
+            if not backend_state.place:
                 holder = server.holder_text(holder, claim.lease_seconds)
-                ticket.place = claim.detached or (
-                    f"{claim_id} {whole_ms(claim.span_seconds)} {floor} {holder}"
+                backend_state.place = claim.detached or (
+                    f"{claim_id} {whole_ms(claim.waiter_ttl_seconds)} {floor} {holder}"
                 )
-            arguments += bulks(ticket.place)
+            arguments += bulks(backend_state.place)
         return (
             f"{head}{self._keys}${len(claim_id)}\r\n{claim_id}\r\n"
             f"${len(floor)}\r\n{floor}\r\n${len(not_after)}\r\n{not_after}\r\n{arguments}"
@@ -150,7 +150,7 @@ class RedisLock:
         """Return the packed call of renew.lua."""
         operation, depth, lease_seconds = hold.tell()
         script, keys, last = self._scripts.renew, self._keys[: self._key_length], [str(depth)]
-        if hold.claim.demand is not None:
+        if hold.claim.permit_request is not None:
             pool, last = self._scripts.pool, [str(hold.permits), self._server.channels]
             script, keys = (pool.shrink, self._keys) if hold.returned else (pool.renew, keys)
         return script.pack(
@@ -163,7 +163,7 @@ class RedisLock:
             *last,
         )
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         # Not by RedisServer.call, because each release runs this.
         pack = self.pack_release
         reply, sent = self._server.connections.converse(
@@ -178,8 +178,8 @@ class RedisLock:
     def pack_release(self, hold: Hold) -> bytes:
         """Return the packed call of release.lua."""
         claim, token, server = hold.claim, str(hold.granted), self._server
-        claim_id, not_after_us = hold.claim_id, claim.ticket.not_after_us
-        scripts = self._scripts if claim.demand is None else self._scripts.pool
+        claim_id, not_after_us = hold.claim_id, claim.backend_state.not_after_us
+        scripts = self._scripts if claim.permit_request is None else self._scripts.pool
         if hold.successor:
             return scripts.leave.pack(
                 self._keys,
@@ -209,13 +209,13 @@ class RedisLock:
 
     def pack_withdraw(self, claim: Claim) -> bytes:
         """Return the packed call of withdraw.lua."""
-        scripts = self._scripts if claim.demand is None else self._scripts.pool
+        scripts = self._scripts if claim.permit_request is None else self._scripts.pool
         return scripts.withdraw.pack(
             self._keys,
             claim.id,
-            str(claim.ticket.not_after_us),
+            str(claim.backend_state.not_after_us),
             self._server.channels,
-            claim.ticket.place,
+            claim.backend_state.place,
         )
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
@@ -244,7 +244,7 @@ class RedisLock:
             return self.inspect(timeout_seconds)
         issued, holds, line = reply
         holders = [
-            Share.read(share.decode()).holder(
+            Allocation.read(share.decode()).holder(
                 owner.decode(),
                 who.decode(),
                 grant=int(grant),
@@ -256,8 +256,10 @@ class RedisLock:
         ]
         waiters = []
         for waiter in _waiters(line):
-            demand, _, who = waiter.holder.partition(" ")
-            waiters.append(Demand.read(demand).waiter(waiter.owner, who, waiter.remaining))
+            permit_request, _, who = waiter.holder.partition(" ")
+            waiters.append(
+                PermitRequest.read(permit_request).waiter(waiter.owner, who, waiter.remaining)
+            )
         return replace(info_of(self.name, holders, waiters), issued=int(issued) or None)
 
     def lift(self, claim: Claim, token: int, wanted: int, timeout_seconds: float) -> bool:
@@ -310,8 +312,8 @@ def mode_of(claim: Claim, join: bool) -> str:
         return "beat"
     if not join:
         return "try"
-    ticket: RedisTicket = claim.ticket
-    return ticket.joins if claim.issued is None else "beat"
+    backend_state: RedisClaimState = claim.backend_state
+    return backend_state.joins if claim.issued is None else "beat"
 
 
 def _waiters(line: list[Any]) -> tuple[Waiter, ...]:
@@ -329,7 +331,7 @@ def _host_and_thread(holder: bytes) -> str:
     return holder.decode().partition(" ")[2]
 
 
-def answer_to_release(reply: Any, sent: int) -> ReleaseAnswer | FencedLockError:
+def answer_to_release(reply: Any, sent: int) -> ReleaseResponse | FencedLockError:
     """Return the answer to a release that was sent so often, or our error in its place."""
     try:
         return reply if isinstance(reply, FencedLockError) else released_or_not(reply, sent)
@@ -337,7 +339,7 @@ def answer_to_release(reply: Any, sent: int) -> ReleaseAnswer | FencedLockError:
         return error
 
 
-def released_or_not(reply: bytes, sent: int) -> ReleaseAnswer:
+def released_or_not(reply: bytes, sent: int) -> ReleaseResponse:
     """Return what the answer to a release says that was sent so often."""
     if reply == b"+released\r\n":
         return RELEASED
@@ -574,7 +576,7 @@ class RedisServer(ServerTime):
 
     def _ends_at(self, asked_at: float, lease_ms: int) -> float:
         """Return the local time until which a client counts on a lease of the server."""
-        return asked_at + (lease_ms / 1000 - self.lock_delay_seconds) * COUNTED_SHARE
+        return asked_at + (lease_ms / 1000 - self.lock_delay_seconds) * TRUSTED_FRACTION
 
     def may_be_issued(self, token: int) -> bool:
         """Return False for a token that is higher than the server's clock can have made it.
@@ -607,9 +609,9 @@ class RedisServer(ServerTime):
         error.__cause__ = reply
         return error
 
-    def read_claim_answer(  # noqa: C901, PLR0912 - one branch for each answer
+    def read_claim_response(  # noqa: C901, PLR0912 - one branch for each answer
         self, claim: Claim, reply: bytes, asked_at: float
-    ) -> ClaimAnswer | None:
+    ) -> ClaimResponse | None:
         """Read the answer of acquire.lua to a question. Return None if the packet was late.
 
         ``asked_at`` is the local time of the question.
@@ -622,16 +624,16 @@ class RedisServer(ServerTime):
                 if ahead_us < self.ahead_us or not self.ahead_us:
                     self.ahead_us = ahead_us
                 self.floors.lift_all(token)
-                return token, asked_at + claim.lease_seconds * COUNTED_SHARE, False, False
+                return token, asked_at + claim.lease_seconds * TRUSTED_FRACTION, False, False
             words = reply.split()
             kind = words[0]
-            if claim.demand is not None and kind in (b"+granted", b"+waiting", b"+busy"):
+            if claim.permit_request is not None and kind in (b"+granted", b"+waiting", b"+busy"):
                 claim.saw_limit(int(words.pop()))
             if kind == b"+granted":
                 now_us, token, lease_ms = int(words[1]), int(words[2]), int(words[3])
                 if lease_ms <= _MAX_TTL_MS and token <= MAX_TOKEN:
-                    if claim.demand is not None:
-                        claim.allot(token, Share.read(words[5].decode()))
+                    if claim.permit_request is not None:
+                        claim.allot(token, Allocation.read(words[5].decode()))
                     self.learn_time(now_us, asked_at)
                     self.floors.saw(claim.bound.name, token, now_us, int(now_us - self.ahead_us))
                     return token, self._ends_at(asked_at, lease_ms), words[4] == b"1", False
@@ -653,13 +655,15 @@ class RedisServer(ServerTime):
         except (LookupError, ValueError) as error:
             raise self._nonsense(reply) from error
         if kind == b"+refused":
-            raise refusal(claim.bound.name, claim.demand, kind_in_use)
+            raise refusal(claim.bound.name, claim.permit_request, kind_in_use)
         raise self._nonsense(reply)
 
     def _inbox_of(self, claim: Claim) -> Inbox:
         return self._inboxes.get(client_id_of(claim.id), self._inbox)
 
-    def read_renew_answer(self, _hold: Hold, reply: bytes, asked_at: float) -> RenewAnswer | None:
+    def read_renew_response(
+        self, _hold: Hold, reply: bytes, asked_at: float
+    ) -> RenewResponse | None:
         """Read the answer of renew.lua. Return None if the packet was late."""
         try:
             words = reply.split()

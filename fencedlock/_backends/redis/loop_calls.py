@@ -30,10 +30,10 @@ from fencedlock._backends.redis.wire import NOT_NOW, SIGNS, Wire, as_lines
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import (
     Backend,
-    ClaimAnswer,
+    ClaimResponse,
     Gone,
     Listener,
-    ReleaseAnswer,
+    ReleaseResponse,
     SleepOn,
     Waiting,
 )
@@ -79,13 +79,13 @@ class RedisLoopCalls:
 
     async def acquire(  # noqa: C901 - as its twin, which is a bit simpler
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
-    ) -> ClaimAnswer:
+    ) -> ClaimResponse:
         # Twin of RedisLock.acquire.
         server, late, bound = self._server, 0, _lock_of(claim)
-        ticket = claim.ticket
-        before_us = ticket.not_after_us
+        backend_state = claim.backend_state
+        before_us = backend_state.not_after_us
         mode = mode_of(claim, join)
-        waiting: ClaimAnswer | None = None
+        waiting: ClaimResponse | None = None
         asked_at = 0.0
 
         def on_waiting(question: Question, reply: bytes) -> bool:
@@ -93,30 +93,30 @@ class RedisLoopCalls:
             if sleep is None or not reply.startswith(b"+waiting"):
                 return False
             try:
-                waiting = server.read_claim_answer(claim, reply, asked_at)
+                waiting = server.read_claim_response(claim, reply, asked_at)
             except FencedLockError:
                 return False  # the caller reads it again
             if question.sent == 1:
-                ticket.not_after_us = before_us
+                backend_state.not_after_us = before_us
             return isinstance(waiting, Waiting) and sleep(waiting, question.future)
 
         while late < MAX_LATE:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
             make = partial(bound.pack_acquire, claim, not_after_us, mode)
-            ticket.not_after_us = max(not_after_us, before_us)
+            backend_state.not_after_us = max(not_after_us, before_us)
             if claim.closed:
-                ticket.not_after_us = before_us
+                backend_state.not_after_us = before_us
                 return Gone()
             try:
                 reply, sent = await self._call(make, timeout_seconds, on_waiting if sleep else None)
             except BackendUnavailableError as error:
                 if not error.sent:
-                    ticket.not_after_us = before_us
+                    backend_state.not_after_us = before_us
                 raise
             if sent == 1:
-                ticket.not_after_us = before_us
-            answer = waiting or server.read_claim_answer(claim, reply, asked_at)
+                backend_state.not_after_us = before_us
+            answer = waiting or server.read_claim_response(claim, reply, asked_at)
             if answer is not None:
                 return answer
             late += 1
@@ -125,7 +125,7 @@ class RedisLoopCalls:
 
     async def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         answers = await asyncio.gather(
             *(self._beat(claim, timeout_seconds) for claim in claims), return_exceptions=True
         )
@@ -134,14 +134,14 @@ class RedisLoopCalls:
                 raise answer
         return answers  # type: ignore[return-value]
 
-    async def _beat(self, claim: Claim, timeout_seconds: float) -> ClaimAnswer:
+    async def _beat(self, claim: Claim, timeout_seconds: float) -> ClaimResponse:
         server, bound = self._server, _lock_of(claim)
         for _ in range(MAX_LATE):
             asked_at = now_seconds()
             not_after_us = server.server_us(asked_at + timeout_seconds)
             make = partial(bound.pack_acquire, claim, not_after_us, "beat")
             reply, _ = await self._call(make, timeout_seconds)
-            answer = server.read_claim_answer(claim, reply, asked_at)
+            answer = server.read_claim_response(claim, reply, asked_at)
             if answer is not None:
                 return answer
             timeout_seconds = left_of(timeout_seconds, asked_at)
@@ -151,10 +151,10 @@ class RedisLoopCalls:
         self,
         hold: Hold,
         timeout_seconds: float,
-        on_answer: Callable[[ReleaseAnswer | BaseException], object],
+        on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
         def on_reply(reply: Any, sent: int) -> None:
-            on_answer(answer_to_release(reply, sent))
+            on_response(answer_to_release(reply, sent))
 
         self._begin(partial(_lock_of(hold).pack_release, hold), timeout_seconds, on_reply)
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from fencedlock._core.checks import checked_name, encoded
-from fencedlock._core.pools import LONG_HOLD_SECONDS
+from fencedlock._core.shared_locks import LONG_HOLD_SECONDS
 from fencedlock._runtime.cohort import BATCH_TOKENS
 
 

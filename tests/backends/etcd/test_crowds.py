@@ -22,7 +22,7 @@ from fencedlock._backends.etcd.inbox import LockQueue
 from fencedlock._backends.etcd.lock import EtcdLock
 from fencedlock._backends.etcd.messages import messages, place_value, rewrite
 from fencedlock._backends.etcd.pool import GRACE_SECONDS, Turns
-from fencedlock._core.pools import Demand, Limit
+from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._platform.clock import now_seconds
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
@@ -83,7 +83,7 @@ def crowd(kind: str, etcd_server: EtcdServer, connect: Connect, name: str) -> Cr
 @pytest.fixture
 def bound(etcd_server: EtcdServer, connect: Connect, name: str) -> EtcdLock:
     """The backend's lock of the test's name, for direct access to its keys."""
-    lock = connect(etcd_server.url)._table.backend.bind_lock(name)
+    lock = connect(etcd_server.url)._state.backend.bind_lock(name)
     assert isinstance(lock, EtcdLock)
     return lock
 
@@ -221,9 +221,9 @@ def test_a_poll_looks_for_room_for_each_claim_of_its_client(
     with connect(etcd_server.url).Semaphore(name, 2):
         holders = bound.holders(60)
     for claim_id, permits, has_room in (("ours/1", 2, False), ("ours/2", 1, True)):
-        value = place_value(claim_id, f"{Demand(permits, Limit(2))} somebody")
+        value = place_value(claim_id, f"{PermitRequest(permits, Limit(2))} somebody")
         place = messages().KeyValue(key=bound.keys.place_of(claim_id, permits), value=value)
-        queue.note_demand(claim_id, pool.View(bound.keys, [place], 1))
+        queue.note_permit_request(claim_id, pool.View(bound.keys, [place], 1))
         assert queue.has_room_beside(holders) == has_room
 
 

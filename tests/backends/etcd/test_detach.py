@@ -21,12 +21,12 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 def test_attaching_ends_the_lease_of_the_detached_hold(
     client: fencedlock.Client, name: str
 ) -> None:
-    connections: Any = client._table.backend.connections  # type: ignore[attr-defined]
+    connections: Any = client._state.backend.connections  # type: ignore[attr-defined]
     lock = client.RLock(name)
     lock.acquire()
     for _ in range(3):
         secret = lock.detach(ttl=600)
-        key = client._table.backend.bind_lock(name).keys.holder  # type: ignore[attr-defined]
+        key = client._state.backend.bind_lock(name).keys.holder  # type: ignore[attr-defined]
         (kv,) = connections.call(RANGE, messages().RangeRequest(key=key), 5).kvs
         lock.attach(secret)
         with pytest.raises(LeaseGoneError):

@@ -70,7 +70,7 @@ def test_a_waiter_whose_place_had_no_answer_is_served(
 ) -> None:
     remote = connect(wire.url, ttl=5, socket_timeout=0.5)
     with remote.RLock("warm up"):
-        remote._table.listen(5)
+        remote._state.listen(5)
     waiter = contender("thread", remote)
     with client.FairLock(name):
         lost = iter([LOSE_REPLY])
@@ -211,11 +211,11 @@ def test_holds_whose_keys_are_megabytes_are_renewed_and_listed(
         lock.acquire()
     holds = [lock._owned() for lock in locks]
     before = max(hold.deadline for hold in holds)
-    client._table._switched()  # so that all beats are due together
+    client._state._switched()  # so that all beats are due together
     eventually(lambda: min(hold.deadline for hold in holds) > before)
     for lock in locks:
         lock.ensure_held()
-    bound = client._table.backend
+    bound = client._state.backend
     assert sum(found.startswith(name) for found in bound.lock_names(name)) == len(locks)
     client.close()
 
@@ -321,8 +321,8 @@ def test_a_grant_that_came_under_an_older_lease_is_tied_to_the_present_one(
     while not taken.wait(0.1):
         connections.keep_alive(first.lease, look.key, 5)
     (kv,) = connections.call(calls.RANGE, look, 5).kvs
-    (hold,) = lock._settings.resource.holds.values()
-    assert kv.lease == hold.claim.ticket.lease.id != first.lease
+    (hold,) = lock._settings.entry.holds.values()
+    assert kv.lease == hold.claim.backend_state.lease.id != first.lease
     let_go.set()
     waiter.join()
     connections.close()

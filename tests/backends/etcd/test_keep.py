@@ -23,12 +23,12 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 
 def hold_of(lock: fencedlock.RLock) -> Any:
-    (hold,) = lock._settings.resource.holds.values()
+    (hold,) = lock._settings.entry.holds.values()
     return hold
 
 
 def lives(client: fencedlock.Client, lease_id: int) -> bool:
-    connections: Any = client._table.backend.connections  # type: ignore[attr-defined]
+    connections: Any = client._state.backend.connections  # type: ignore[attr-defined]
     try:
         request = messages().LeaseTimeToLiveRequest(ID=lease_id)
         return int(connections.call(LEASE_TIME_TO_LIVE, request, 5).TTL) > 0

@@ -15,7 +15,7 @@ import pytest
 
 import fencedlock
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.leases import ticket_of
+from fencedlock._backends.etcd.leases import claim_state_of
 from fencedlock._backends.etcd.lock import EtcdLock
 from fencedlock._backends.etcd.messages import lock_keys, messages
 from fencedlock._platform.clock import now_seconds
@@ -36,7 +36,7 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 def revoke_leases_of(client: fencedlock.Client, backend: EtcdServer) -> None:
     """Revoke the client's leases on the server, without telling the client."""
-    for lease in client._table.backend.leases._by_length.values():  # type: ignore[attr-defined]
+    for lease in client._state.backend.leases._by_length.values():  # type: ignore[attr-defined]
         backend.ctl("lease", "revoke", f"{lease.id:x}")
 
 
@@ -180,10 +180,10 @@ def test_a_watch_that_the_server_cancels_is_opened_anew(
 ) -> None:
     """The server cancels a watch, for example, if a compaction overtakes a slow watcher."""
     waiter = contender("thread", client)
-    inbox = client._table.backend.inbox  # type: ignore[attr-defined]
+    inbox = client._state.backend.inbox  # type: ignore[attr-defined]
     with client.FairLock(name):
         waiter.tell("acquire", name)
-        bound = client._table.resource(name).bound
+        bound = client._state.entry(name).bound
         assert isinstance(bound, EtcdLock)
         eventually(lambda: inbox.follows(bound.keys))
         watch, stream = inbox._watches[bound.keys.queue], inbox._responses
@@ -206,7 +206,7 @@ def test_others_hear_who_leaves_the_queue_and_who_stood_before_them(
     Claims that leave it are watched. Otherwise the others would wait for their turns.
     """
     holder, other = connect(backend.url, ttl=10), connect(backend.url, ttl=10)
-    bound, inbox = client._table.resource(name).bound, client._table.backend.inbox  # type: ignore[attr-defined]
+    bound, inbox = client._state.entry(name).bound, client._state.backend.inbox  # type: ignore[attr-defined]
     assert isinstance(bound, EtcdLock)
 
     def line() -> list[str]:
@@ -282,7 +282,7 @@ def test_a_withdrawal_that_was_sent_twice_leaves_the_next_place_alone(
             "etcd://" + ",".join(f"127.0.0.1:{proxy.port}" for proxy in proxies), ttl=10
         )
         with remote.RLock("warm up"):
-            remote._table.listen(5)
+            remote._state.listen(5)
         waiter = contender("thread", remote)
         with client.FairLock(name):
             for proxy in proxies:
@@ -322,7 +322,7 @@ class TestUsers:
         lock.acquire()
         with waiting.RLock("y"):
             pass
-        clients = [each._table.backend.connections for each in (client, waiting)]  # type: ignore[attr-defined]
+        clients = [each._state.backend.connections for each in (client, waiting)]  # type: ignore[attr-defined]
         tokens = [each._auth_token for each in clients]
         waiter.tell("acquire", "x")
         eventually(lambda: lock.info().waiters)
@@ -412,7 +412,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
     assert connections_to(backend.port) == 0
     leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
-    inbox = crowd._table.backend.inbox  # type: ignore[attr-defined]
+    inbox = crowd._state.backend.inbox  # type: ignore[attr-defined]
     before = threading.active_count()
     old_limit = threading.stack_size(256 * 1024)
     waiters = [threading.Thread(target=visit, args=(crowd.FairLock(each),)) for each in names]
@@ -428,8 +428,8 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
     )
     # On a busy machine a late answer has the channel replaced, and the old one lives on a while.
     eventually(lambda: connections_to(backend.port) == 1)
-    assert len(crowd._table.backend.connections._channels) == 1  # type: ignore[attr-defined]
-    assert len(crowd._table.backend.connections._streams) == 1  # type: ignore[attr-defined]
+    assert len(crowd._state.backend.connections._channels) == 1  # type: ignore[attr-defined]
+    assert len(crowd._state.backend.connections._streams) == 1  # type: ignore[attr-defined]
     assert len(set(backend.ctl("lease", "list").split()[3:]) - leases) == 1
 
     def ours() -> set[str]:
@@ -507,11 +507,11 @@ def test_what_depends_on_a_lease_is_not_forgotten_while_a_renewal_may_still_succ
     client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the keys of a lost hold stay for as long as other locks keep the lease alive."""
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     lock = client.RLock(name)
     lock.acquire()
     hold = lock._owned()
-    lease, since = ticket_of(hold).lease, now_seconds()
+    lease, since = claim_state_of(hold).lease, now_seconds()
     asked, may_answer = threading.Event(), threading.Event()
     keep_alive = backend.connections.keep_alive
 
@@ -545,7 +545,7 @@ def test_nobody_is_passed_over_between_two_streams_of_events(
 ) -> None:
     """By what was known before, a lock may seem free, and its waiters dead."""
     waiting: Any = connect(backend.url, ttl=10)
-    inbox, keys = waiting._table.backend.inbox, waiting._table.backend.bind_lock(name).keys
+    inbox, keys = waiting._state.backend.inbox, waiting._state.backend.bind_lock(name).keys
     with client.RLock(name):
         waiter = threading.Thread(target=visit, args=(waiting.FairLock(name),))
         waiter.start()
@@ -582,7 +582,7 @@ def test_behind_a_grpc_proxy(
     with start_server(command, tmp_path / "log") as process:
         try:
             client = connect(f"etcd://{address}")
-            backend: Any = client._table.backend
+            backend: Any = client._state.backend
             other = contender("thread", client)
             for lock in (client.FairLock(f"{name}/{number}") for number in range(2)):
                 with lock:

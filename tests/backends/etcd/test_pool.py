@@ -43,7 +43,7 @@ def test_a_slow_client_does_not_starve(
     ask, done = EtcdLock._ask_for, threading.Event()
 
     def late(lock: EtcdLock, *arguments: Any) -> Any:
-        time.sleep(0.4 * (lock.cluster is slow._table.backend))
+        time.sleep(0.4 * (lock.cluster is slow._state.backend))
         return ask(lock, *arguments)
 
     def hammer() -> None:

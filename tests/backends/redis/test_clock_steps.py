@@ -177,7 +177,7 @@ def test_a_clock_that_is_more_than_a_second_off_is_told(
     client = connect(clocked.server.url)
     with clocked.server.client() as raw:
         eventually(lambda: abs(raw.time()[0] - time.time() - seconds) < 1.5)
-    found = [warning for warning in client._table.backend.check_settings(5) if "clock" in warning]
+    found = [warning for warning in client._state.backend.check_settings(5) if "clock" in warning]
     if direction is None:
         assert found == []
     else:

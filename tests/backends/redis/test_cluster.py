@@ -153,7 +153,7 @@ def test_a_silent_master_costs_no_lock_at_the_others(
     locks = [client.RLock(f"job/{number}") for number in range(60)]
     for lock in locks:
         lock.acquire()
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     silent = backend._map[0].master  # it is asked first who has which slots
     others = [lock for lock in locks if backend._master_place(lock_slot(lock)) != silent]
     frozen = next(node for node in cluster.nodes if node.port == silent[1])
@@ -171,7 +171,7 @@ def test_a_silent_master_costs_no_lock_at_the_others(
 
 
 def lock_slot(lock: fencedlock.RLock) -> int:
-    bound: Any = lock._settings.resource.bound
+    bound: Any = lock._settings.entry.bound
     slot: int = bound.slot
     return slot
 
@@ -183,7 +183,7 @@ def test_the_node_that_has_failed_is_asked_last_who_has_which_slots(
     client = connect(cluster.url)
     with client.RLock("x"):
         pass
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     asked: list[Any] = []
     ask = backend._ask_slots
 
@@ -241,7 +241,7 @@ def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
     for number in range(10):
         with client.RLock(f"job/{number}"):
             pass
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     source = next(node for node in cluster.nodes if node.port == backend._master_place(SLOT)[1])
     target = next(node for node in cluster.nodes if node is not source)
     with client.RLock("x") as token, moving_slot(SLOT, source, target):
@@ -298,7 +298,7 @@ def test_event_loops_leave_no_inboxes_behind(cluster: ClusterServer, connect: Co
         for _ in range(3):
             asyncio.run(wait())
             eventually(lambda: not client.inspect("x").waiters)
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     eventually(lambda: all(len(node._inboxes) == 1 for node in backend.masters()))
 
 
@@ -328,7 +328,7 @@ def test_each_database_of_a_valkey_cluster_has_its_own_locks(
     url = own_server("cluster/valkey", cluster_databases="2").url.removesuffix("/0")
     with connect(url).Lock("x"), connect(f"{url}/1").Lock("x").within(0):
         assert connect(f"{url}/1").inspect("x").locked
-    assert "it has 2 databases" in str(doctor._describe(connect(url)._table.backend))
+    assert "it has 2 databases" in str(doctor._describe(connect(url)._state.backend))
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="database of this number"):
         connect(f"{url}/2").Lock("x").acquire()
 
@@ -378,9 +378,9 @@ def test_a_frozen_master_holds_up_nothing_at_the_others(
     leaving.close()
     assert f"and {len(silent) - 1} more" in caplog.text
 
-    heartbeat, waits = coming._table.heartbeat, threading.Event()
+    heartbeat, waits = coming._state.heartbeat, threading.Event()
     coming.inspect(living[0])
-    bound = coming._table.backend.bind_lock(silent[0])
+    bound = coming._state.backend.bind_lock(silent[0])
 
     def retry(seconds: float) -> None:
         waits.set()
@@ -436,7 +436,7 @@ def test_refreshing_the_slots_does_not_hold_up_other_calls(
     """During an outage, the slots are refreshed ten times a second."""
     client = connect(f"redis+cluster://127.0.0.1:{cluster.nodes[0].port},127.0.0.1:{free_port()}")
     client.ping()
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     monkeypatch.setattr(backend._nodes, "connector_of", lambda place: pytest.fail(f"made {place}"))
     backend._refresh_from = 0.0
     backend.refresh(Deadline(60))

@@ -104,7 +104,7 @@ def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
             pass
     elif asks_first == "a beat":
         beats = len(wire.requests)
-        stays._table.heartbeat.add(held._owned(), 0.0)
+        stays._state.heartbeat.add(held._owned(), 0.0)
         wire.wait_for(
             lambda: any(wire.is_call(request, "renew") for request in wire.requests[beats:])
         )
@@ -144,11 +144,11 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
         token = int(new.hget("fencedlock:{x}", "token"))
         owner = new.hget("fencedlock:{x}", "owner").decode()
         release = scripts_of().release.pack(
-            holder._table.backend.bind_lock("x")._keys,  # type: ignore[attr-defined]
+            holder._state.backend.bind_lock("x")._keys,  # type: ignore[attr-defined]
             owner,
             str(token),
             "0",
-            holder._table.backend.channels,  # type: ignore[attr-defined]
+            holder._state.backend.channels,  # type: ignore[attr-defined]
         )
         with socket.create_connection(("127.0.0.1", pair.replica.port)) as direct:
             direct.sendall(with_text(release))
@@ -208,8 +208,8 @@ def test_read_only_closes_all_connections_those_in_flight_and_the_inbox_too(
     remote = connect(pair.wire.url, ttl=30)
     slow = contender("thread", remote)
     with remote.RLock("x"):
-        remote._table.listen(5)
-    connections = remote._table.backend.connections  # type: ignore[attr-defined]
+        remote._state.listen(5)
+    connections = remote._state.backend.connections  # type: ignore[attr-defined]
     # Both idle connections lead to the old master.
     connections._idle.extend([connections._take(5), connections._take(5)])
     pair.wait_until_replicated()
@@ -248,10 +248,10 @@ def test_an_inbox_that_is_at_another_server_is_found_out_though_the_first_questi
     # The check of the server's settings may take a quarter of this time for each question.
     remote = connect(wire.url, ttl=60, socket_timeout=2)
     with remote.RLock("x"):
-        remote._table.listen(5)
+        remote._state.listen(5)
     # The check of the server's settings has ended, and has given its connection back.
     eventually(lambda: "appendonly" in caplog.text)
-    connections: Any = remote._table.backend.connections  # type: ignore[attr-defined]
+    connections: Any = remote._state.backend.connections  # type: ignore[attr-defined]
     # A connection that is in use now would still lead to the first server.
     eventually(lambda: len(connections._idle) == sum(map(is_alive, connections._known)))
     asked = 0
@@ -279,7 +279,7 @@ def test_what_was_sent_to_the_master_of_before_does_not_count(
     wire = proxy(server)
     client = connect(wire.url, ttl=30)
     client.ping()
-    connections: Any = client._table.backend.connections  # type: ignore[attr-defined]
+    connections: Any = client._state.backend.connections  # type: ignore[attr-defined]
     fates = iter([LOSE])
     wire.rule = lambda request: next(fates, None) if b"PING" in request else None
     before = len(wire.requests)

@@ -198,7 +198,7 @@ def test_an_inbox_that_was_cut_while_nobody_slept_is_opened_for_the_next_who_doe
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     late = connect(server.url, ttl=30)
-    late._table.listen(5)
+    late._state.listen(5)
     inbox = f"fencedlock:inbox:{late.id}"
     with server.client() as raw:
         eventually(lambda: raw.pubsub_numsub(inbox)[0][1] == 1)
@@ -273,7 +273,7 @@ def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnect
     name: str,
 ) -> None:
     # The waiter's own beats are 20 s apart.
-    monkeypatch.setattr("fencedlock._core.claims.MAX_SPAN_SECONDS", 60.0)
+    monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 60.0)
     wire = proxy(server)
     far = connect(wire.url, ttl=60)
     lock = client.FairLock(name)
@@ -282,7 +282,7 @@ def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnect
     waiter.start()
     # Wait until the waiter has the answer that it waits. If the connection were cut before this
     # answer, the waiter would ask again and take the lock at once.
-    eventually(lambda: any(claim.issued is not None for claim in list(far._table.claims.values())))
+    eventually(lambda: any(claim.issued is not None for claim in list(far._state.claims.values())))
     wire.rule = lambda request: HOLD_AND_CUT if b"SUBSCRIBE" in request else None
     with server.client() as raw:
         wire.cut()
@@ -305,7 +305,7 @@ class _Ears:
     def notify(self, claim_id: str, token: int, abandoned: bool, share: object = None) -> None:  # noqa: ARG002
         self.heard.append((claim_id, token, abandoned))
 
-    def look_again(self, claim_id: str) -> None:
+    def request_poll(self, claim_id: str) -> None:
         self.heard.append((claim_id,))
 
     def reconnected(self) -> None:

@@ -90,7 +90,7 @@ def test_tokens_rise_above_what_this_client_has_seen_when_the_servers_clock_goes
     with lock:
         pass
     seen = int(lock._settings.latest.token) + 10**12  # type: ignore[union-attr]
-    client._table.backend.saw(name, seen, now_seconds())
+    client._state.backend.saw(name, seen, now_seconds())
     with lock as token:
         assert seen < int(token) < seen + MAX_TEST_US
 
@@ -171,7 +171,7 @@ def test_tokens_rise_by_a_hand_over_above_what_the_next_one_has_seen(
     seen = int(lock.token) + DAY_US // 1000
     with heir.RLock(f"{name}/other"):
         pass  # the client learns the server's time
-    heir._table.backend.saw(name, seen, now_seconds())
+    heir._state.backend.saw(name, seen, now_seconds())
     assert seen < hand_over(lock, heir) < seen + MAX_TEST_US
 
 

@@ -32,7 +32,7 @@ def remote(wire: Proxy, connect: Connect) -> fencedlock.Client:
     """
     remote = connect(wire.url, ttl=3, socket_timeout=0.25)
     with remote.RLock("warm up"):
-        remote._table.listen(5)
+        remote._state.listen(5)
     return remote
 
 
@@ -96,12 +96,12 @@ def test_an_old_answer_does_not_lengthen_a_shorter_lease(
         wire.reply_rule = lambda reply: (
             HOLD if b"renewed" in reply and not wire.held_replies else None
         )
-        remote._table.heartbeat.add(lock._owned(), 0.0)  # a beat whose answer is held back
+        remote._state.heartbeat.add(lock._owned(), 0.0)  # a beat whose answer is held back
         wire.wait_for(lambda: bool(wire.held_replies))
         lock.renew(ttl=5)
         wire.reply_rule = lambda reply: HOLD if b"renewed" in reply else None
         wire.deliver_replies()
-        remote._table.heartbeat.add(lock._owned(), 0.0)
+        remote._state.heartbeat.add(lock._owned(), 0.0)
         # The next beat has been sent, so the old answer has been read.
         wire.wait_for(lambda: bool(wire.held_replies))
         assert lock.remaining() <= 5
@@ -143,12 +143,12 @@ def test_an_answer_that_comes_in_two_pieces_is_read_as_one(
 def test_after_an_answer_to_another_question_no_connection_is_trusted(
     client: fencedlock.Client, name: str
 ) -> None:
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     with client.RLock(name):
         before = list(backend.connections._idle)
         claim = Claim("c/1/1", backend.bind_lock(name), this_thread.owner, 30, True, True)
         with pytest.raises(fencedlock.BackendError, match="makes no sense"):
-            backend.read_claim_answer(claim, b"+released\r\n", 0.0)
+            backend.read_claim_response(claim, b"+released\r\n", 0.0)
         assert before
         assert not backend.connections._idle
     with client.RLock(name):
@@ -160,12 +160,14 @@ def test_after_the_end_of_a_lost_hold_no_late_packet_gets_the_lock_again(
     client: fencedlock.Client, successor: str, name: str
 ) -> None:
     """It once found its claim as the owner still, and closed the lock for one more lease."""
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     bound = backend.bind_lock(name)
     claim = Claim("c/1/1", bound, this_thread.owner, 0.1, True, True)
     token, *_ = bound.acquire(claim, False, 5)
     eventually(lambda: not client.inspect(name).locked)
-    claim.ticket.not_after_us = backend.server_us(now_seconds() + 60)  # of an unanswered question
+    claim.backend_state.not_after_us = backend.server_us(
+        now_seconds() + 60
+    )  # of an unanswered question
     hold = Hold(claim, token, 0.0, False, weakref.ref(client), {})
     hold.leave_to(successor, 1, now_seconds())
     assert isinstance(bound.release(hold, 5), NotOurs)

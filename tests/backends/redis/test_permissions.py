@@ -89,7 +89,7 @@ def test_they_are_enough(
                 assert [info.name for info in client.locks()] == ["x"]
                 lock.renew(20)
             client.raise_floor(FencingToken("x", int(token) + 10**6))
-            client._table.heartbeat.add(lock._owned(), 0.0)
+            client._state.heartbeat.add(lock._owned(), 0.0)
             assert client.ping() > 0
             eventually(lambda: limited.hears(client.id, other.id))
             begun = time.monotonic()
@@ -107,8 +107,8 @@ def test_they_are_enough(
         with pytest.raises(fencedlock.LockLostError):
             while True:
                 lock.release()
-                client._table.heartbeat.add(lock._owned(), 0.0)
-        assert client._table.backend.check_settings(4) == []
+                client._state.heartbeat.add(lock._owned(), 0.0)
+        assert client._state.backend.check_settings(4) == []
         client.close()
     assert not re.search("(?i)permission|refuse|NOPERM", caplog.text)
 
@@ -202,7 +202,7 @@ def test_an_error_that_is_answered_ends_no_connection(
     make_user(server, "-pubsub", "-scan", "+client|setname")
     wire = proxy(server)
     client = connect(f"redis://locker:password@127.0.0.1:{wire.port}/0?client_name=opened")
-    client._table.listen(5)
+    client._state.listen(5)
     for number in range(10):
         with client.RLock("x"):
             pass

@@ -147,7 +147,7 @@ def test_a_notification_that_was_lost_is_made_up_for_after_the_reconnection(
     wire: Proxy, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """The next beat that is due anyway would come minutes later."""
-    monkeypatch.setattr("fencedlock._core.claims.MAX_SPAN_SECONDS", 600)
+    monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 600)
     remote, other = connect(wire.url, ttl=600), connect(wire.url, ttl=600)
 
     async def main() -> None:
@@ -203,18 +203,18 @@ def test_a_waiter_whose_loop_hears_nothing_asks_more_often(
     client: fencedlock.Client, name: str
 ) -> None:
     """Whatever the threads of its client hear."""
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
 
     def recheck_seconds(client_id: str) -> float:
         bound = backend.bind_lock(name)
-        claim = Claim(f"{client_id}/1/1", bound, current_owner(), 10, fair=True, patient=True)
+        claim = Claim(f"{client_id}/1/1", bound, current_owner(), 10, fair=True, blocking=True)
         now = now_seconds()
-        answer = backend.read_claim_answer(claim, b"+waiting 5 30000\r\n", now)
+        answer = backend.read_claim_response(claim, b"+waiting 5 30000\r\n", now)
         return float(answer.recheck_at - now)
 
     async def main() -> None:
-        client._table.listen(30)
-        session = session_of(client._table)
+        client._state.listen(30)
+        session = session_of(client._state)
         assert recheck_seconds(session.client_id) < 1
         assert recheck_seconds(client.id) > 20
         await session.listen(30)
@@ -248,7 +248,7 @@ def test_a_connection_that_opens_after_the_end_of_its_loop_is_closed(
     client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The garbage collector would close it too, but sometimes with a ResourceWarning."""
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     take_new = backend.connections.take_new
     opened = queue.Queue[Any]()
     has_ended = threading.Event()
@@ -262,7 +262,7 @@ def test_a_connection_that_opens_after_the_end_of_its_loop_is_closed(
     async def main() -> Any:
         trying = asyncio.create_task(RLock(name, client=client).acquire(blocking=False))
         connection = await asyncio.to_thread(opened.get, timeout=60)
-        session_of(client._table).close()
+        session_of(client._state).close()
         await asyncio.gather(trying, return_exceptions=True)
         return connection
 
@@ -391,7 +391,7 @@ def test_many_questions_at_once_find_room(connect: Connect, own_server: Callable
         await asyncio.sleep(0)
         server.thaw()
         assert all(await asyncio.gather(*tasks))
-        session: Any = client._table.sessions[asyncio.get_running_loop()]
+        session: Any = client._state.sessions[asyncio.get_running_loop()]
         assert not session.calls._pipe.busy
         await client.aclose()
 

@@ -191,15 +191,15 @@ def test_an_acquisition_leaves_nothing_to_the_garbage_collector(
 
 def test_a_question_without_an_answer_may_still_be_executed(connect: Connect) -> None:
     """So a withdrawal has to name the time until which the server has to refuse it."""
-    backend: Any = connect("redis+quorum://h1,h2,h3")._table.backend
+    backend: Any = connect("redis+quorum://h1,h2,h3")._state.backend
     lock = backend._nodes[0].bind_lock("x")
-    claim = Claim("c/1/1", lock, this_thread.owner, 30, fair=True, patient=True)
+    claim = Claim("c/1/1", lock, this_thread.owner, 30, fair=True, blocking=True)
     steps = lock.ask_for(claim, False, 1)
     assert steps.send(None)
-    assert claim.ticket.unanswered
+    assert claim.backend_state.unanswered
     with pytest.raises(StopIteration):
         steps.send(b"+busy\r\n")
-    assert not claim.ticket.unanswered
+    assert not claim.backend_state.unanswered
 
 
 def test_a_holder_that_never_waited_gets_the_last_server_soon(
@@ -223,7 +223,7 @@ def test_a_beat_does_not_put_off_the_next_question(
         waiter.ask("make", "x", "RLock")
         waiter.tell("acquire", "x")
         eventually(lambda: client.inspect("x").waiters)
-        table = waiting._table
+        table = waiting._state
         (claim,) = eventually(lambda: [each for each in table.claims.values() if each.recheck_at])
         claim.recheck_at = planned_at = now_seconds() + 0.1
         (answer,) = table.backend.beat([claim], 5)
@@ -375,7 +375,7 @@ def test_a_server_that_has_restarted_grants_nothing_that_would_end_a_hold(
         with redis.Redis(port=nodes[0].port) as server:
             server.flushall()
         assert client.inspect("x").remaining < 31
-        backend: Any = client._table.backend
+        backend: Any = client._state.backend
         young = backend._nodes[0]
         young.quarantine_seconds, young.run_id = 3600, "another"
         young._checked = -1  # so it is asked when it has started
@@ -419,7 +419,7 @@ def test_a_server_that_was_silent_learns_of_many_releases(
     nodes[0].freeze()
     for lock in locks:
         lock.release()
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     eventually(backend._nodes[0]._threads._calls.empty)
     nodes[0].thaw()
 
@@ -708,7 +708,7 @@ def test_an_answer_from_before_a_message_takes_no_grant_away(
     """Otherwise another claim would get the server while this one counts on it."""
     lock = connect(url_of(nodes), ttl=TTL_SECONDS).RLock("x")
     with lock:
-        (hold,) = lock._settings.resource.holds.values()
+        (hold,) = lock._settings.entry.holds.values()
         bound: Any = hold.bound
         vote = bound.ballot_of(hold.claim).votes[0]
         granted = vote.claim.grant
@@ -725,7 +725,7 @@ def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
     """The lease may have been over too early at one of the two others."""
     lock = connect(url_of(nodes), ttl=60).RLock("x")
     lock.acquire()
-    (hold,) = lock._settings.resource.holds.values()
+    (hold,) = lock._settings.entry.holds.values()
     bound: Any = hold.bound
     ballot = bound.ballot_of(hold.claim)
     votes, now = ballot.votes, now_seconds()
@@ -755,7 +755,7 @@ def test_what_is_left_of_a_hold_ends_with_its_lease(
     lock = client.RLock("x")
     lock.acquire()
     eventually(lambda: has_all(lock, nodes))
-    (hold,) = lock._settings.resource.holds.values()
+    (hold,) = lock._settings.entry.holds.values()
     hold.deadline = now_seconds()
     with pytest.raises(fencedlock.LockLostError):
         lock.ensure_held()
@@ -798,7 +798,7 @@ def test_a_frozen_server_delays_nobody_for_long(nodes: list[RedisServer], connec
         lock.acquire()
         assert client.inspect("x").locked
         lock.release()
-        assert time.monotonic() - begun < client._table.backend.request_timeout_seconds
+        assert time.monotonic() - begun < client._state.backend.request_timeout_seconds
     finally:
         nodes[2].thaw()
 
@@ -810,8 +810,8 @@ def test_the_first_claim_of_a_host_with_a_wrong_clock_has_its_right_place(
     monkeypatch.setattr(time, "time_ns", lambda: right() + 3600 * 10**9)
     lock = connect(url_of(nodes), ttl=TTL_SECONDS).RLock("x")
     with lock:
-        (hold,) = lock._settings.resource.holds.values()
-        ahead_us = int(hold.claim.ticket.key.split()[0], 16) - right() // 1000
+        (hold,) = lock._settings.entry.holds.values()
+        ahead_us = int(hold.claim.backend_state.key.split()[0], 16) - right() // 1000
         assert abs(ahead_us) < 60 * 10**6
 
 
@@ -822,7 +822,7 @@ def test_a_message_of_a_server_that_may_have_forgotten_holds_makes_the_claim_ask
     told: list[str] = []
     listener: Any = SimpleNamespace(
         notify=lambda *_: told.append("granted"),
-        look_again=lambda _: told.append("ask"),
+        request_poll=lambda _: told.append("ask"),
         maintain_by=None,
         reconnected=lambda: None,
     )

@@ -173,7 +173,7 @@ def test_what_passes_is_waited_out(
         lock.release()
         eventually(lambda: client.inspect(name).count == 1)
         saying = _Says(wire, words, 3)
-        lock._client._table.heartbeat.add(lock._owned(), 0.0)
+        lock._client._state.heartbeat.add(lock._owned(), 0.0)
         eventually(lambda saying=saying: not saying.left and lock.remaining() > 2.5)  # type: ignore[misc]
         _Says(wire, words, 1)
         lock.release()
@@ -309,7 +309,7 @@ def test_a_real_server_that_does_not_serve_for_a_while_is_waited_for(
         client = connect(server.url, ttl=10, outage_timeout=20)
         waiter = contender("thread", client)
         waiter.tell("acquire", "x")
-        eventually(lambda: client._table.outage.since is not None)
+        eventually(lambda: client._state.outage.since is not None)
         assert not waiter.answered()
         end()
         assert waiter.answer() is True

@@ -209,7 +209,7 @@ def test_the_password_is_the_masters_and_sentinels_have_their_own(
     connect: Callable[..., Any],
 ) -> None:
     client = connect("redis+sentinel://me:secret@h1,h2:1/locks/3?sentinel_password=other")
-    connector = client._table.backend.connector
+    connector = client._state.backend.connector
     settings = connector._pool.connection_kwargs
     assert (settings["username"], settings["password"], settings["db"]) == ("me", "secret", 3)
     sentinels = [each.connection_pool.connection_kwargs for each in connector.sentinels._clients]

@@ -104,7 +104,7 @@ lock = client.RLock(sys.argv[2])
 if sys.argv[3] == "warm":
     with lock:
         pass
-    client._table.backend.connections.close_idle()
+    client._state.backend.connections.close_idle()
 soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
 used = len(os.listdir("/proc/self/fd")) if os.path.exists("/proc/self/fd") else 50
 for limit in range(used - 1, used + 8):  # at each place where a file is opened
@@ -115,10 +115,10 @@ for limit in range(used - 1, used + 8):  # at each place where a file is opened
             try:
                 if lock.acquire(False):  # else a release that had no answer is still to be repeated
                     lock.release()
-                client._table.backend.connections.close_idle()
+                client._state.backend.connections.close_idle()
             except fencedlock.BackendError:
                 pass
-        client._table.backend._inbox.hang_up()
+        client._state.backend._inbox.hang_up()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 with lock:

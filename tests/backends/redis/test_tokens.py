@@ -62,7 +62,7 @@ def test_a_new_connection_raises_the_floor_to_no_more_than_the_server_s_clock(
     """A bound is too high after a first answer that took long, or after the clock was set back."""
     with client.RLock(name):
         pass
-    backend: Any = client._table.backend
+    backend: Any = client._state.backend
     setattr(backend, bound, getattr(backend, bound) + 3600 * 10**6)
     backend.floors.of_all = 0
     backend._connected_anew()

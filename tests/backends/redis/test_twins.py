@@ -408,7 +408,7 @@ def test_a_mutant_of_the_fast_release_is_caught(old: str, new: str, twins: Twins
 def backends(connect: Connect) -> tuple[RedisBackend, RedisBackend]:
     """Two backends that never connect."""
     one, other = (
-        cast("RedisBackend", connect("redis://127.0.0.1:1")._table.backend) for _ in range(2)
+        cast("RedisBackend", connect("redis://127.0.0.1:1")._state.backend) for _ in range(2)
     )
     return one, other
 
@@ -430,8 +430,8 @@ def test_an_answer_that_is_a_number_is_a_grant_in_few_words(
     asked_at: float,
 ) -> None:
     lease_ms = 30_000
-    bound = client._table.backend.bind_lock(name)
-    claim = Claim("c/1/1", bound, this_thread.owner, lease_ms / 1000, fair=True, patient=True)
+    bound = client._state.backend.bind_lock(name)
+    claim = Claim("c/1/1", bound, this_thread.owner, lease_ms / 1000, fair=True, blocking=True)
     answers = []
     for backend, line in zip(
         backends, (f":{token}\r\n", f"+granted {token} {token} {lease_ms} 0\r\n"), strict=True
@@ -439,7 +439,7 @@ def test_an_answer_that_is_a_number_is_a_grant_in_few_words(
         backend.floors.of_all, backend.ahead_us = floor, 0.0
         backend.floors.of_lifted.clear()
         with mock.patch.object(redis_lock, "now_seconds", return_value=asked_at):  # it came at once
-            answer = backend.read_claim_answer(claim, line.encode(), asked_at)
+            answer = backend.read_claim_response(claim, line.encode(), asked_at)
         answers.append((answer, seen(backend)))
     assert answers[0] == answers[1]
 
@@ -459,16 +459,16 @@ def test_an_answer_that_took_long_does_not_put_the_server_s_time_ahead(
     """Whether it was granted late, or its process was stopped before it read the answer."""
     backend = backends[0]
     bound: Any = backend.bind_lock("x")
-    claim = Claim("c/1/1", bound, this_thread.owner, 30, fair=True, patient=True)
+    claim = Claim("c/1/1", bound, this_thread.owner, 30, fair=True, blocking=True)
     backend.ahead_us = 0.0
     for delay_us in delays:
         token = int(asked_at * 1e6 + ahead_us + delay_us)
-        backend.read_claim_answer(claim, f":{token}\r\n".encode(), asked_at)
+        backend.read_claim_response(claim, f":{token}\r\n".encode(), asked_at)
     assert backend.ahead_us <= ahead_us + min(delays) + 10
     now_us = asked_at * 1e6 + ahead_us
     for line in (f"+late {now_us:.0f}", f"+granted {now_us:.0f} {now_us:.0f} 30000 0"):
         with mock.patch.object(redis_lock, "now_seconds", return_value=asked_at + 5):
-            backend.read_claim_answer(claim, f"{line}\r\n".encode(), asked_at)
+            backend.read_claim_response(claim, f"{line}\r\n".encode(), asked_at)
         assert abs(backend.ahead_us - ahead_us) <= 10
 
 
@@ -512,7 +512,7 @@ def test_a_line_is_read_as_the_first_of_several(
     client: fencedlock.Client, pieces: list[bytes]
 ) -> None:
     client.ping()
-    connections = cast("RedisBackend", client._table.backend).connections
+    connections = cast("RedisBackend", client._state.backend).connections
     parser = connections._idle[-1]._connection._parser
 
     def outcome(talk: Callable[[Wire, bytes], Any] | None) -> Any:

@@ -21,12 +21,12 @@ from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import (
     Backend,
     BackendSettings,
-    ClaimAnswer,
+    ClaimResponse,
     Gone,
     Listener,
     NotOurs,
-    RenewAnswer,
     Renewed,
+    RenewResponse,
     Waiting,
 )
 from fencedlock._core.claims import Claim, Hold
@@ -41,7 +41,7 @@ AHEAD_US = 2000
 REGAIN_SECONDS = 0.05
 """The first pause before a holder tries again to get a server that another claim has."""
 
-Answers = dict[Hold, list[RenewAnswer]]
+Answers = dict[Hold, list[RenewResponse]]
 """The answers of the servers to the renewals of some holds."""
 
 
@@ -83,21 +83,21 @@ class QuorumBackend(Backend):
                 return
             now, ballot = now_seconds(), vote.ballot()
             vote.claim.notified(token, abandoned, now)
-            decides = vote.claim.must_ask or ballot is None or ballot.standing(now) is Standing.WON
-            vote.claim.must_ask = False
+            decides = vote.claim.must_poll or ballot is None or ballot.standing(now) is Standing.WON
+            vote.claim.must_poll = False
             if not decides:  # the other servers are about to say the same
                 self._looks[vote.whole_id] = now + SPLIT_SECONDS
         if decides:
             self._looks.pop(vote.whole_id, None)
-            self.look_again(vote.whole_id)
+            self.request_poll(vote.whole_id)
         else:
             self.maintain_by(now + SPLIT_SECONDS)
 
-    def look_again(self, claim_id: str) -> None:
+    def request_poll(self, claim_id: str) -> None:
         """Have a claim, or all claims of an owner, ask again."""
         vote = self._votes.get(claim_id)
         if self._listener is not None:
-            self._listener.look_again(claim_id if vote is None else vote.whole_id)
+            self._listener.request_poll(claim_id if vote is None else vote.whole_id)
         else:  # the client has never waited, so it has only holds
             self._beat_holds()
 
@@ -119,7 +119,7 @@ class QuorumBackend(Backend):
 
     def beat(
         self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimAnswer | Exception]:
+    ) -> list[ClaimResponse | Exception]:
         asked_at = now_seconds()
         ballots = [_bound(claim).ballot_of(claim) for claim in claims]
 
@@ -161,7 +161,7 @@ class QuorumBackend(Backend):
 
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
-    ) -> list[RenewAnswer | Exception]:
+    ) -> list[RenewResponse | Exception]:
         for hold in holds:
             hold.tell()
         answers: Answers = {hold: [] for hold in holds}
@@ -209,7 +209,7 @@ class QuorumBackend(Backend):
         place: int,
         hold: Hold,
         vote: Vote,
-        answers: list[RenewAnswer],
+        answers: list[RenewResponse],
         timeout_seconds: float,
     ) -> None:
         """Try to get a server for a hold that does not have it, because it was away before.
@@ -244,7 +244,7 @@ class QuorumBackend(Backend):
         self._looks[hold.claim_id.rpartition("/")[0]] = at  # which means the owner's holds
         self.maintain_by(at)
 
-    def _verdict(self, hold: Hold, answers: Sequence[RenewAnswer]) -> RenewAnswer | None:
+    def _verdict(self, hold: Hold, answers: Sequence[RenewResponse]) -> RenewResponse | None:
         """Return what most servers say to a renewal, or None if they do not agree yet."""
         with self._mutex:
             ballot = _bound(hold).ballot_of(hold.claim)
@@ -255,8 +255,8 @@ class QuorumBackend(Backend):
             return NotOurs() if lost > len(self._nodes) - ballot.majority else None
 
     def _renewed(
-        self, hold: Hold, answers: Sequence[RenewAnswer], results: Sequence[Any]
-    ) -> RenewAnswer | Exception:
+        self, hold: Hold, answers: Sequence[RenewResponse], results: Sequence[Any]
+    ) -> RenewResponse | Exception:
         verdict = self._verdict(hold, answers)
         if verdict is not None:
             return verdict
@@ -324,7 +324,7 @@ class QuorumBackend(Backend):
     def maintain(self, now: float) -> float | None:
         for claim_id, at in self._looks.copy().items():
             if at <= now and self._looks.pop(claim_id, None) is not None:
-                self.look_again(claim_id)
+                self.request_poll(claim_id)
         due = [node.maintain(now) for node in self._nodes]
         return min((at for at in (*due, *self._looks.values()) if at is not None), default=None)
 

@@ -34,13 +34,13 @@ from fencedlock._backends.redis.quorum.votes import (
 from fencedlock._core.backend import (
     RELEASED,
     Busy,
-    ClaimAnswer,
+    ClaimResponse,
     Detail,
     Gone,
     Grant,
     LockInfo,
     NotOurs,
-    ReleaseAnswer,
+    ReleaseResponse,
     Waiter,
     Waiting,
     not_on_quorum,
@@ -95,7 +95,7 @@ class QuorumLock:
 
     def ballot_of(self, claim: Claim) -> Ballot:
         """Return the votes for a claim."""
-        ballot: Ballot = claim.ticket
+        ballot: Ballot = claim.backend_state
         if not ballot.votes:
             parts = id_parts(claim.id, self._client_id, self._server_us())
             votes = [Vote(ballot, claim, lock, parts) for lock in self._locks]
@@ -138,7 +138,7 @@ class QuorumLock:
 
     def ask_at(
         self, place: int, vote: Vote, join: bool, timeout_seconds: float
-    ) -> Steps[ClaimAnswer]:
+    ) -> Steps[ClaimResponse]:
         """Ask one server for the lock, and record its answer.
 
         Raises BackendUnavailableError, also if the server may have forgotten who has the lock.
@@ -189,7 +189,7 @@ class QuorumLock:
 
     # --- acquire
 
-    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimAnswer:
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         ballot, asked_at = self.ballot_of(claim), now_seconds()
         give_up_at = asked_at + timeout_seconds
         for _ in range(MAX_SPLITS):
@@ -199,7 +199,7 @@ class QuorumLock:
                 return grant
             now = now_seconds()
             opens_at = self._opens_at(results, now)
-            if claim.patient and opens_at:
+            if claim.blocking and opens_at:
                 reason = str(error_of_few(self._nodes, results))
                 if join:
                     return Waiting(asked_at, 0, opens_at, no_service=reason)
@@ -207,18 +207,18 @@ class QuorumLock:
             raise_if_few(self._nodes, results)
             with self._mutex:
                 standing = ballot.standing(now)
-                is_busy = ballot.rival or [
+                is_busy = ballot.holder_id or [
                     each for each in results if isinstance(each, (Busy, Waiting, Gone))
                 ]
                 reason = "" if is_busy else "too few lock servers have confirmed the grant in time"
                 again_at = ballot.doubtful_until(now) or self._settle(claim, standing, results, now)
             if join:
-                return Waiting(asked_at, 0, again_at, ballot.rival, reason)
+                return Waiting(asked_at, 0, again_at, ballot.holder_id, reason)
             # Other claims may be about to end, like one that was released a moment ago.
             if ballot.is_outvoted(now) or again_at >= give_up_at:
                 break
             time.sleep(max(0.0, min(again_at - now, SPLIT_SECONDS)))
-        return Busy(ballot.rival, reason)
+        return Busy(ballot.holder_id, reason)
 
     def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[Any]:
         """Ask all servers that have not granted the lock to this claim."""
@@ -229,7 +229,7 @@ class QuorumLock:
         self._propose()
         left = max(0.01, give_up_at - now)
 
-        def call_for(place: int, vote: Vote) -> Callable[[], object] | Steps[ClaimAnswer] | None:
+        def call_for(place: int, vote: Vote) -> Callable[[], object] | Steps[ClaimResponse] | None:
             # Once the claim has a server again, the holder may have released the others too.
             if vote.rests_until > now and not won:
                 earlier = partial(self._withdraw_earlier, vote, self._locks[place], left)
@@ -265,7 +265,7 @@ class QuorumLock:
         self, claim: Claim, standing: Standing, results: Sequence[Any], now: float
     ) -> float:
         """Give up single servers if that helps. Return the local time at which to ask again."""
-        ballot: Ballot = claim.ticket
+        ballot: Ballot = claim.backend_state
         was_split, ballot.is_split = ballot.is_split, standing is not Standing.WAITS
         if ballot.is_split:
             for vote in ballot.votes:
@@ -367,7 +367,7 @@ class QuorumLock:
             for vote in ballot.votes:
                 vote.ended = vote.claim.closed = True
 
-        def end(place: int) -> Steps[ReleaseAnswer | None]:
+        def end(place: int) -> Steps[ReleaseResponse | None]:
             lock, vote = self._locks[place], ballot.votes[place]
             try:
                 answer = yield from self._end_at(lock, vote, hold, timeout_seconds, attempts)
@@ -399,11 +399,11 @@ class QuorumLock:
         hold: Hold | None,
         timeout_seconds: float,
         attempts: int,
-    ) -> Steps[ReleaseAnswer | None]:
+    ) -> Steps[ReleaseResponse | None]:
         """End a hold at one server. Leave anything else to be withdrawn."""
-        if vote.is_lost and not (vote.claim.ticket.unanswered or vote.is_asking):
+        if vote.is_lost and not (vote.claim.backend_state.unanswered or vote.is_asking):
             return NotOurs()  # a release would hide that the hold was abandoned
-        answer: ReleaseAnswer | None = None
+        answer: ReleaseResponse | None = None
         if hold is not None and vote.claim.grant is not None:
             claim, token, was_lifted = vote.claim, vote.claim.grant[0], vote.lifts_to > 0
             was_asking = vote.is_asking
@@ -421,7 +421,7 @@ class QuorumLock:
                 vote.claim.grant = None
         return answer
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseAnswer:
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         results = self._end(hold.claim, hold, timeout_seconds, attempts)
         raise_if_few(self._nodes, results)
         # Another claim can have had most servers only if so many did not know of this hold.

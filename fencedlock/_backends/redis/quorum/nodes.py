@@ -16,16 +16,16 @@ from typing import Any, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.connections import left_of
-from fencedlock._backends.redis.lock import RedisLock, RedisTicket, mode_of, released_or_not
+from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, mode_of, released_or_not
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack
 from fencedlock._backends.redis.wire import Connector, Wire
 from fencedlock._core.backend import (
     BackendSettings,
-    ClaimAnswer,
+    ClaimResponse,
     Gone,
     Listener,
     NotOurs,
-    ReleaseAnswer,
+    ReleaseResponse,
 )
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
@@ -60,7 +60,7 @@ class StillAskingError(BackendUnavailableError):
     """A server was not asked, because it has not answered an earlier question yet."""
 
 
-class TicketAtServer(RedisTicket):
+class ServerClaimState(RedisClaimState):
     """Gives a claim the same place in the queues of all servers."""
 
     joins = "arrival"
@@ -74,7 +74,7 @@ class LockAtServer(RedisLock):
 
     __slots__ = ()
 
-    begin = TicketAtServer
+    begin = ServerClaimState
 
     @property
     def node(self) -> Node:
@@ -82,25 +82,25 @@ class LockAtServer(RedisLock):
         assert isinstance(self._server, Node)
         return self._server
 
-    def ask_for(self, claim: Claim, join: bool, timeout_seconds: float) -> Steps[ClaimAnswer]:
+    def ask_for(self, claim: Claim, join: bool, timeout_seconds: float) -> Steps[ClaimResponse]:
         """Do what :meth:`acquire` does."""
-        ticket, asked_at = claim.ticket, now_seconds()
-        before_us = ticket.not_after_us
+        backend_state, asked_at = claim.backend_state, now_seconds()
+        before_us = backend_state.not_after_us
         not_after_us = int((asked_at + timeout_seconds) * 1e6 + self._server.ahead_us)
-        ticket.not_after_us = max(not_after_us, before_us)
+        backend_state.not_after_us = max(not_after_us, before_us)
         if claim.closed:
             return Gone()
         reply = yield self.pack_acquire(claim, not_after_us, mode_of(claim, join))
         if reply is not None:
-            ticket.not_after_us = before_us
+            backend_state.not_after_us = before_us
         if reply:
-            answer = self._server.read_claim_answer(claim, reply, asked_at)
+            answer = self._server.read_claim_response(claim, reply, asked_at)
             if answer is not None:
                 return answer
             yield None
         return self.acquire(claim, join, left_of(timeout_seconds, asked_at))
 
-    def end(self, hold: Hold, timeout_seconds: float, attempts: int) -> Steps[ReleaseAnswer]:
+    def end(self, hold: Hold, timeout_seconds: float, attempts: int) -> Steps[ReleaseResponse]:
         """Do what :meth:`release` does."""
         asked_at = now_seconds()
         reply = yield self.pack_release(hold)
@@ -285,7 +285,7 @@ class Messages:
     def __init__(self, node: Node, listener: Listener) -> None:
         self._node = node
         self._listener = listener
-        self.look_again: Callable[[str], None] = listener.look_again
+        self.request_poll: Callable[[str], None] = listener.request_poll
         self.maintain_by: Callable[[float], None] = listener.maintain_by
 
     def notify(self, claim_id: str, token: int, abandoned: bool, share: object = None) -> None:  # noqa: ARG002
@@ -293,7 +293,7 @@ class Messages:
         if self._node.counts():
             self._listener.notify(claim_id, token, abandoned)
         else:
-            self._listener.look_again(claim_id)
+            self._listener.request_poll(claim_id)
 
     def reconnected(self) -> None:
         """See :class:`fencedlock._core.backend.Listener`."""

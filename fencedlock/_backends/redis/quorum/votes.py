@@ -12,7 +12,15 @@ from collections import Counter
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from fencedlock._core.backend import Busy, ClaimAnswer, Gone, Grant, RenewAnswer, Renewed, Waiting
+from fencedlock._core.backend import (
+    Busy,
+    ClaimResponse,
+    Gone,
+    Grant,
+    Renewed,
+    RenewResponse,
+    Waiting,
+)
 from fencedlock._core.claims import BoundLock, Claim, Hold
 
 BUSY_SECONDS = 0.1
@@ -25,9 +33,9 @@ class Vote:
     """What one server says to a claim."""
 
     # These are class attributes because each acquisition makes a vote for every server.
-    rival: str = ""
+    holder_id: str = ""
     """The claim that has the lock at this server. Empty if it is not known."""
-    rival_until: float = 0.0
+    holder_known_until: float = 0.0
     """The local time until which that counts without another answer."""
     ended: bool = False
     """True once the whole claim is over. A later answer must not count."""
@@ -59,7 +67,7 @@ class Vote:
     def _anew(self, claim: Claim, lock: BoundLock) -> Claim:
         """Return a claim like this one that was never made before."""
         claim_id = str(next(_serials)).join(self._id_parts)
-        return Claim(claim_id, lock, claim.owner, claim.lease_seconds, claim.fair, claim.patient)
+        return Claim(claim_id, lock, claim.owner, claim.lease_seconds, claim.fair, claim.blocking)
 
     def is_won(self, now: float) -> bool:
         """Return True while the server has granted the lock to this claim."""
@@ -68,13 +76,13 @@ class Vote:
 
     def is_taken(self, now: float) -> bool:
         """Return True while another claim has the lock at this server, as far as that is known."""
-        return self.rival != "" and now < self.rival_until
+        return self.holder_id != "" and now < self.holder_known_until
 
     def may_exist(self) -> bool:
         """Return True if the server may know of a claim that has to be withdrawn."""
         return bool(self.earlier) or self.claim.may_exist
 
-    def take(self, answer: ClaimAnswer, known: Grant | None, now: float) -> None:
+    def take(self, answer: ClaimResponse, known: Grant | None, now: float) -> None:
         """Record the answer to a question or a beat.
 
         ``known`` is the grant that was known when it was sent. A message may have told of another
@@ -82,7 +90,7 @@ class Vote:
         """
         if not isinstance(answer, tuple) and self.claim.grant is not known:
             return
-        claim, self.rival = self.claim, ""
+        claim, self.holder_id = self.claim, ""
         if isinstance(answer, tuple):
             claim.granted(answer)
             return
@@ -93,15 +101,17 @@ class Vote:
             self.begin_anew()
         elif isinstance(answer, Waiting):
             claim.waiting(answer)  # which may find a grant by a message that came before
-        elif not claim.ticket.unanswered:
+        elif not claim.backend_state.unanswered:
             claim.may_exist = False
         if isinstance(answer, (Waiting, Busy)) and claim.grant is None:
-            self.rival = answer.owner
-            self.rival_until = now + BUSY_SECONDS
+            self.holder_id = answer.owner
+            self.holder_known_until = now + BUSY_SECONDS
             if isinstance(answer, Waiting):  # the next beat asks again
-                self.rival_until = min(answer.recheck_at, now + 1.5 * claim.beat_every_seconds)
+                self.holder_known_until = min(
+                    answer.recheck_at, now + 1.5 * claim.keepalive_interval_seconds
+                )
 
-    def renewed(self, hold: Hold, answer: RenewAnswer, now: float, run_id: str) -> None:
+    def renewed(self, hold: Hold, answer: RenewResponse, now: float, run_id: str) -> None:
         """Record the answer of the present run of the server to the renewal of its hold.
 
         If the hold is not there, it was ended on purpose. But if the server could not be asked for
@@ -129,7 +139,7 @@ class Vote:
         if self.claim.may_exist:
             self.earlier.append(self.claim)
         self.claim = self._anew(self.claim, self.claim.bound)
-        self.rival = ""  # it had the lock there before this claim did
+        self.holder_id = ""  # it had the lock there before this claim did
         self.lifts_to = 0
 
 
@@ -164,9 +174,9 @@ class Ballot:
         return key_of(self.votes[0].claim.id)
 
     @property
-    def rival(self) -> str:
+    def holder_id(self) -> str:
         """The other claim that the most servers have named. Empty if none has."""
-        named = [id_of_whole(vote.rival) for vote in self.votes if vote.rival]
+        named = [id_of_whole(vote.holder_id) for vote in self.votes if vote.holder_id]
         return max(named, key=named.count, default="")
 
     @property
@@ -195,12 +205,12 @@ class Ballot:
             return Standing.WON
         if not won or self.is_outvoted(now):
             return Standing.WAITS
-        is_late = min(self._rivals(now), default=self.key) < self.key
+        is_late = min(self._holder_ids(now), default=self.key) < self.key
         return Standing.YIELDS if is_late else Standing.LEADS
 
     def is_outvoted(self, now: float) -> bool:
         """Return True if another claim has most servers."""
-        return max(self._rivals(now).values(), default=0) >= self.majority
+        return max(self._holder_ids(now).values(), default=0) >= self.majority
 
     def after_leases(self, now: float) -> int:
         """Return how many servers have granted the lock because the lease before was over.
@@ -222,15 +232,15 @@ class Ballot:
         named = [vote for vote in self.votes if vote not in won and vote.is_taken(now)]
         if not named or len(won) < self.majority:
             return 0.0
-        most = max(Counter(key_of(vote.rival) for vote in named).values())
+        most = max(Counter(key_of(vote.holder_id) for vote in named).values())
         is_doubtful = most + over >= self.majority
-        return min(vote.rival_until for vote in named) if is_doubtful else 0.0
+        return min(vote.holder_known_until for vote in named) if is_doubtful else 0.0
 
-    def _rivals(self, now: float) -> Counter[str]:
+    def _holder_ids(self, now: float) -> Counter[str]:
         """Return the keys of other claims, with the number of servers that each has."""
-        rivals = Counter(key_of(vote.rival) for vote in self.votes if not vote.is_won(now))
-        del rivals[""]
-        return rivals
+        holder_ids = Counter(key_of(vote.holder_id) for vote in self.votes if not vote.is_won(now))
+        del holder_ids[""]
+        return holder_ids
 
     def deadline_of(self, grants: Sequence[Grant]) -> float:
         """Return the local time until which most servers have granted the lock, 0 if they have not.

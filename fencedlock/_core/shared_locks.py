@@ -1,9 +1,9 @@
 """The rules of a *pool*: a name that several claims may hold at once.
 
 Semaphores and read-write locks are pools. Their claims wait, renew and end as those of a lock do,
-and carry a :class:`Demand` in addition. The kind and the limit of a name are those of its present
-holders and waiters. ``_backends/redis/lua/pool.lua`` is the twin of the rules here. Decisions 20
-and 21 have the reasons.
+and carry a :class:`PermitRequest` in addition. The kind and the limit of a name are those of its
+present holders and waiters. ``_backends/redis/lua/pool.lua`` is the twin of the rules here.
+Decisions 20 and 21 have the reasons.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Limit:
         self.value = value
 
 
-class Demand(NamedTuple):
+class PermitRequest(NamedTuple):
     """What a claim asks of a pool."""
 
     permits: int
@@ -58,8 +58,8 @@ class Demand(NamedTuple):
         return ",".join([str(self.permits), str(self.limit.value), self.sponsor, *self.parents])
 
     @classmethod
-    def read(cls, text: str) -> Demand:
-        """Parse the result of ``str(demand)``. Raises ValueError."""
+    def read(cls, text: str) -> PermitRequest:
+        """Parse the result of ``str(permit_request)``. Raises ValueError."""
         permits, limit, sponsor, *parents = text.split(",")
         return cls(int(permits), Limit(int(limit)), sponsor, tuple(parents))
 
@@ -68,7 +68,7 @@ class Demand(NamedTuple):
         return Waiter(claim_id, holder, remaining, self.permits, self.limit.value, self.parents)
 
 
-class Share(NamedTuple):
+class Allocation(NamedTuple):
     """What a grant of a pool has besides its own number."""
 
     joined: int
@@ -81,7 +81,7 @@ class Share(NamedTuple):
         return ",".join(map(str, (self.joined, self.limit, *self.slots)))
 
     @classmethod
-    def read(cls, text: str) -> Share:
+    def read(cls, text: str) -> Allocation:
         """Parse the result of ``str(share)``. Raises ValueError."""
         joined, limit, *slots = map(int, text.split(","))
         return cls(joined, limit, tuple(slots))
@@ -125,13 +125,13 @@ def may_overtake(waiter: Waiter, older: Collection[int], limit: int) -> bool:
     return limit > waiter.limit and not fits(waiter.permits, older, waiter.limit)
 
 
-def is_sponsored(demand: Demand, holders: Sequence[Holder]) -> bool:
+def is_sponsored(permit_request: PermitRequest, holders: Sequence[Holder]) -> bool:
     """Return True if a reader enters at once, because the queue waits for its sponsor anyway.
 
     The sponsor is another reader. While there is a writer, only the writer can be the sponsor.
     """
     writers = [each for each in holders if each.permits == WRITE]
-    return any(each.owner == demand.sponsor for each in writers or holders)
+    return any(each.owner == permit_request.sponsor for each in writers or holders)
 
 
 def free_slots(permits: int, holders: Sequence[Holder]) -> tuple[int, ...]:
@@ -177,9 +177,9 @@ def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> 
     )
 
 
-def refusal(name: str, demand: Demand | None, kind: str) -> KindConflictError:
+def refusal(name: str, permit_request: PermitRequest | None, kind: str) -> KindConflictError:
     """Return the error for a claim on a name that is in use as another kind."""
-    wanted = "lock" if demand is None else demand.kind
+    wanted = "lock" if permit_request is None else permit_request.kind
     return KindConflictError(
         f"{name!r} is of the kind {kind} while its present holders and waiters use it: try again "
         f"when they have finished, or give this {wanted} another name",
