@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from sphinx.util.docutils import SphinxDirective
 
-from fencedlock._core.claims import LEASE_TRANSITIONS, LeaseEvent, LeaseState
+from fencedlock._core.leases import LEASE_TRANSITIONS, LeaseEvent, LeaseState
 
 if TYPE_CHECKING:
     from docutils.nodes import Node

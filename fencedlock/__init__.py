@@ -12,9 +12,9 @@ from fencedlock._api.election import Election, Leader, Term
 from fencedlock._api.locks import FairLock, Lock, RLock
 from fencedlock._api.multi import MultiLock
 from fencedlock._api.pools import BoundedSemaphore, Permit, RWLock, Semaphore
-from fencedlock._core.backend import Holder, LockInfo, Waiter
+from fencedlock._core.info import Holder, LockInfo, Waiter
 from fencedlock._decorators import assert_held, exclusive, limited, requires
-from fencedlock._runtime.acquiring import Cancellation
+from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._token import FencingToken
 from fencedlock.errors import (
     AcquireCancelledError,

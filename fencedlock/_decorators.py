@@ -30,7 +30,7 @@ from fencedlock._errors import AcquireTimeoutError, ConfigurationError, LockLost
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.client_state import holds_named
-from fencedlock._runtime.holding import raise_if_lost
+from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken

@@ -16,7 +16,7 @@ import pytest
 import fencedlock
 from fencedlock._core import waiting
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import acquiring
+from fencedlock._runtime import acquiring, blocking
 from fencedlock.fencing.memory import MonotonicFence
 from tests.support.fixture_types import Connect, NewContender, NewServer
 from tests.support.servers import LockServer
@@ -108,7 +108,7 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
         tell(*arguments)
         told.release()
 
-    monkeypatch.setattr(acquiring, "log_holder", tell_and_count)
+    monkeypatch.setattr(blocking, "log_holder", tell_and_count)
     monkeypatch.setattr(waiting, "SLOW_SECONDS", 0.05)
     other = connect(server.url)
 

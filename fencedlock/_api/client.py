@@ -20,21 +20,23 @@ from fencedlock._api.pools import BoundedSemaphore as _BoundedSemaphore
 from fencedlock._api.pools import RWLock as _RWLock
 from fencedlock._api.pools import Semaphore as _Semaphore
 from fencedlock._backends.urls import without_password
-from fencedlock._core.backend import BackendFactory, LockInfo, Waiter
+from fencedlock._core.backend import BackendFactory
 from fencedlock._core.checks import checked_name
+from fencedlock._core.info import LockInfo, Waiter
 from fencedlock._errors import BackendError, ConfigurationError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime import lifecycle
+from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.cohort import (
     BATCH_REQUEST_SECONDS,
     BATCH_SECONDS,
     BATCH_TOKENS,
     ENTRY_SECONDS,
 )
-from fencedlock._runtime.holding import is_secret, sync_depth
+from fencedlock._runtime.detaching import is_secret
+from fencedlock._runtime.holding import sync_depth
 from fencedlock._runtime.lifecycle import LockTable
-from fencedlock._runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import FencingToken, slot_name, split_slot
 

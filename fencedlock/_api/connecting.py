@@ -26,7 +26,7 @@ from fencedlock._core.checks import (
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import in_child
-from fencedlock._runtime.reporting import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 

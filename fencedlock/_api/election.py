@@ -20,9 +20,9 @@ from urllib.parse import quote, unquote
 
 from fencedlock._api.handle import SelfOwned, hurry_releases, seconds_to_wait
 from fencedlock._api.locks import Lock
-from fencedlock._core.backend import Detail, LockInfo
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.claims import KEPT, LOST, Hold
+from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.waiting import pause_seconds
 from fencedlock._errors import (
     BackendError,
@@ -38,8 +38,9 @@ from fencedlock._errors import (
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import reset_if_forked
-from fencedlock._runtime.acquiring import Cancellation, raise_if_client_closed
-from fencedlock._runtime.holding import lost_error, lost_event
+from fencedlock._runtime.acquiring import raise_if_client_closed
+from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.loss import lost_error, lost_event
 from fencedlock._runtime.notice import NoticeTimer
 from fencedlock._runtime.owners import CandidateOwner, Owner, current_owner
 from fencedlock._runtime.reporting import logger

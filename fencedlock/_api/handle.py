@@ -19,21 +19,23 @@ from fencedlock._core.checks import (
     checked_ttl,
     refuse_unknown,
 )
-from fencedlock._core.claims import NOT_OURS_REASON, Hold, LeaseEvent, LeaseState
+from fencedlock._core.claims import Hold
+from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
-from fencedlock._runtime.client_state import CROWD, HandleSettings
-from fencedlock._runtime.holding import raise_if_lost, renew, report_lost
-from fencedlock._runtime.owners import HandleOwner, Owner, current_owner
-from fencedlock._runtime.reporting import (
+from fencedlock._runtime.callbacks import (
     Callbacks,
     LossCallback,
     RiskCallback,
     SafetyCallback,
     finish_coroutine,
 )
+from fencedlock._runtime.client_state import CROWD, HandleSettings
+from fencedlock._runtime.holding import renew
+from fencedlock._runtime.loss import raise_if_lost, report_lost
+from fencedlock._runtime.owners import HandleOwner, Owner, current_owner
 from fencedlock._token import FencingToken
 
 if TYPE_CHECKING:

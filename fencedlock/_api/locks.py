@@ -15,18 +15,18 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from fencedlock._api.handle import FOR_EVER, OTHER_WORK, Handle, SelfOwned, seconds_to_wait
-from fencedlock._core.backend import LockInfo
 from fencedlock._core.checks import checked_ttl
-from fencedlock._core.claims import Hold, LeaseState
+from fencedlock._core.claims import Hold
+from fencedlock._core.info import LockInfo
+from fencedlock._core.leases import LeaseState
 from fencedlock._errors import FencedLockError, NotOwnedError, WouldDeadlockError
 from fencedlock._platform.process import initialized, reset_if_forked
-from fencedlock._runtime.acquiring import Cancellation, acquire, attach
+from fencedlock._runtime.blocking import acquire, attach
+from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import HandleSettings
+from fencedlock._runtime.detaching import detach
 from fencedlock._runtime.holding import (
     acquire_nested,
-    detach,
-    lost_error,
-    lost_event,
     raise_unless_none,
     release,
     release_nested,
@@ -34,6 +34,7 @@ from fencedlock._runtime.holding import (
     set_depth,
     unless_checked,
 )
+from fencedlock._runtime.loss import lost_error, lost_event
 from fencedlock._runtime.owners import Dropped, Owner, current_owner
 from fencedlock._token import FencingToken
 

@@ -21,7 +21,7 @@ from fencedlock._errors import (
     LockLostError,
 )
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.acquiring import Cancellation
+from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._runtime.bulk import (
     MIN_LOCKS,
     Attempt,
@@ -31,8 +31,9 @@ from fencedlock._runtime.bulk import (
     can_share_requests,
     is_plain,
 )
+from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.owners import HandleOwner, current_owner, raise_if_patched_too_late
+from fencedlock._runtime.owners import HandleOwner, current_owner
 from fencedlock._token import FencingToken
 
 _Handle = TypeVar("_Handle", bound=Handle)

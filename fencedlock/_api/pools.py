@@ -26,9 +26,10 @@ from fencedlock._errors import (
 )
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import reset_if_forked
-from fencedlock._runtime.acquiring import Cancellation
+from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import HandleSettings
-from fencedlock._runtime.holding import lost_event, raise_if_lost, sync_depth
+from fencedlock._runtime.holding import sync_depth
+from fencedlock._runtime.loss import lost_event, raise_if_lost
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._runtime.reporting import logger

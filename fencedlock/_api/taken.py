@@ -6,7 +6,8 @@ import itertools
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
-from fencedlock._core.claims import Hold, LeaseState
+from fencedlock._core.claims import Hold
+from fencedlock._core.leases import LeaseState
 from fencedlock._runtime.owners import Owner, current_owner
 
 if TYPE_CHECKING:

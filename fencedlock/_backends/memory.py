@@ -15,28 +15,21 @@ from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from fencedlock._core.backend import (
-    DETACHED,
+from fencedlock._core.backend import Backend, BackendSettings, Listener, SleepOn
+from fencedlock._core.checks import checked_name
+from fencedlock._core.claims import KEPT, BoundLock, Claim, Hold
+from fencedlock._core.info import DETACHED, Detail, Holder, LockInfo, Waiter
+from fencedlock._core.responses import (
     RELEASED,
-    Backend,
-    BackendSettings,
     Busy,
     ClaimResponse,
-    Detail,
     Gone,
-    Holder,
-    Listener,
-    LockInfo,
     NotOurs,
     ReleaseResponse,
     Renewed,
     RenewResponse,
-    SleepOn,
-    Waiter,
     Waiting,
 )
-from fencedlock._core.checks import checked_name
-from fencedlock._core.claims import KEPT, BoundLock, Claim, Hold
 from fencedlock._core.shared_locks import (
     LONG_HOLD_SECONDS,
     READ,

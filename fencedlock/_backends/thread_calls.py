@@ -10,16 +10,9 @@ from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any
 
-from fencedlock._core.backend import (
-    Backend,
-    Busy,
-    ClaimResponse,
-    Listener,
-    ReleaseResponse,
-    SleepOn,
-    Waiting,
-)
+from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import MIN_REQUEST_SECONDS

@@ -22,8 +22,8 @@ from typing import Any
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
 from fencedlock._api.election import LABEL
-from fencedlock._core.backend import Holder, LockInfo
 from fencedlock._core.claims import KEPT
+from fencedlock._core.info import Holder, LockInfo
 from fencedlock._core.shared_locks import READ
 from fencedlock._errors import BackendUnavailableError, ConfigurationError
 from fencedlock._platform.clock import Deadline, now_seconds

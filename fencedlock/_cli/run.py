@@ -33,8 +33,8 @@ from fencedlock._errors import (
     FencedLockError,
     LockLostError,
 )
+from fencedlock._platform import liveness
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import takeover
 
 LOST = 74
 """The exit status after a loss of the lock, from sysexits.h."""
@@ -88,7 +88,7 @@ def _run_with_watchdog(options: argparse.Namespace) -> int:
         finally:
             os._exit(0)
     theirs.close()
-    takeover.deputy_pid = watchdog_pid  # the lock is free when that has ended, and not before
+    liveness.deputy_pid = watchdog_pid  # the lock is free when that has ended, and not before
     watchdog.handle(PASSED_SIGNALS, _give_up)
     try:
         with connect(options.url, ttl=options.ttl) as client:

@@ -21,8 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fencedlock._platform import liveness
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import takeover
 
 NOT_EXECUTABLE = 126
 NOT_FOUND = 127
@@ -263,7 +263,7 @@ def _descendants() -> Iterator[_Process]:
     children: dict[int, list[_Process]] = {}
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError, LookupError):
-            status = takeover._status(int(folder.name))
+            status = liveness._status(int(folder.name))
             process = _Process(int(folder.name), int(status[_SESSION]))
             children.setdefault(int(status[_PARENT]), []).append(process)
     family = children.pop(os.getpid(), [])

@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fencedlock._core.backend import Holder, LockInfo, Waiter
+from fencedlock._core.info import Holder, LockInfo, Waiter
 from fencedlock._errors import KindConflictError
 
 READ = 0

@@ -11,8 +11,8 @@ import random
 from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeAlias
 
-from fencedlock._core.backend import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.claims import Claim
+from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._errors import BackendError, BackendUnavailableError
 
 FIRST_PAUSE_SECONDS = 0.02

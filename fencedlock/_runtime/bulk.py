@@ -10,12 +10,14 @@ import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple, cast
 
-from fencedlock._core.backend import BulkBackend, Busy, ClaimResponse
-from fencedlock._core.claims import Claim, Hold, LeaseState
+from fencedlock._core.backend import BulkBackend
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.leases import LeaseState
+from fencedlock._core.responses import Busy, ClaimResponse
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import CopiedProcessError
-from fencedlock._runtime.acquiring import enter, give_up, leave
+from fencedlock._runtime.acquiring import enter, leave
 from fencedlock._runtime.client_state import ClientState, HandleSettings
 from fencedlock._runtime.holding import (
     end_here,
@@ -24,6 +26,7 @@ from fencedlock._runtime.holding import (
     unless_checked,
 )
 from fencedlock._runtime.owners import Owner, new_claim_id
+from fencedlock._runtime.withdrawing import give_up
 
 MIN_LOCKS = 3
 """Fewer locks are not worth it, because a busy one makes the others cost a release each."""

@@ -10,25 +10,22 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from fencedlock._core.backend import (
-    Backend,
-    BackendFactory,
-    ClaimResponse,
-    Detail,
-    LockInfo,
-    not_on_quorum,
-)
-from fencedlock._core.claims import BoundLock, Claim, Hold, LeaseState
+from fencedlock._core.backend import Backend, BackendFactory, not_on_quorum
+from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.info import Detail, LockInfo
+from fencedlock._core.leases import LeaseState
+from fencedlock._core.responses import ClaimResponse
 from fencedlock._core.shared_locks import Allocation, Limit, PermitRequest
 from fencedlock._errors import BackendError, ConfigurationError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.liveness import identity
 from fencedlock._platform.process import initialized
 from fencedlock._platform.threads import SharedWeakSet
+from fencedlock._runtime.callbacks import Callbacks, Calls
 from fencedlock._runtime.cohort import Cohorts
 from fencedlock._runtime.owners import current_owner, new_client_id
-from fencedlock._runtime.reporting import Callbacks, Calls, Outage, logger
-from fencedlock._runtime.takeover import identity
+from fencedlock._runtime.reporting import Outage, logger
 from fencedlock._runtime.windows import Windows
 
 if TYPE_CHECKING:

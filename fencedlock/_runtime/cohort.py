@@ -14,8 +14,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from fencedlock._core.backend import Gone, Grant
-from fencedlock._core.claims import Claim, Hold, LeaseState
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.leases import LeaseState
+from fencedlock._core.responses import Gone, Grant
 from fencedlock._platform.clock import now_seconds
 
 BATCH_TOKENS = 16

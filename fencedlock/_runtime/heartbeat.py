@@ -8,30 +8,31 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from fencedlock._core.backend import Renewed
-from fencedlock._core.claims import NOT_OURS_REASON, BoundLock, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
+from fencedlock._core.responses import Renewed
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker, interpreter_ends
+from fencedlock._runtime.cleanups import Cleanups, _Cleanup
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import (
+from fencedlock._runtime.holding import release_collected, release_dropped
+from fencedlock._runtime.loss import (
     beat_answered,
-    release_collected,
-    release_dropped,
     renewal_failed,
     report_deadline_passed,
     report_lost,
     report_owner_ended,
 )
 from fencedlock._runtime.owners import Dropped
+from fencedlock._runtime.schedules import Schedules
 from fencedlock._runtime.takeover import LOOK_SECONDS, Watch
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -59,16 +60,6 @@ CLEANUP_SLICE_SECONDS = 0.05
 them.
 """
 
-RETRY_SECONDS = 0.25
-"""The pause after a cleanup that failed."""
-
-EARLY_FRACTION = 0.1
-"""The share of its delay by which a beat may be sent early, together with a beat that is due. One
-exchange for many beats costs less than many exchanges.
-"""
-
-MAX_AT_ONCE = 2000
-"""The largest number of beats of one schedule in a round. After that the others have their turn."""
 
 _Target = TypeVar("_Target", Hold, Claim)
 
@@ -517,176 +508,3 @@ class Heartbeat:
         if left:
             text = "the client is closed without %s, and %d more; their leases have to run out"
             logger.warning(text, left[0].what, len(left) - 1)
-
-
-@dataclass(slots=True)
-class _Cleanup:
-    what: str
-    action: Callable[[float], object]
-    """Receives the request timeout in seconds."""
-    expires_at: Callable[[], float]
-    """Returns the local time at which the server has forgotten by itself what is to be undone."""
-
-    def run(self, timeout_seconds: float) -> FencedLockError | None:
-        """Try it, unless it has expired. Return the error if it has to be tried again."""
-        try:
-            if now_seconds() < self.expires_at():
-                self.action(timeout_seconds)
-        except FencedLockError as error:
-            logger.debug("%s failed, trying again until its lease ends: %s", self.what, error)
-            return error
-        except Exception:
-            logger.exception("unexpected error in %s", self.what)
-        return None
-
-
-class Cleanups:
-    """The actions that are still to be done, in order, for each server by itself.
-
-    None is dropped before it has expired. Any thread may add one, without a mutex.
-    """
-
-    def __init__(self) -> None:
-        self._by_server: dict[Hashable, deque[_Cleanup]] = {}
-        self._retry_at: dict[Hashable, float] = {}
-
-    def __len__(self) -> int:
-        return sum(map(len, list(self._by_server.values())))
-
-    def add(self, cleanup: _Cleanup, server: Hashable) -> None:
-        """Add an action that asks this server."""
-        self._by_server.setdefault(server, deque()).append(cleanup)
-
-    def take_all(self) -> list[deque[_Cleanup]]:
-        """Remove all actions, and return those of each server."""
-        by_server, self._by_server = self._by_server, {}
-        return list(by_server.values())
-
-    def _times(self) -> dict[Hashable, float]:
-        servers = [server for server, cleanups in self._by_server.copy().items() if cleanups]
-        return {server: self._retry_at.get(server, 0.0) for server in servers}
-
-    @property
-    def due(self) -> float:
-        """The local time at which the next one is to be tried, infinity if there is none."""
-        return min(self._times().values(), default=float("inf"))
-
-    def take_next(self) -> tuple[Hashable, _Cleanup]:
-        """Return the one that is due first. Its server gets no other one until it has run."""
-        times = self._times()
-        server = min(times, key=times.__getitem__)
-        self._retry_at[server] = math.inf
-        return server, self._by_server[server].popleft()
-
-    def run(self, server: Hashable, cleanup: _Cleanup, timeout_seconds: float) -> None:
-        """Try one that was taken. If it fails, its server gets a pause."""
-        error = cleanup.run(timeout_seconds)
-        self._retry_at[server] = 0.0
-        if error is not None:
-            if not isinstance(error, BackendUnavailableError):
-                server = "refused"  # the server works, so its other actions need not wait
-            self.add(cleanup, server)
-            self._retry_at[server] = now_seconds() + RETRY_SECONDS
-
-
-class Schedule(dict[Any, float]):
-    """Targets that get a beat every ``delay_seconds``, ordered by due time.
-
-    Maps each target to the local time of its next beat.
-    """
-
-    def __init__(self, delay_seconds: float) -> None:
-        self.delay_seconds: float = delay_seconds
-
-
-class Schedules:
-    """The schedules of all delays. A target is in one of them, or is a newcomer.
-
-    The targets of each delay are in a schedule of their own, so the cost of adding and discarding a
-    target does not depend on the number of targets. The caller has the mutex of the client in all
-    methods.
-    """
-
-    def __init__(self) -> None:
-        self._by_delay: dict[float, Schedule] = {}
-        self.newcomers: dict[Any, tuple[float, float]] = {}
-        """Targets that are in no schedule yet. Maps each to its delay in seconds and to the local
-        time of its next beat.
-
-        Each acquisition adds its hold here, and most releases remove it again. They do so by single
-        operations on the dictionary, without the mutex, which would take longer than these.
-        """
-
-    def plan(self, target: Any, delay_seconds: float, due: float) -> None:
-        """Send beats for the target with this delay, the first at this time. Forget old plans."""
-        self.settle()  # so that earlier targets stay before this one
-        # This comes first, because Ctrl-C in between must not leave the target without a beat.
-        self.newcomers[target] = delay_seconds, due
-        if target.schedule is not None:
-            target.schedule.pop(target, None)
-
-    def drop(self, target: Any) -> None:
-        """Send no more beats for the target."""
-        self.newcomers.pop(target, None)
-        target.schedule.pop(target, None)
-
-    def settle(self) -> None:
-        """Move the newcomers into their schedules."""
-        for target in list(self.newcomers):
-            planned = self.newcomers.get(target)
-            if planned is None:
-                continue
-            delay_seconds, due = planned
-            schedule = self._by_delay.get(delay_seconds)
-            if schedule is None:
-                schedule = self._by_delay[delay_seconds] = Schedule(delay_seconds)
-            # The target is added to the schedule before it is removed here. So a thread that does
-            # not find it here finds it there, and Ctrl-C can't leave it without a beat.
-            target.schedule = schedule
-            schedule[target] = due
-            if self.newcomers.pop(target, None) is None:
-                schedule.pop(target, None)  # it was discarded meanwhile
-
-    def targets(self) -> list[Any]:
-        """Return all targets."""
-        return [
-            *list(self.newcomers),
-            *(target for schedule in self._by_delay.values() for target in schedule),
-        ]
-
-    def has_leases(self) -> bool:
-        """Return True if one of the targets is a hold whose lease can end."""
-        self.settle()
-        return any(
-            isinstance(target, Hold) and target.deadline != math.inf
-            for schedule in self._by_delay.values()
-            for target in schedule
-        )
-
-    def next_ones(self) -> list[tuple[Any, float]]:
-        """Return the next target of each delay, with the local time of its beat."""
-        self.settle()
-        for delay in [delay for delay, schedule in self._by_delay.items() if not schedule]:
-            del self._by_delay[delay]
-        return [next(iter(schedule.items())) for schedule in self._by_delay.values()]
-
-    def next_due(self) -> float:
-        """Return the local time at which the next beat is due, infinity if none is planned."""
-        return min((due for _, due in self.next_ones()), default=float("inf"))
-
-    def take_due(self, now: float) -> list[Any]:
-        """Return the targets whose beats are due, and plan their next beats."""
-        self.settle()
-        taken = []
-        for delay_seconds, schedule in self._by_delay.items():
-            due: list[Any] = []
-            for target, due_at in schedule.items():
-                latest = now + EARLY_FRACTION * delay_seconds if due else now
-                if due_at > latest or len(due) == MAX_AT_ONCE:
-                    break
-                due.append(target)
-            for target in due:
-                del schedule[target]
-                schedule[target] = now + delay_seconds  # the outcome of this beat may change that
-            taken += due
-        return taken

@@ -9,18 +9,20 @@ import weakref
 from collections import defaultdict
 from functools import partial
 
-from fencedlock._core.claims import CLOSED_REASON, Hold, LeaseEvent
+from fencedlock._core.claims import Hold
+from fencedlock._core.leases import CLOSED_REASON, LeaseEvent
 from fencedlock._errors import FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.process import in_child, reset_if_forked
 from fencedlock._platform.threads import SharedWeakSet, wait_for_starting_threads
-from fencedlock._runtime.acquiring import give_up
+from fencedlock._runtime.callbacks import Calls
 from fencedlock._runtime.client_state import ClientState, LockEntry, all_states
 from fencedlock._runtime.heartbeat import Heartbeat
-from fencedlock._runtime.holding import forget, release_later, report_lost
+from fencedlock._runtime.holding import forget, release_later
+from fencedlock._runtime.loss import report_lost
 from fencedlock._runtime.owners import Owner, current_owner
-from fencedlock._runtime.reporting import Calls
+from fencedlock._runtime.withdrawing import give_up
 
 SESSION_SECONDS = 0.5
 """How long closing waits for an event loop to close its connections."""

@@ -14,8 +14,8 @@ from collections import OrderedDict
 from collections.abc import Generator
 from typing import NamedTuple
 
-from fencedlock._core.backend import ClaimResponse, Waiting
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.shared_locks import READ
 from fencedlock._core.waiting import Sleep, Stalled
 from fencedlock._errors import BackendUnavailableError

@@ -19,21 +19,17 @@ from fencedlock._api.multi import (
     raise_first,
     timeout_until,
 )
-from fencedlock._core.backend import LockInfo
 from fencedlock._core.checks import checked_ttl
-from fencedlock._core.claims import Hold, LeaseState
+from fencedlock._core.claims import Hold
+from fencedlock._core.info import LockInfo
+from fencedlock._core.leases import LeaseState
 from fencedlock._errors import ConfigurationError, FencedLockError, LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import (
-    acquire_nested,
-    lost_error,
-    lost_event,
-    renew,
-    unless_checked,
-)
+from fencedlock._runtime.holding import acquire_nested, renew, unless_checked
+from fencedlock._runtime.loss import lost_error, lost_event
 from fencedlock._runtime.owners import Owner, acting_for, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._operations import (

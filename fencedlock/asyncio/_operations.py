@@ -7,16 +7,10 @@ from collections.abc import Generator
 from functools import partial
 from typing import Any, NoReturn
 
-from fencedlock._core.backend import (
-    Busy,
-    ClaimResponse,
-    Gone,
-    Grant,
-    ReleaseResponse,
-    SleepOn,
-    Waiting,
-)
-from fencedlock._core.claims import Claim, Hold, LeaseState
+from fencedlock._core.backend import SleepOn
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.leases import LeaseState
+from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, ReleaseResponse, Waiting
 from fencedlock._core.waiting import (
     Ask,
     KeepPlace,
@@ -39,18 +33,13 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import holding, nesting
 from fencedlock._runtime.acquiring import (
     LISTENING_SECONDS,
-    WITHDRAW_SECONDS,
     enter,
-    give_up,
     leave,
     log_holder,
     needs_window,
     no_such_hold,
     raise_if_client_closed,
-    raise_if_held_by_thread_of_loop,
     record_failure,
-    stop_waiting,
-    withdraw_later,
 )
 from fencedlock._runtime.bulk import Attempt, Releases, Tried, Wanted
 from fencedlock._runtime.client_state import (
@@ -59,19 +48,20 @@ from fencedlock._runtime.client_state import (
     LockEntry,
 )
 from fencedlock._runtime.cohort import BATCH_REQUEST_SECONDS
+from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
+from fencedlock._runtime.detaching import detached_by, detaching
 from fencedlock._runtime.holding import (
-    detached_by,
-    detaching,
     end_here,
     error_of_response,
     raise_unless_none,
     release_in_background,
     release_lost,
-    report_safe,
     unless_checked,
 )
+from fencedlock._runtime.loss import report_safe
 from fencedlock._runtime.owners import Owner, new_claim_id
 from fencedlock._runtime.takeover import holder_has_ended, take_over
+from fencedlock._runtime.withdrawing import WITHDRAW_SECONDS, give_up, stop_waiting, withdraw_later
 from fencedlock.asyncio._session import Session, TaskWakeup, session_of
 
 _NEVER = float("inf")
@@ -191,7 +181,7 @@ async def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
 
 async def _wait_in_line(session: Session, claim: Claim, deadline: float) -> ClaimResponse | None:
     """Wait for the other tasks of the loop. Return None if this one has to ask the server."""
-    # Twin of fencedlock._runtime.acquiring.ThreadWait.in_line.
+    # Twin of fencedlock._runtime.blocking.ThreadWait.in_line.
     state, lines = session.state, session.lines
     claim.wakeup = wakeup = TaskWakeup(session)
     state.claims[claim.id] = claim
@@ -231,7 +221,7 @@ async def _ask_and_sleep(
     The task is not woken by the answer "wait", which would cost one more round of the loop on the
     way of each hand-off.
     """
-    # Twin of fencedlock._runtime.acquiring.ThreadWait._sleep_once.
+    # Twin of fencedlock._runtime.blocking.ThreadWait._sleep_once.
     state = session.state
     claim.wakeup = wakeup = TaskWakeup(session)
 
@@ -266,7 +256,7 @@ async def _ask(
     sleep: SleepOn | None = None,
 ) -> ClaimResponse | BackendUnavailableError:
     """Ask for the lock once. With ``join``, take a place in its queue if it is not free."""
-    # Twin of fencedlock._runtime.acquiring.ask.
+    # Twin of fencedlock._runtime.blocking.ask.
     state, before = session.state, claim.may_exist
     try:
         if join and not session.listening:
@@ -485,7 +475,7 @@ def _answered(
 
 async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     """End the hold here, but not on the server, where it lasts for this time. Return its secret."""
-    # Twin of fencedlock._runtime.holding.detach.
+    # Twin of fencedlock._runtime.detaching.detach.
     session, seconds = session_of(state), state.request_seconds(hold.lease_seconds)
     with detaching(state, hold, lease_seconds) as secret:
         response = await session.in_thread(hold.bound, hold.bound.release, hold, seconds, 2)

@@ -19,7 +19,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._errors import (
     FencedLockError,
 )
-from fencedlock._runtime.holding import lost_event
+from fencedlock._runtime.loss import lost_event
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import Owner, acting_for, current_owner
 from fencedlock._runtime.reporting import logger

@@ -15,12 +15,12 @@ from fencedlock._core.claims import BoundLock, Claim
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import initialized, reset_if_forked
-from fencedlock._runtime.acquiring import give_up
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.cohort import ENTRY_SECONDS, FIRST_LOOK_SECONDS, LOOK_SECONDS, Cohorts
-from fencedlock._runtime.heartbeat import Schedules
 from fencedlock._runtime.owners import this_thread
+from fencedlock._runtime.schedules import Schedules
 from fencedlock._runtime.windows import Windows
+from fencedlock._runtime.withdrawing import give_up
 
 MAX_THREADS = 8
 """The number of threads of one event loop that make the calls that block."""

@@ -22,9 +22,9 @@ import redis
 
 from fencedlock._api import locks
 from fencedlock._api.client import Client
-from fencedlock._core.backend import LockInfo
 from fencedlock._core.checks import MAX_TTL_SECONDS, MIN_TTL_SECONDS
 from fencedlock._core.claims import ExpiringLock
+from fencedlock._core.info import LockInfo
 from fencedlock._errors import (
     BackendError,
     BackendUnavailableError,

@@ -17,7 +17,8 @@ from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 
-from fencedlock._core.claims import Hold, LeaseState
+from fencedlock._core.claims import Hold
+from fencedlock._core.leases import LeaseState
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.threads import START_SECONDS, Worker
 from fencedlock._runtime.client_state import holds_named

@@ -13,12 +13,13 @@ from fencedlock._api.election import ElectionBase
 from fencedlock._api.handle import Handle, SelfOwned
 from fencedlock._api.multi import _MultiLockBase
 from fencedlock._api.pools import Pool, SemaphoreBase
-from fencedlock._core.backend import Renewed
-from fencedlock._core.claims import NOT_OURS_REASON, Hold, LeaseEvent
+from fencedlock._core.claims import Hold
+from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent
+from fencedlock._core.responses import Renewed
 from fencedlock._errors import ConfigurationError, NotOwnedError
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.client_state import ClientState, holds_named
-from fencedlock._runtime.holding import beat_answered, renewal_failed, report_lost
+from fencedlock._runtime.loss import beat_answered, renewal_failed, report_lost
 from fencedlock._token import FencingToken
 
 __all__ = ["at_risk", "hold_elsewhere", "lose", "one_of", "shared_fixture"]

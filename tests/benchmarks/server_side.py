@@ -15,8 +15,8 @@ from typing import Any
 import redis
 
 import fencedlock
-from fencedlock._core.backend import ClaimResponse
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.responses import ClaimResponse
 from fencedlock._runtime.owners import this_thread
 from tests.benchmarks.contestants import CONTESTANTS, LEASE_SECONDS, LEAST, PEER, REDIS_PY
 from tests.benchmarks.tables import Table

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._runtime.holding import renewal_failed
+from fencedlock._runtime.loss import renewal_failed
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.servers import LockServer, RedisServer

@@ -13,7 +13,7 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, FencingToken
-from fencedlock._runtime import acquiring
+from fencedlock._runtime import acquiring, blocking
 from fencedlock._runtime import cohort as lines
 from fencedlock.asyncio import _operations as operations
 from tests.support.contenders import Contender, visit
@@ -33,7 +33,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(autouse=True)
 def _long_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acquiring, "BATCH_SECONDS", 600)
-    for module in (acquiring, operations, lines):
+    for module in (blocking, operations, lines):
         monkeypatch.setattr(module, "BATCH_REQUEST_SECONDS", 600)
 
 
@@ -138,7 +138,7 @@ def test_force_release_serves_the_line_behind_a_thread_that_hangs(
 def test_no_token_is_below_a_raised_floor(
     connect: Connect, own_server: NewRedis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acquiring, "BATCH_REQUEST_SECONDS", 1.0)
+    monkeypatch.setattr(blocking, "BATCH_REQUEST_SECONDS", 1.0)
     url = own_server().url
     lock = connect(url).RLock("x")
     with ThreadPoolExecutor() as pool, lock as first:

@@ -30,8 +30,8 @@ from fencedlock import (
 from fencedlock._api.election import TermBase
 from fencedlock._cli.locks import _details
 from fencedlock._core.waiting import MAX_PAUSE_SECONDS, pause_seconds
+from fencedlock._platform import liveness
 from fencedlock._platform.clock import Deadline, now_seconds
-from fencedlock._runtime import takeover
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.testing import lose
 from tests.support.fixture_types import Connect, NewEtcd, NewRedis, NewServer
@@ -303,7 +303,7 @@ def _lead_for_ever(election: fencedlock.Election) -> None:
 
 
 @pytest.mark.not_in_memory
-@pytest.mark.skipif(not takeover.identity(), reason="only Linux has a /proc")
+@pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
 def test_a_single_try_takes_over_from_a_killed_leader(
     client: Client, candidate: NewCandidate, name: str
 ) -> None:

@@ -16,7 +16,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock._core.claims import LeaseState
+from fencedlock._core.leases import LeaseState
 from fencedlock._runtime.owners import current_owner
 from tests.support.contenders import Contender
 from tests.support.servers import LockServer

@@ -16,7 +16,8 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken, LockLostError
-from fencedlock._runtime import client_state, owners, takeover
+from fencedlock._platform import liveness
+from fencedlock._runtime import client_state, owners
 from tests.support.actors import RIVAL, ROLES, Actor, NewActor
 from tests.support.proxy import LOSE, LOSE_REPLY
 from tests.support.servers import LockServer
@@ -124,7 +125,7 @@ def killed_afterwards(backend: LockServer, role: str, name: str, **settings: Any
 
 
 @pytest.mark.not_in_memory
-@pytest.mark.skipif(not takeover.identity(), reason="only Linux has a /proc")
+@pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
 def test_a_try_takes_over(role: str, backend: LockServer, actor: NewActor, name: str) -> None:
     successor = actor()
     with killed_afterwards(backend, role, name, ttl=600):
@@ -134,7 +135,7 @@ def test_a_try_takes_over(role: str, backend: LockServer, actor: NewActor, name:
 
 
 @pytest.mark.not_in_memory
-@pytest.mark.skipif(not takeover.identity(), reason="only Linux has a /proc")
+@pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
 def test_another_kind_takes_over(
     role: str, backend: LockServer, actor: NewActor, name: str
 ) -> None:

@@ -16,13 +16,14 @@ from pathlib import Path
 import pytest
 
 import fencedlock
+from fencedlock._platform import liveness
 from fencedlock._runtime import takeover
 from tests.support.contenders import Contender
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, queue_up
 
-pytestmark = pytest.mark.skipif(not takeover.identity(), reason="only Linux has a /proc")
+pytestmark = pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
 
 
 @pytest.fixture
@@ -69,7 +70,7 @@ def test_a_hold_that_is_detached_at_the_last_moment_stays(
         doomed.kill()
         return True
 
-    monkeypatch.setattr(takeover.Neighbour, "has_ended", detach_and_end)
+    monkeypatch.setattr(liveness.Neighbour, "has_ended", detach_and_end)
     takeover.take_over(client._state, client._state.backend.bind_lock(name), 60)
     assert client.inspect(name).detached
 
@@ -111,8 +112,8 @@ def test_a_process_of_another_namespace_keeps_its_lease(
 
 def test_a_zombie_and_an_earlier_process_with_the_same_id_have_ended() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
-        start = int(takeover._status(process.pid)[takeover._START])
-        neighbour = takeover.Neighbour(takeover._place(), process.pid, start)
+        start = int(liveness._status(process.pid)[liveness._START])
+        neighbour = liveness.Neighbour(liveness._place(), process.pid, start)
         assert not neighbour.has_ended()
         assert neighbour._replace(start=start - 1).has_ended()
         os.kill(process.pid, signal.SIGKILL)

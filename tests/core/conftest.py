@@ -15,7 +15,7 @@ from tests.support.claims import LEASE_SECONDS
 @pytest.fixture(autouse=True)
 def _perfect_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let clients count on the whole of a lease, so that the times in the tests are round."""
-    monkeypatch.setattr("fencedlock._core.claims.TRUSTED_FRACTION", 1.0)
+    monkeypatch.setattr("fencedlock._core.leases.TRUSTED_FRACTION", 1.0)
 
 
 @pytest.fixture

@@ -6,8 +6,9 @@ import weakref
 
 import pytest
 
-from fencedlock._core.backend import Waiting
-from fencedlock._core.claims import MAX_WAITER_TTL_SECONDS, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock._core.claims import MAX_WAITER_TTL_SECONDS, Claim, Hold
+from fencedlock._core.leases import LeaseEvent, LeaseState
+from fencedlock._core.responses import Waiting
 from tests.support.claims import LEASE_SECONDS
 
 

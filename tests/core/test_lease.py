@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from fencedlock._core.claims import LEASE_TRANSITIONS, LeaseEvent, LeaseState
+from fencedlock._core.leases import LEASE_TRANSITIONS, LeaseEvent, LeaseState
 
 
 def test_nothing_leaves_lost_and_only_a_refusal_leaves_released() -> None:

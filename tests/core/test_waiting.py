@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fencedlock._core.backend import Busy, Gone, Grant, Waiting
 from fencedlock._core.claims import Claim
+from fencedlock._core.responses import Busy, Gone, Grant, Waiting
 from fencedlock._core.waiting import (
     SLOW_SECONDS,
     Ask,
@@ -18,7 +18,7 @@ from fencedlock._core.waiting import (
     wait_for_grant,
 )
 from fencedlock._errors import BackendError, BackendUnavailableError
-from fencedlock._runtime.heartbeat import Schedule
+from fencedlock._runtime.schedules import Schedule
 from tests.support.claims import LEASE_SECONDS
 
 FOR_EVER = float("inf")

@@ -15,8 +15,8 @@ from fencedlock._backends.redis.lock import Floors
 from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._backends.redis.quorum.votes import Ballot
 from fencedlock._backends.redis.scripts import Script, scripts_of
-from fencedlock._core.backend import Renewed
-from fencedlock._core.claims import LeaseState
+from fencedlock._core.leases import LeaseState
+from fencedlock._core.responses import Renewed
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import acquiring
 from fencedlock._runtime import cohort as lines

@@ -22,8 +22,8 @@ import pytest
 
 import fencedlock
 from fencedlock._backends.redis.scripts import scripts_of
-from fencedlock._core.backend import RELEASED
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.responses import RELEASED
 from fencedlock._core.shared_locks import READ, WRITE, Limit, PermitRequest
 from fencedlock._runtime.owners import current_owner
 from tests.faults import pools, rules

@@ -33,9 +33,9 @@ from typing import Any, TypeAlias
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._backends.etcd import grpc_process
-from fencedlock._core.claims import LeaseState
+from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.holding import detached_by
+from fencedlock._runtime.detaching import detached_by
 from tests.faults import crowds, plants, pools
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
 from tests.faults.registers import REGISTERS, RefusedError

@@ -18,7 +18,7 @@ from fencedlock._backends.redis.lock import Floors
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.wakeup import Wakeup
-from fencedlock._runtime.acquiring import Cancellation
+from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.heartbeat import Heartbeat
 
 

@@ -15,9 +15,9 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._backends.redis.lock import RedisLock
-from fencedlock._core.claims import CLOSED_REASON, LeaseEvent, LeaseState
-from fencedlock._runtime.holding import report_lost
-from fencedlock._runtime.reporting import Calls
+from fencedlock._core.leases import CLOSED_REASON, LeaseEvent, LeaseState
+from fencedlock._runtime.callbacks import Calls
+from fencedlock._runtime.loss import report_lost
 from tests.support.fixture_types import Connect, NewRedis
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._core.backend import Renewed
-from fencedlock._core.claims import NOT_OURS_REASON
+from fencedlock._core.leases import NOT_OURS_REASON
+from fencedlock._core.responses import Renewed
 from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect, NewContender, NewRedis, NewServer
 from tests.support.proxy import LOSE, Proxy

@@ -9,8 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from fencedlock._core.backend import RELEASED
-from fencedlock._core.claims import BoundLock, Claim, Hold, LeaseEvent, LeaseState
+from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.leases import LeaseEvent, LeaseState
+from fencedlock._core.responses import RELEASED
 from fencedlock._runtime import holding
 from fencedlock._runtime.client_state import HandleSettings
 from fencedlock._runtime.owners import Owner

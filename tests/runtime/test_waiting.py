@@ -8,12 +8,12 @@ from typing import Any, cast
 
 import pytest
 
-from fencedlock._core.backend import Grant, Waiting
 from fencedlock._core.claims import BoundLock, Claim
+from fencedlock._core.responses import Grant, Waiting
 from fencedlock._core.waiting import Sleep, Step, wait_for_grant
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._runtime import acquiring
-from fencedlock._runtime.acquiring import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
+from fencedlock._runtime import blocking
+from fencedlock._runtime.blocking import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
 from fencedlock._runtime.client_state import LockEntry
 from fencedlock._runtime.owners import Owner
 
@@ -74,7 +74,7 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
     granted: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(acquiring, "now_seconds", lambda: NOW)
+    monkeypatch.setattr(blocking, "now_seconds", lambda: NOW)
     answer, deadline = Waiting(ASKED_AT, 7, NOW + recheck_after), NOW + deadline_after
     step = first_step(a_claim(notification, must_poll), answer, deadline)
 
@@ -103,7 +103,7 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
 def test_a_sleep_without_a_grant_goes_on_by_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The steps begin with the same answer, which was recorded already, and end the wait."""
     clock = [NOW]
-    monkeypatch.setattr(acquiring, "now_seconds", lambda: clock[0])
+    monkeypatch.setattr(blocking, "now_seconds", lambda: clock[0])
     claim = a_claim(None, must_poll=False)
     deadline = NOW + 0.02
 

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import fencedlock._platform.clock
 from fencedlock._platform import interrupts, threads
-from fencedlock._runtime import acquiring, owners
+from fencedlock._runtime import blocking, owners
 from tests.simulation.world import Thread, World
 
 WALL_CLOCK_SECONDS = 1_700_000_000.0
@@ -340,7 +340,7 @@ def system_of(*modules: Any) -> Iterator[Patches]:
         from fencedlock._api.locks import RLock
 
         patches.set(RLock, "_owner", staticmethod(current_owner))
-        patches.set(acquiring, "Wakeup", Wakeup)
+        patches.set(blocking, "Wakeup", Wakeup)
         for module in library:
             if getattr(module, "Worker", None) is threads.Worker and module is not threads:
                 patches.set(module, "Worker", Worker)

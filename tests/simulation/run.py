@@ -21,7 +21,7 @@ from fencedlock._api.client import Client
 from fencedlock._core.backend import BackendFactory
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime import lifecycle
-from fencedlock._runtime.reporting import Callbacks
+from fencedlock._runtime.callbacks import Callbacks
 from fencedlock.fencing._checks import stale_token
 from tests.faults import plants, pools, registers, worker
 from tests.faults.history import NOTE, Event, History, Violation

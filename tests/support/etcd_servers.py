@@ -16,7 +16,7 @@ import pytest
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import after, locks_prefix, messages, put
 from fencedlock._backends.urls import Settings
-from fencedlock._core.backend import Waiter
+from fencedlock._core.info import Waiter
 from fencedlock._errors import BackendError
 from tests.support.servers import (
     START_SECONDS,

@@ -12,20 +12,18 @@ from fencedlock._backends.etcd.leases import EtcdClaimState, Lease, Leases, Plac
 from fencedlock._backends.etcd.lock import EtcdLock, release_answer
 from fencedlock._backends.etcd.messages import after, lock_keys, locks_prefix, messages, name_of
 from fencedlock._backends.thread_calls import ThreadCalls
-from fencedlock._core.backend import (
-    Backend,
-    BackendSettings,
+from fencedlock._core.backend import Backend, BackendSettings, Listener
+from fencedlock._core.checks import checked_namespace
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.responses import (
     Busy,
     ClaimResponse,
     Gone,
-    Listener,
     NotOurs,
     ReleaseResponse,
     Renewed,
     RenewResponse,
 )
-from fencedlock._core.checks import checked_namespace
-from fencedlock._core.claims import Claim, Hold
 from fencedlock._errors import BackendError, BackendMisconfiguredError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 

@@ -28,9 +28,9 @@ from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.urls import Settings
 from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import make_mutex, raised_by_handler
 from fencedlock._platform.process import CopiedProcessError, initialized
-from fencedlock._runtime.owners import raise_if_patched_too_late
 
 _CHANNEL_OPTIONS: Final = (
     # A forked child must not reuse the connections of its parent.

@@ -20,8 +20,9 @@ from fencedlock._backends.etcd.messages import (
     read_place,
 )
 from fencedlock._backends.etcd.pool import GRACE_SECONDS, SUSPICION_SECONDS, Turns, View
-from fencedlock._core.backend import Listener, Waiter
+from fencedlock._core.backend import Listener
 from fencedlock._core.claims import Claim, client_id_of
+from fencedlock._core.info import Waiter
 from fencedlock._core.shared_locks import fits, kind_of
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds

@@ -26,7 +26,8 @@ from fencedlock._backends.etcd.messages import (
     locks_prefix,
     messages,
 )
-from fencedlock._core.claims import TRUSTED_FRACTION, Claim, Hold
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex

@@ -42,20 +42,18 @@ from fencedlock._backends.etcd.messages import (
     rewrite,
 )
 from fencedlock._backends.etcd.pool import GRACE_SECONDS
-from fencedlock._core.backend import (
+from fencedlock._core.claims import KEPT, Claim, Hold
+from fencedlock._core.info import Detail, LockInfo, Waiter
+from fencedlock._core.responses import (
     RELEASED,
     Busy,
     ClaimResponse,
-    Detail,
     Gone,
     Grant,
-    LockInfo,
     NotOurs,
     ReleaseResponse,
-    Waiter,
     Waiting,
 )
-from fencedlock._core.claims import KEPT, Claim, Hold
 from fencedlock._core.shared_locks import refusal
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds

@@ -39,8 +39,9 @@ from fencedlock._backends.etcd.messages import (
     read_place,
     rewrite,
 )
-from fencedlock._core.backend import Busy, ClaimResponse, Gone, Grant, Holder, LockInfo, Waiter
 from fencedlock._core.claims import Claim, client_id_of
+from fencedlock._core.info import Holder, LockInfo, Waiter
+from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant
 from fencedlock._core.shared_locks import (
     LONG_HOLD_SECONDS,
     READ,

@@ -20,15 +20,9 @@ from fencedlock._backends.redis.lock import (
 from fencedlock._backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock._backends.redis.wire import Wire
-from fencedlock._core.backend import (
-    RELEASED,
-    Backend,
-    ClaimResponse,
-    Listener,
-    ReleaseResponse,
-    RenewResponse,
-)
+from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import Claim, Hold, ThreadWaker
+from fencedlock._core.responses import RELEASED, ClaimResponse, ReleaseResponse, RenewResponse
 from fencedlock._errors import BackendError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 

@@ -16,20 +16,17 @@ from fencedlock._backends.redis.lock import Floors, RedisClaimState, RedisLock
 from fencedlock._backends.redis.loop_calls import InboxLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack, scripts_of
 from fencedlock._backends.redis.wire import Connector, Wire
-from fencedlock._core.backend import (
-    Backend,
-    BackendSettings,
+from fencedlock._core.backend import Backend, BackendSettings, Listener
+from fencedlock._core.claims import BoundLock, Claim, Hold, ThreadWaker, client_id_of
+from fencedlock._core.info import Detail, LockInfo
+from fencedlock._core.responses import (
     Busy,
     ClaimResponse,
-    Detail,
     Gone,
-    Listener,
-    LockInfo,
     ReleaseResponse,
     RenewResponse,
     Waiting,
 )
-from fencedlock._core.claims import BoundLock, Claim, Hold, ThreadWaker, client_id_of
 from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers

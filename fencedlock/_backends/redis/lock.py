@@ -15,23 +15,22 @@ from fencedlock._backends.redis.connections import ConfirmedConnections, Connect
 from fencedlock._backends.redis.inbox import Inbox
 from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
 from fencedlock._backends.redis.wire import Connector
-from fencedlock._core.backend import (
+from fencedlock._core.backend import BackendSettings
+from fencedlock._core.checks import MAX_TTL_SECONDS
+from fencedlock._core.claims import Claim, Hold, client_id_of
+from fencedlock._core.info import Detail, LockInfo, Waiter
+from fencedlock._core.leases import TRUSTED_FRACTION
+from fencedlock._core.responses import (
     RELEASED,
-    BackendSettings,
     Busy,
     ClaimResponse,
-    Detail,
     Gone,
-    LockInfo,
     NotOurs,
     ReleaseResponse,
     Renewed,
     RenewResponse,
-    Waiter,
     Waiting,
 )
-from fencedlock._core.checks import MAX_TTL_SECONDS
-from fencedlock._core.claims import TRUSTED_FRACTION, Claim, Hold, client_id_of
 from fencedlock._core.shared_locks import Allocation, PermitRequest, info_of, refusal
 from fencedlock._errors import (
     BackendError,

@@ -28,16 +28,9 @@ from fencedlock._backends.redis.lock import (
 from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.wire import NOT_NOW, SIGNS, Wire, as_lines
 from fencedlock._backends.thread_calls import ThreadCalls
-from fencedlock._core.backend import (
-    Backend,
-    ClaimResponse,
-    Gone,
-    Listener,
-    ReleaseResponse,
-    SleepOn,
-    Waiting,
-)
+from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.responses import ClaimResponse, Gone, ReleaseResponse, Waiting
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler

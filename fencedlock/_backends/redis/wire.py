@@ -29,9 +29,9 @@ from fencedlock._errors import (
     FencedLockError,
 )
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler
 from fencedlock._platform.process import CopiedProcessError
-from fencedlock._runtime.owners import raise_if_patched_too_late
 
 _CHUNK_BYTES = 4096
 

@@ -10,8 +10,8 @@ import fencedlock
 from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, LeaseGoneError
 from fencedlock._backends.etcd.leases import Leases
 from fencedlock._backends.etcd.messages import messages
-from fencedlock._core.backend import RELEASED
 from fencedlock._core.claims import KEPT
+from fencedlock._core.responses import RELEASED
 from fencedlock._platform.clock import now_seconds
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._runtime.holding import detached_by
+from fencedlock._runtime.detaching import detached_by
 from tests.support.servers import RedisServer, queue_entry
 from tests.support.waiting import eventually
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._core.backend import Gone, NotOurs
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.responses import Gone, NotOurs
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import this_thread
 from tests.support.fixture_types import Connect, NewContender, NewProxy

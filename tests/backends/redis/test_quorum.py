@@ -24,8 +24,8 @@ from fencedlock._backends.redis.quorum.nodes import LockAtServer, Messages, _Cal
 from fencedlock._backends.redis.quorum.votes import Ballot, Vote, id_of_whole, id_parts, key_of
 from fencedlock._backends.redis.scripts import keys_of, lock_key
 from fencedlock._cli import main
-from fencedlock._core.backend import Busy, Gone, NotOurs, Renewed, Waiting
 from fencedlock._core.claims import Claim
+from fencedlock._core.responses import Busy, Gone, NotOurs, Renewed, Waiting
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import this_thread
 from tests.support.fixture_types import Connect, NewContender, NewRedis

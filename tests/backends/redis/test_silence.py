@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import fencedlock
-from fencedlock._core.claims import LeaseState
+from fencedlock._core.leases import LeaseState
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.proxy import HOLD_AND_CUT, LOSE, Proxy
 from tests.support.servers import RedisServer

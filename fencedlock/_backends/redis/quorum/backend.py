@@ -18,18 +18,9 @@ from fencedlock._backends.redis.quorum.nodes import Node, ask_all, finish, have_
 from fencedlock._backends.redis.quorum.votes import Standing, Vote
 from fencedlock._backends.redis.wire import Connector
 from fencedlock._backends.thread_calls import ThreadCalls
-from fencedlock._core.backend import (
-    Backend,
-    BackendSettings,
-    ClaimResponse,
-    Gone,
-    Listener,
-    NotOurs,
-    Renewed,
-    RenewResponse,
-    Waiting,
-)
+from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.responses import ClaimResponse, Gone, NotOurs, Renewed, RenewResponse, Waiting
 from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex

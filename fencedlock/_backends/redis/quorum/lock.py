@@ -31,21 +31,19 @@ from fencedlock._backends.redis.quorum.votes import (
     id_parts,
     key_of,
 )
-from fencedlock._core.backend import (
+from fencedlock._core.backend import not_on_quorum
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.info import Detail, LockInfo, Waiter
+from fencedlock._core.responses import (
     RELEASED,
     Busy,
     ClaimResponse,
-    Detail,
     Gone,
     Grant,
-    LockInfo,
     NotOurs,
     ReleaseResponse,
-    Waiter,
     Waiting,
-    not_on_quorum,
 )
-from fencedlock._core.claims import Claim, Hold
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 

@@ -19,15 +19,9 @@ from fencedlock._backends.redis.connections import left_of
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, mode_of, released_or_not
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack
 from fencedlock._backends.redis.wire import Connector, Wire
-from fencedlock._core.backend import (
-    BackendSettings,
-    ClaimResponse,
-    Gone,
-    Listener,
-    NotOurs,
-    ReleaseResponse,
-)
+from fencedlock._core.backend import BackendSettings, Listener
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.responses import ClaimResponse, Gone, NotOurs, ReleaseResponse
 from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers

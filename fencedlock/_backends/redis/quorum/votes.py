@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from fencedlock._core.backend import (
+from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.responses import (
     Busy,
     ClaimResponse,
     Gone,
@@ -21,7 +22,6 @@ from fencedlock._core.backend import (
     RenewResponse,
     Waiting,
 )
-from fencedlock._core.claims import BoundLock, Claim, Hold
 
 BUSY_SECONDS = 0.1
 """How long the answer counts that a server is busy, which does not tell how long it will be."""

@@ -1,0 +1,103 @@
+"""Tells whether another process on this host has ended."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+from fencedlock._platform.interrupts import raise_if_handlers
+
+deputy_pid: int = 0
+"""The process whose end frees the locks of this one, if that is another: see ``_cli/run.py``."""
+
+
+def identity() -> str:
+    """Return by what other processes of this host can see that this one has ended.
+
+    It is ``_place_pid_start``, or empty if the system does not tell that. Only Linux does.
+    """
+    pid = deputy_pid or os.getpid()
+    try:
+        return f"_{_place()}_{pid}_{int(_status(pid)[_START])}"
+    except (OSError, LookupError, ValueError) as error:
+        raise_if_handlers(error)
+        return ""
+
+
+def neighbour_of(claim_id: str, client_id: str) -> Neighbour | None:
+    """Return the process of a claim, if it is another one than the client's, in the same place."""
+    theirs, ours = _IDENTITY.match(claim_id), _IDENTITY.match(client_id)
+    if theirs is None or ours is None or theirs[1] != ours[1] or theirs.groups() == ours.groups():
+        return None
+    return Neighbour(theirs[1], int(theirs[2]), int(theirs[3]))
+
+
+class Neighbour(NamedTuple):
+    """A process whose id means the same to it and to us."""
+
+    place: str
+    pid: int
+    start: int
+    """When it began, in ticks since the boot. A later process may get the same id."""
+
+    def has_ended(self) -> bool:
+        """Return True only if that is certain."""
+        try:
+            # The place is read again, because this machine may be a resumed copy by now.
+            return not self._exists() and _place() == self.place
+        except (OSError, LookupError, ValueError) as error:
+            raise_if_handlers(error)
+            return False
+
+    def has_pid(self) -> bool:
+        """Return True if any process has this id, even if it is another one or has ended."""
+        try:
+            os.kill(self.pid, 0)  # /proc may hide the processes of other users
+        except OSError as error:
+            raise_if_handlers(error)
+            return not isinstance(error, ProcessLookupError)
+        return True
+
+    def _exists(self) -> bool:
+        if not self.has_pid():
+            return False
+        status = _status(self.pid)
+        is_zombie = status[_STATE] == b"Z" and int(status[_THREADS]) <= 1
+        return int(status[_START]) == self.start and not is_zombie
+
+
+_IDENTITY = re.compile(r"[0-9a-f]+_([0-9a-f]+)_(\d{1,9})_(\d+)")
+
+
+_STATE, _THREADS, _START = 0, 17, 19
+"""Fields of ``/proc/PID/stat`` after the name of the program: see proc(5)."""
+
+
+def _read(path: str) -> bytes:
+    descriptor = os.open(path, os.O_RDONLY)  # a file object would warn after an interrupt
+    try:
+        return os.read(descriptor, 1 << 18)
+    finally:
+        os.close(descriptor)
+
+
+def _status(pid: int) -> list[bytes]:
+    return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+
+
+def _place() -> str:
+    """Return a digest of the host, its boot, and the namespaces of process ids and of time."""
+    if int(Path("/proc/self").readlink().name) != os.getpid():
+        raise LookupError("/proc is that of another namespace")
+    time_namespace = Path("/proc/self/ns/time")
+    parts = (
+        os.uname().nodename,
+        _read("/proc/sys/kernel/random/boot_id"),
+        _read("/proc/stat").partition(b"btime")[2].split()[0],
+        Path("/proc/self/ns/pid").stat().st_ino,
+        time_namespace.exists() and time_namespace.stat().st_ino,
+    )
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]
