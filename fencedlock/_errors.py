@@ -11,6 +11,7 @@ call that it has interrupted may take the error for its own.
 """
 
 from fencedlock import errors as public_errors
+from fencedlock._token import FencingToken
 
 StaleTokenError = public_errors.StaleTokenError
 """This is the public class, because a program's own store raises it too."""
@@ -18,6 +19,21 @@ StaleTokenError = public_errors.StaleTokenError
 
 class FencedLockError(public_errors.FencedLockError):
     """The base class of all errors that this library raises."""
+
+    def add_context(
+        self,
+        *,
+        lock: str | None = None,
+        token: FencingToken | None = None,
+        owner: str | None = None,
+    ) -> None:
+        """Set the attributes that were not known where the error was created."""
+        if lock is not None:
+            self.lock = lock
+        if token is not None:
+            self.token = token
+        if owner is not None:
+            self.owner = owner
 
 
 class NotOwnedError(FencedLockError, public_errors.NotOwnedError):
@@ -54,6 +70,17 @@ class BackendError(FencedLockError, public_errors.BackendError):
 
 class BackendUnavailableError(BackendError, public_errors.BackendUnavailableError):
     """The server gave no answer in time, or can't serve requests now."""
+
+    def record_attempt(self, *, sent: bool, asked_at: float | None = None) -> None:
+        """Record whether the request may have reached the server, and when the call began."""
+        self.sent = sent
+        if asked_at is not None:
+            self.asked_at = asked_at
+
+    def backdate(self, failing_since: float) -> None:
+        """Count the outage from this earlier time, at which the caller was already waiting."""
+        if self.asked_at:
+            self.asked_at = min(self.asked_at, failing_since)
 
 
 class BackendMisconfiguredError(BackendError, public_errors.BackendMisconfiguredError):

@@ -221,7 +221,7 @@ def test_a_timeout_names_the_holder(
 def test_a_process_that_stood_still_says_so(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    lock, heartbeat = client.RLock(name, ttl=2), client._state.heartbeat
+    lock, heartbeat = client.RLock(name, ttl=2), client._state.scheduler
     with pytest.raises(fencedlock.LockLostError), lock:
         eventually(lambda: 0.1 < heartbeat._sleeps_until - now_seconds() < 1)
         ctypes.PyDLL(None).sleep(3)  # keeps the GIL

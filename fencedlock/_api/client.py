@@ -36,7 +36,6 @@ from fencedlock._runtime.cohort import (
 )
 from fencedlock._runtime.detaching import is_secret
 from fencedlock._runtime.holding import sync_depth
-from fencedlock._runtime.lifecycle import LockTable
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import FencingToken, slot_name, split_slot
 
@@ -113,7 +112,7 @@ class Client:
         self.recipe: Recipe | None = recipe
         """The means to make this client elsewhere; None if it was made from a ready object."""
         self._namespace = namespace
-        self._state = LockTable(
+        self._state = lifecycle.open_client(
             make_backend,
             ttl=ttl,
             outage_timeout=outage_timeout,
@@ -121,9 +120,6 @@ class Client:
             make_handle=weakref.WeakMethod(self.RLock),
             takes_over=takes_over,
         )
-        self._state.raise_if_forgotten(ttl)
-        lifecycle.tables.add(self._state)
-        lifecycle.end_with_celery_child()
 
     @property
     def id(self) -> str:
@@ -227,12 +223,8 @@ class Client:
         lock is its label ``group``, and otherwise that is ``other``. Names are never labels.
         Raises ConfigurationError if an earlier call had other groups.
         """
-        table, wanted = (
-            self._state,
-            (groups,) if isinstance(groups, str) else tuple(map(checked_name, groups)),
-        )
-        with table.mutex:
-            found = table.statistics = table.statistics or Statistics(table, wanted)
+        wanted = (groups,) if isinstance(groups, str) else tuple(map(checked_name, groups))
+        found = self._state.enable_statistics(wanted).public
         if wanted and wanted != found.groups:
             raise ConfigurationError(f"this client counts the groups {found.groups} already")
         return found
@@ -388,7 +380,7 @@ class Client:
         Acquisitions that wait raise AcquireCancelledError, later ones ConfigurationError. Closing
         waits at most 5 seconds for a server that does not answer. Closing twice does nothing.
         """
-        self._state.close()
+        lifecycle.close(self._state)
 
     async def aclose(self) -> None:
         """Do what :meth:`close` does, without blocking the event loop that runs."""
@@ -400,12 +392,8 @@ class Client:
         # The handles are gone as well, because they refer to the client. This must not wait for
         # anything, because the garbage collector can call it at any moment. After the exit handlers
         # everything is released, and modules that it needs may be gone.
-        if (
-            hasattr(self, "_state")
-            and initialized[0]
-            and not (self._state.at_exit or self._state._ended)
-        ):
-            self._state.drop()
+        if hasattr(self, "_state") and initialized[0]:
+            lifecycle.drop(self._state)
 
     def __enter__(self) -> Self:
         return self

@@ -6,6 +6,7 @@ An election is a fair, exclusive lock whose holder has a label. Decision 23 has 
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import os
 import time
@@ -23,6 +24,7 @@ from fencedlock._api.locks import Lock
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.claims import KEPT, LOST, Hold
 from fencedlock._core.info import Detail, LockInfo
+from fencedlock._core.owners import Owner
 from fencedlock._core.waiting import pause_seconds
 from fencedlock._errors import (
     BackendError,
@@ -39,15 +41,16 @@ from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.acquiring import raise_if_client_closed
-from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.loss import lost_error, lost_event
+from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
+from fencedlock._runtime.loss import lost_error
 from fencedlock._runtime.notice import NoticeTimer
-from fencedlock._runtime.owners import CandidateOwner, Owner, current_owner
-from fencedlock._runtime.reporting import logger
+from fencedlock._runtime.owners import CandidateOwner, current_owner
 from fencedlock._token import FencingToken
 
 if TYPE_CHECKING:
     from fencedlock._api.client import Client, LockOptions
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 LABEL = "candidate="
 """Marks a holder or a waiter as a candidate. It follows the host, process and thread."""
@@ -149,7 +152,7 @@ class TermBase(SelfOwned):
     def _tell_to_stop(self) -> None:
         hold = self._hold()
         if hold is not None:
-            lost_event(hold).set()
+            hold.lost_event().set()
 
     def _was_deposed(self) -> bool:
         """Return True if the term was ended by something other than its own candidate."""
@@ -159,7 +162,7 @@ class TermBase(SelfOwned):
     def _explains(self, error: Exception) -> bool:
         """Return True if the end of this term explains an error, or all errors of a group."""
         hold = self._settings.latest
-        if hold is None or not lost_event(hold).is_set():
+        if hold is None or not hold.lost_event().is_set():
             return False
         kinds = (LockLostError, StaleTokenError, BackendError)
         _, others = ExceptionGroup("", [error]).split(kinds)
@@ -477,7 +480,7 @@ class Election(ElectionBase[Term]):
         refusals = Retries(self.name)
         with self._running() as run:
             try:
-                cancel._attach(run)
+                subscribe(cancel, run)
                 cancel.raise_if_cancelled(self.name)
                 while (term := self._next_term(run)) is not None:
                     try:
@@ -493,7 +496,7 @@ class Election(ElectionBase[Term]):
                         elif not term._explains(error):
                             raise
             finally:
-                cancel._detach(run)
+                unsubscribe(cancel, run)
         cancel.raise_if_cancelled(self.name)
         return None
 

@@ -21,10 +21,12 @@ from fencedlock._core.checks import (
 )
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
+from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
+from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.callbacks import (
     Callbacks,
     LossCallback,
@@ -32,10 +34,11 @@ from fencedlock._runtime.callbacks import (
     SafetyCallback,
     finish_coroutine,
 )
-from fencedlock._runtime.client_state import CROWD, HandleSettings
+from fencedlock._runtime.client_state import CROWD
+from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import renew
 from fencedlock._runtime.loss import raise_if_lost, report_lost
-from fencedlock._runtime.owners import HandleOwner, Owner, current_owner
+from fencedlock._runtime.owners import HandleOwner, current_owner
 from fencedlock._token import FencingToken
 
 if TYPE_CHECKING:
@@ -159,7 +162,7 @@ class Handle:
         made = HandleSettings(
             self, entry, lease_seconds, max_hold, self._fair, self._permit_request
         )
-        with Hold.changing:  # several threads may use the lock for the first time
+        with STATE_MUTEX:  # several threads may use the lock for the first time
             if not self._is_bound:
                 self._client, self._settings, self._is_bound = client, made, True
 
@@ -172,7 +175,8 @@ class Handle:
         def call(*arguments: object) -> None:
             result = callback(self, *arguments)
             if isinstance(result, Coroutine):
-                finish_coroutine(result, hold.claim.loop and hold.claim.loop())
+                loop = hold.claim.loop
+                finish_coroutine(result, None if loop is None else loop())
 
         return call
 
@@ -422,9 +426,7 @@ class SelfOwned(Handle):
     def _to_release(self) -> Hold:
         """Return the hold that the caller releases. Raises NotOwnedError if there is none."""
         hold = self._owned("release unlocked lock")
-        lost, acquirer = self._settings.superseded, hold.acquirer
-        if acquirer is not None and lost.get(acquirer.id) is hold:
-            del lost[acquirer.id]
+        self._settings.forget_superseded(hold)
         return hold
 
     def _take_over(self, entered: Hold | None) -> None:
@@ -433,12 +435,10 @@ class SelfOwned(Handle):
         A framework may do that in another thread, even in one that has lost an earlier hold.
         """
         if entered is not None and super()._hold() is entered:
-            entered.acquirer = current_owner()
+            entered.acquired_by(current_owner())
 
     def _is_others(self, entered: Hold) -> bool:
-        lost, acquirer = self._settings.superseded, entered.acquirer
-        if acquirer is not None and lost.get(acquirer.id) is entered:
-            del lost[acquirer.id]
+        if self._settings.forget_superseded(entered):
             return True
         # Another one can have got it only if this one was lost, whether anybody knows that yet.
         present = super()._hold()
@@ -456,7 +456,7 @@ class SelfOwned(Handle):
         settings = self._settings
         hold = settings.entry.holds.get(owner.id)
         if hold is not None and hold.is_active():
-            settings.state.heartbeat.collect([hold])
+            settings.state.scheduler.dropped([hold])
             warnings.warn(
                 f"the handle of held lock {self.name!r} was collected; it is released",
                 ResourceWarning,

@@ -19,12 +19,13 @@ from fencedlock._core.checks import checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.info import LockInfo
 from fencedlock._core.leases import LeaseState
+from fencedlock._core.owners import Owner
 from fencedlock._errors import FencedLockError, NotOwnedError, WouldDeadlockError
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.blocking import acquire, attach
 from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.client_state import HandleSettings
 from fencedlock._runtime.detaching import detach
+from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import (
     acquire_nested,
     raise_unless_none,
@@ -34,8 +35,8 @@ from fencedlock._runtime.holding import (
     set_depth,
     unless_checked,
 )
-from fencedlock._runtime.loss import lost_error, lost_event
-from fencedlock._runtime.owners import Dropped, Owner, current_owner
+from fencedlock._runtime.loss import lost_error
+from fencedlock._runtime.owners import Caller, Dropped, current_owner
 from fencedlock._token import FencingToken
 
 _RELEASED = LeaseState.RELEASED
@@ -59,7 +60,7 @@ class ExitOfWith:
             return _exit_of_class  # contextlib.ExitStack looks it up in the class
         exit_: list[Dropped] = []
         leave = partial(lock._leave, exit_)
-        dropped = Dropped(leave, lock._settings.state.heartbeat.dropped)
+        dropped = Dropped(leave, lock._settings.state.scheduler.dropped)
         dropped.hold = None
         exit_.append(dropped)
         current_owner().entering = dropped
@@ -187,9 +188,9 @@ class NamedLock(WithStatement, Handle):
         """Note which hold a ``with`` statement has entered, and return its token."""
         owner = self._owner()
         hold = self._settings.entry.holds.get(owner.id) or self._owned()
-        if owner.thread is None:
-            owner = current_owner()
-        entering, owner.entering = owner.entering, None
+        caller = owner if isinstance(owner, Caller) else current_owner()
+        entering = caller.entering
+        caller.entering = None
         if entering is not None and entering() is not None:  # otherwise it is of a past statement
             entering.hold = hold
         return hold.fencing_token
@@ -233,7 +234,7 @@ class NamedLock(WithStatement, Handle):
                 if dropped.hold is None or dropped.hold.claim.owner is (owner or self._owner()):
                     dropped.hold = None
                 else:  # a generator was collected in another thread
-                    self._settings.state.heartbeat.dropped(dropped)
+                    self._settings.state.scheduler.dropped(dropped)
 
     def _was_detached(self, entered: Hold | None) -> bool:
         """Return True if the body of a ``with`` statement that has entered this hold detached it.
@@ -261,7 +262,7 @@ class NamedLock(WithStatement, Handle):
         Each outermost hold has a new event.
         """
         hold = self._hold_around() or self._settings.latest
-        return threading.Event() if hold is None else lost_event(hold)
+        return threading.Event() if hold is None else hold.lost_event()
 
     def renew(self, ttl: float | None = None) -> None:
         """Renew the lease now, so that it lasts ``ttl`` seconds from now on.

@@ -439,7 +439,7 @@ def _try_together(wanted: list[Wanted], deadline: float) -> Tried:
     raise_if_patched_too_late()
     attempt = Attempt(wanted, deadline, wanted[0].settings.state.client_id)
     try:
-        attempt.ask()
+        attempt.send()
         count = attempt.enter()
         if attempt.has_surplus:
             attempt.give_back()

@@ -5,6 +5,7 @@ Each permit, reader and writer is a handle of ``_api/locks.py`` whose claims car
 
 from __future__ import annotations
 
+import logging
 import operator
 import weakref
 from collections.abc import Callable
@@ -26,17 +27,19 @@ from fencedlock._errors import (
 )
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import reset_if_forked
+from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.client_state import HandleSettings
+from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import sync_depth
-from fencedlock._runtime.loss import lost_event, raise_if_lost
+from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import Dropped, current_owner
-from fencedlock._runtime.reporting import logger
 from fencedlock._token import FencingToken
 
 if TYPE_CHECKING:
     from fencedlock._api.client import Client, LockOptions
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 MAX_VALUE = 2**31
 MAX_AT_ONCE = 1000
@@ -75,7 +78,7 @@ class PermitBase(SelfOwned):
 
     def _begin_asking(self, blocking: bool, timeout: float) -> float:
         """Refuse a second hold beside the first. Return the timeout that counts."""
-        with Hold.changing:
+        with STATE_MUTEX:
             if self._is_asking or self.owned():
                 raise ConfigurationError(
                     f"this permit of {self.name!r} is in use: release it first, or call permit() "
@@ -229,7 +232,7 @@ class SemaphoreBase(Pool[_Permit]):
         """Forget n permits. Return the handles to release, and those that keep some permits."""
         whole, partly = [], {}
         n = n if n == 1 else checked_count("n", n, 1, MAX_VALUE)
-        with Hold.changing:
+        with STATE_MUTEX:
             numbers = self._taken.choose(n, ends_statement=ends_statement, entered=entered)
             if len(numbers) < n and self._is_bounded:
                 raise ValueError("Semaphore released too many times")
@@ -244,7 +247,7 @@ class SemaphoreBase(Pool[_Permit]):
                 n -= 1
                 hold = permit._settings.latest
                 if hold is not None and hold.permits > 1:
-                    hold.returned += 1
+                    hold.return_permit()
                     hold.change_lease(hold.lease_seconds, now_seconds())  # a new operation
                     partly[permit] = hold
                 else:
@@ -256,7 +259,7 @@ class SemaphoreBase(Pool[_Permit]):
 
     def _raise_limit(self, count: int) -> None:
         """Do what ``threading.Semaphore`` does for releases without a permit."""
-        with Hold.changing:
+        with STATE_MUTEX:
             self._limit.set(min(MAX_VALUE, self._limit.value + count))
             is_first = not self._has_warned
             self._has_warned = True
@@ -540,7 +543,7 @@ class RWLock(Pool[ReadLock]):
         self.write._raise_unless_single()
         with self.read:
             self.write.renew()  # so it was still held when the reader was granted
-            self.read._owned().lost_signal = lost_event(self.write._owned())
+            self.read._owned().inherit_lost_event(self.write._owned())
             self.write.release()
             self.read.acquire()
         return self.write._became(self.read)

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import LeaseState
-from fencedlock._runtime.owners import Owner, current_owner
+from fencedlock._core.owners import Owner
+from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime.owners import current_owner
 
 if TYPE_CHECKING:
     from fencedlock._api.pools import PermitBase
@@ -28,7 +30,7 @@ class _Entry(NamedTuple, Generic[_Permit]):
 class Taken(Generic[_Permit]):
     """An entry for each permit that ``acquire`` has taken, numbered in that order.
 
-    It is changed under ``Hold.changing``. The indexes only save a search: after an interrupt, they
+    It is changed under ``STATE_MUTEX``. The indexes only save a search: after an interrupt, they
     may lack an entry or have one too many.
     """
 
@@ -50,7 +52,7 @@ class Taken(Generic[_Permit]):
         hold = permit._settings.latest
         assert hold is not None
         added = dict.fromkeys(itertools.islice(self._numbers, count), _Entry(caller, permit, hold))
-        with Hold.changing:
+        with STATE_MUTEX:
             self._entries.update(added)
             self._of_caller.setdefault(caller, {}).update(dict.fromkeys(added))
             self._of_hold[hold] = max(added)

@@ -7,6 +7,7 @@ There is no server, and a lease has no end, so no thread has to renew it. A lock
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import sys
 import time
@@ -46,7 +47,8 @@ from fencedlock._core.shared_locks import (
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import in_child
-from fencedlock._runtime.reporting import logger
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 LOOK_SECONDS = 0.05
 """The interval at which a waiter looks whether the holder's thread or its time has ended."""
@@ -231,7 +233,7 @@ class MemoryLock:
                 entry.grant(claim)
                 served.append(claim)
         for claim in served:
-            claim.must_poll = True
+            claim.request_poll()
             claim.wake()
         for backend in ended:
             backend.beat_holds()
@@ -268,7 +270,7 @@ class MemoryLock:
         grant = self._entry.grants.get(hold.claim_id)
         if grant is None:
             return NotOurs()
-        _, grant.depth, grant.lease_seconds = hold.tell()
+        _, grant.depth, grant.lease_seconds = hold.next_update()
         returned = grant.share.slots[hold.permits : grant.permits]
         self._entry.abandoned_slots.difference_update(returned)
         grant.permits = hold.permits

@@ -13,9 +13,9 @@ from typing import Any
 from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
+from fencedlock._core.waiting import MIN_REQUEST_SECONDS
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.client_state import MIN_REQUEST_SECONDS
 
 RELEASE_ATTEMPTS = 2
 
@@ -46,7 +46,7 @@ def _not_sent() -> BackendUnavailableError:
         "the lock server gave no answer in time to the questions before this one, so it "
         "was not sent"
     )
-    error.sent = False
+    error.record_attempt(sent=False)
     return error
 
 

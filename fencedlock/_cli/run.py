@@ -88,7 +88,7 @@ def _run_with_watchdog(options: argparse.Namespace) -> int:
         finally:
             os._exit(0)
     theirs.close()
-    liveness.deputy_pid = watchdog_pid  # the lock is free when that has ended, and not before
+    liveness.appoint_deputy(watchdog_pid)  # the lock is free when that has ended, and not before
     watchdog.handle(PASSED_SIGNALS, _give_up)
     try:
         with connect(options.url, ttl=options.ttl) as client:

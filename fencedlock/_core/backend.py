@@ -13,19 +13,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
+from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.responses import (
     ClaimResponse,
     ReleaseResponse,
     RenewResponse,
     Waiting,
 )
+from fencedlock._core.shared_locks import Allocation
 from fencedlock._errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from fencedlock._core.claims import BoundLock, Claim, Hold, ThreadWaker
-    from fencedlock._core.shared_locks import Allocation
+from fencedlock._platform.wakeup import Wakeup
 
 
 def not_on_quorum(feature: str) -> ConfigurationError:
@@ -210,7 +209,7 @@ class Backend(Protocol):
         """
         return
 
-    def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:
+    def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:
         """Let the calling thread sleep until the wakeup of its claim is set or until the timeout.
 
         The backend may use the thread to read incoming messages meanwhile.

@@ -1,68 +1,65 @@
-"""Claims and holds as plain state, which changes by a table of transitions and clock readings.
+"""Claims and holds: the state of one acquisition, from the first request to the release.
 
-A :class:`Claim` is one outermost attempt of one owner on one lock. When it is granted, it gets a
-:class:`Hold`, whose lease changes its state by the table
-:data:`LEASE_TRANSITIONS`. Both refer to their lock as a :class:`BoundLock`,
-which a backend implements. Nothing here does I/O or starts threads.
+A :class:`Claim` is one attempt of one owner to acquire one lock. When the server grants it, the
+claim gets a :class:`Hold`. Both refer to their lock as a :class:`BoundLock`, which each backend
+implements. Nothing here does I/O, starts threads or reads a clock: callers pass in the local time.
+
+Only this module assigns to the fields of a claim or a hold. Other modules read the fields, and call
+a method to record what has happened. The docstring of each class says which thread calls which
+method, and under which mutex.
+
+A signal handler can raise an exception at any function call, but not between two assignments.
+Fields that must change together are therefore assigned in one method, with no call between them.
 """
 
 from __future__ import annotations
 
+import math
 import weakref
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast, runtime_checkable
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast, runtime_checkable
 
 from fencedlock._core.info import Detail, LockInfo
-from fencedlock._core.leases import (
-    LEASE_TRANSITIONS,
-    TRUSTED_FRACTION,
-    LeaseEvent,
-    LeaseState,
-)
-from fencedlock._core.responses import ClaimResponse, Gone, Grant, ReleaseResponse, Waiting
+from fencedlock._core.leases import LEASE_TRANSITIONS, TRUSTED_FRACTION, LeaseEvent, LeaseState
+from fencedlock._core.owners import Owner
+from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, ReleaseResponse, Waiting
 from fencedlock._core.shared_locks import WRITE, Allocation, PermitRequest
+from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.interrupts import Event
+from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._token import FencingToken, slot_name
 
 if TYPE_CHECKING:
-    from fencedlock._platform.interrupts import Event
-    from fencedlock._runtime.cohort import Cohorts
-    from fencedlock._runtime.owners import Owner
-    from fencedlock._runtime.schedules import Schedule
-    from fencedlock._runtime.windows import Window
-
+    from asyncio import AbstractEventLoop
 
 MAX_WAITER_TTL_SECONDS = 10.0
-"""The longest time, in seconds, for which a waiter counts as alive after its last beat. With a
-shorter lease, that is the length of the lease.
-"""
-
+"""The longest time for which the server keeps a waiter in the queue without a keepalive."""
 
 LATE_RENEWAL_FACTOR = 4.0
-"""A first beat that is so many times its delay late is still sent, whatever the limit."""
+"""The first renewal is sent in spite of ``max_hold``, up to this multiple of its planned delay."""
 
 LAST_RENEWAL_FRACTION = 0.05
-"""The share of a lease by which the last beat before the limit comes early."""
+"""The fraction of a lease by which the last renewal precedes the limit that ``max_hold`` sets."""
 
 NOTICE_FRACTION = 1 / 3
-"""The share of its lease that is left when a leader that can't renew it is told to stop."""
+"""The fraction of its lease that remains when a leader that cannot renew it is asked to stop."""
 
 KEPT = "kept"
-"""The owner of a lock that nobody gets for a while after its release."""
+"""The owner on the server while ``release(keep=...)`` keeps a lock closed."""
 
 LOST = "lost"
-"""The same after a hold that has ended without a release, so the next one is told of that."""
+"""The owner on the server while the lock delay keeps a lock closed after a lost hold."""
 
+# Looking up a member of an enum is slow, and every release needs these.
 _LOST = LeaseState.LOST
-_NO_END = float("inf")
-"""The deadline of a hold in ``memory://``, which needs no beats."""
+_RELEASED = LeaseState.RELEASED
 
 
 class BoundLock(Protocol):
-    """The operations on one named lock.
+    """The operations of a backend on one named lock.
 
-    ``timeout_seconds`` is the time for which an operation may wait for the server.
+    ``timeout_seconds`` is always the longest time that the operation may wait for the server.
     """
 
     @property
@@ -70,139 +67,199 @@ class BoundLock(Protocol):
         """The name of the lock, as the user wrote it."""
 
     def begin(self) -> BackendState:
-        """Return the ticket of a new claim on this lock, without I/O."""
+        """Return the backend's state for a new claim on this lock, without I/O."""
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
-        """Ask the server for the lock.
+        """Request the lock once.
 
-        The question may be repeated, because one claim always gets the same grant.
-
-        If the lock is not free and ``join`` is true, the claim takes a place in the queue, or
-        keeps the place that it has.
-
-        A claim on a detached hold gets this hold, with the token that it has, or :class:`Gone`.
+        The request is safe to repeat, because one claim always gets the same grant. If the lock is
+        not free and ``join`` is true, the claim joins the queue or keeps its place there. A claim
+        on a detached hold gets that hold with its existing token, or :class:`Gone`.
         """
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         """End the hold, and grant the lock to the first waiter that can be reached.
 
-        If the hold has a :attr:`~Hold.successor`, the lock stays closed for a time, which no beat
-        extends.
+        If the hold has a :attr:`~Hold.successor`, the lock stays closed for a fixed time instead.
         """
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
-        """Remove the claim from the server: its place in the queue and its grant.
+        """Remove the claim from the server, including its place in the queue and any grant.
 
-        A detached hold that it has attached is detached again, so that others can attach it.
-        After that, a packet of the claim that is still under way has no effect.
+        If the claim has attached a detached hold, the hold becomes detached again. A request of the
+        claim that arrives after the withdrawal has no effect.
         """
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         """Return the holder and the queue of the lock."""
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
-        """Take the lock from the hold with this token.
-
-        Return False if that hold had already ended.
-        """
+        """End the hold that has this token. Return False if it had already ended."""
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
-        """Make every later token of the lock greater than this one."""
+        """Make every later token of the lock greater than ``token``."""
 
 
 @runtime_checkable
 class ExpiringLock(BoundLock, Protocol):
-    """A lock whose detached hold can be changed in place. etcd and a quorum have no such locks."""
+    """A lock whose detached hold can be changed in place. etcd and quorums have no such locks."""
 
     def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
-        """Let the detached hold with this token end after so many seconds. 0 releases it.
+        """Make the detached hold with this token end after ``seconds``, or at once if that is 0.
 
-        Return False if that hold had already ended.
+        Return False if the hold had already ended.
         """
+
+
+class BackendState(Protocol):
+    """What a backend remembers about one claim and its hold. The core only stores it."""
+
+    @property
+    def unanswered(self) -> bool:
+        """True if a request of the claim got no response, so the server may still execute it."""
+
+
+class Waker(Protocol):
+    """Wakes the thread or task that waits for a claim."""
+
+    def wake(self) -> None:
+        """Wake the waiter. If it is not sleeping now, its next sleep ends at once."""
+
+
+class CohortMembership(Protocol):
+    """The part that a claim plays in a cohort. See ``_runtime/cohort.py``."""
+
+    @property
+    def passed_to(self) -> str:
+        """The id of the claim to which the hold was passed within the process, or empty."""
+
+    def is_head(self, claim: Claim) -> bool:
+        """Return True if the claim talks to the server on behalf of its cohort."""
+
+    def is_stale(self, now: float) -> bool:
+        """Return True if a hold that was passed to the claim is too old to be used."""
+
+    def entered(self, hold: Hold, now: float) -> None:
+        """Record that the claim has become this hold."""
+
+    def pass_on(self, hold: Hold) -> bool:
+        """Pass a released hold to the next claim. Return False if the server must release it."""
+
+    def leave(self, claim: Claim) -> None:
+        """Record that the claim no longer waits, and is no longer the head."""
+
+    def received_hold(self, claim: Claim) -> Hold | None:
+        """Return the released hold that was passed to the claim, if there is one."""
+
+    def begin_return(self) -> bool:
+        """Record an attempt to release a hold that was passed on in vain. True for the first."""
+
+    def wake_followers(self, claim: Claim) -> None:
+        """If the claim is the head, wake all claims that wait behind it."""
+
+
+class ClaimWindow(Protocol):
+    """Limits how many claims of a process wait at the server. See ``_runtime/windows.py``."""
+
+    def answered(self, claim: Claim, response: ClaimResponse) -> None:
+        """Record that the server has responded to a member."""
+
+    def failed(self, claim: Claim, error: BackendUnavailableError) -> None:
+        """Record that the request of a member got no response."""
+
+    def leave(self, claim: Claim) -> None:
+        """Record that a claim has got the lock or has given up."""
+
+    def waiting_since(self, claim: Claim) -> float:
+        """Return since when a claim from the backlog has seen no progress, or 0 for any other."""
+
+
+class Sponsorship(NamedTuple):
+    """Why a reader may skip the queue of a read-write lock. See ``_runtime/nesting.py``."""
+
+    own_write: Hold | None = None
+    """The write hold that the owner of the reader had when it asked to read."""
+    root: Hold | None = None
+    """The outermost of the read holds that have sponsored each other without a stall."""
+    generation: int = 0
+    """How many readers in a row, including this one, have skipped the queue after a stall."""
+
+
+class Notification(NamedTuple):
+    """A message from the server that a release has granted the lock to a waiter."""
+
+    token: int
+    abandoned: bool
 
 
 class Claim:
     """One attempt of one owner to acquire one lock. Its id is never used again.
 
-    The claiming thread, the heartbeat and the inbox tell the claim what they learn. They do so
-    under the mutex of the client.
+    The *claimant* is the thread or task that waits for the claim. The fields fall into three
+    groups:
+
+    - What is requested. The constructor sets these fields, and they never change.
+    - The progress. Before the claim is registered with its client, only the claimant knows it.
+      From then on the heartbeat, the backend's listener and a thread that closes the client report
+      to it too, so :meth:`waiting`, :meth:`keepalive_answered`, :meth:`notified` and :meth:`close`
+      are called under the mutex of the client. The other methods set flags, and need no mutex.
+    - The permits of a shared lock. Only the claimant changes the request. Allocations are recorded
+      by whichever thread learns of a grant, before it records the grant itself.
+
+    A quorum makes an additional claim for each of its servers, and guards those claims with a mutex
+    of its own.
     """
 
-    # These are class attributes because every acquisition makes a claim, and few claims need them.
-    wakeup: Waker | None = None
-    """Wakes the claiming thread. None until the thread has to wait."""
-    schedule: Schedule | None = None
-    """The schedule of the heartbeat in which the claim stands."""
-    loop: weakref.ref[Any] | None = None
-    """The event loop of the task that claims. None if a thread does."""
+    # The defaults are class attributes, because every acquisition creates a claim and few claims
+    # need their own values.
+
+    # --- the progress
     may_exist: bool = False
-    """True while the server may know the claim. Then the claim has to be withdrawn if it is given
-    up.
-    """
+    """True while the server may know the claim, so that giving up requires a withdrawal."""
     grant: Grant | None = None
+    """The grant, once a response or a notification has brought it."""
+    has_entered: bool = False
+    """True once the claimant has begun to turn the grant into a hold."""
     closed: bool = False
-    """True when no thread waits for the claim any more. A grant that arrives afterwards has to be
-    withdrawn.
-    """
+    """True when nobody waits for the claim any more. A later grant must be withdrawn."""
     spent: bool = False
-    """True when the place in the queue is gone and no grant has come. A thread that still waits
-    needs a new claim.
-    """
+    """True when the claim can no longer be granted. To go on waiting takes a new claim."""
     must_poll: bool = False
-    """True when the claiming thread has to ask the server, because the place may be gone or the
-    server does not answer.
-    """
+    """True when the claimant should send a request, because what it knows may be out of date."""
     issued: int | None = None
-    """The highest token that was issued when the server last answered "wait", or None if it has not
-    answered so. A valid notification has a higher token.
+    """The highest token that had been issued at the last ``Waiting`` response, or None if there was
+    no such response. A valid notification has a higher token.
     """
-    give_up_at: float = float("inf")
-    """The local time at which a task stops waiting."""
     alive_until: float = 0.0
-    """The local time until which the server counts this waiter as alive. A grant by hand-off lasts
-    until then.
+    """When the server drops this waiter unless it gets a keepalive. A grant that arrives by
+    notification is valid until the same time.
     """
     recheck_at: float = 0.0
-    """The local time at which the lease of the present holder ends unless it is renewed."""
-    logged_at: float = 0.0
-    """The local time at which the log told that the claim waits for long, or 0."""
+    """When the lease of the current holder ends unless it is renewed."""
     holder_id: str = ""
-    """The id of the claim that held the lock when the server last told that.
+    """The id of the claim that the server last reported as the holder.
 
-    For a pool it has the ids of the clients that may hold, separated by commas.
+    For a shared lock, this is a comma-separated list of the clients that may hold it.
     """
-    detached: str = ""
-    """The name on the server of the detached hold that is asked for. Empty if the lock is."""
-    notification: tuple[int, bool] | None = None
-    """The token and the ``abandoned`` of a notification that came before the answer "wait"."""
-    lines: Cohorts | None = None
-    """Where the claim leads or waits, if owners of this process may hand the lock to each other."""
-    window: Window | None = None
-    """Where the claim is a member, or waits to become one, unless it has ``lines``."""
-    lined_at: float = 0.0
-    """The local time at which it has joined the line of its window, or 0."""
-    stalled_since: float = 0.0
-    """If it has moved up in its window: the local time since which no member has got the lock."""
-    batch_until: float = 0.0
-    """The local time until which its hold may be passed to the next claim of the line."""
-    predecessor: Hold | None = None
-    """The hold that was passed to this claim, if the ``passed_to`` of that hold agrees."""
+    _early_notification: Notification | None = None
+    """A notification that arrived before the first ``Waiting`` response."""
+
+    # --- where the claimant waits
+    wakeup: Waker | None = None
+    """Wakes the claimant. None until the claimant has to wait."""
+    cohort: CohortMembership | None = None
+    """Set if owners in this process may pass the lock to each other."""
+    window: ClaimWindow | None = None
+    """Set if the claim counts towards the limit on waiters at the server."""
+
+    # --- the permits of a shared lock
     permit_request: PermitRequest | None = None
-    """What it asks of a pool. None if it asks for a lock."""
+    """What is requested of a semaphore or a read-write lock. None for an exclusive lock."""
     allocations: Mapping[int, Allocation] = {}
-    """The shares of the grants of a pool that it has heard of, by their numbers."""
+    """The allocation of each grant that the claim has heard of, by the number of the grant."""
     other_limit: int = 0
-    """A limit other than its own under which the semaphore was in use, or 0."""
-    own_write: Hold | None = None
-    """The hold by which the owner of this reader was also the writer when it asked."""
-    generation: int = 0
-    """How many readers in a row, up to this one, have passed the queue after a stall."""
-    root: Hold | None = None
-    """The outermost of the read holds that have sponsored this reader at once."""
-    began_at: float = 0.0
-    """The local time at which its acquisition began, if the client has statistics."""
-    has_entered: bool = False
-    """True once the claim has had a hold."""
+    """A different limit under which another client uses the semaphore, or 0."""
+    sponsorship: Sponsorship = Sponsorship()
 
     def __init__(
         self,
@@ -212,111 +269,132 @@ class Claim:
         lease_seconds: float,
         fair: bool,
         blocking: bool,
+        give_up_at: float = math.inf,
+        began_at: float = 0.0,
+        loop: weakref.ref[AbstractEventLoop] | None = None,
+        detached: str = "",
     ) -> None:
-        self.id: str = claim_id
-        self.bound: BoundLock = bound
+        self.id: Final[str] = claim_id
+        self.bound: Final[BoundLock] = bound
+        self.owner: Final[Owner] = owner
+        self.lease_seconds: Final[float] = lease_seconds
+        self.fair: Final[bool] = fair
+        """False if the claim may take a free lock ahead of the queue."""
+        self.blocking: Final[bool] = blocking
+        """True if the claimant waits when the lock is not free."""
+        self.give_up_at: Final[float] = give_up_at
+        """When a blocking claimant stops waiting."""
+        self.began_at: Final[float] = began_at
+        """When the call of ``acquire`` began, or 0 if the client collects no statistics."""
+        self.loop: Final[weakref.ref[AbstractEventLoop] | None] = loop
+        """The event loop if the claimant is a task, otherwise None."""
+        self.detached: Final[str] = detached
+        """The server's name for the detached hold to attach. Empty for an ordinary claim."""
         self.backend_state: Any = bound.begin()
-        """A :class:`BackendState`. Only the backend knows its class."""
-        self.owner: Owner = owner
-        self.lease_seconds: float = lease_seconds
-        self.fair: bool = fair
-        self.blocking: bool = blocking
-        """True if the owner waits when the lock is not free."""
+        """A :class:`BackendState` whose class only the backend knows. See :meth:`Hold.follow`."""
 
     @property
     def waiter_ttl_seconds(self) -> float:
-        """The time for which the server counts the waiter as alive after its last beat."""
+        """How long the server keeps the claim in the queue after its last keepalive."""
         return min(self.lease_seconds, MAX_WAITER_TTL_SECONDS)
 
     @property
     def keepalive_interval_seconds(self) -> float:
-        """The time between two beats of a waiter: a third of its span."""
+        """The time between two keepalives."""
         return self.waiter_ttl_seconds / 3
 
     @property
     def first_keepalive_at(self) -> float:
-        """The local time at which the first beat is due after the answer "wait"."""
+        """When the first keepalive is due after a ``Waiting`` response."""
         return self.alive_until - 2 * self.keepalive_interval_seconds
 
     @property
     def stall_seconds(self) -> float:
-        """The interval at which a waiter checks whether a holder may be waiting for it."""
-        return _NO_END if self.permit_request is None else self.waiter_ttl_seconds / 2
+        """The interval at which a waiter checks whether a holder is waiting for it in turn."""
+        return math.inf if self.permit_request is None else self.waiter_ttl_seconds / 2
 
     @property
     def is_paused(self) -> bool:
-        """True if its own limit is too low for it, whoever holds. It has no place then."""
-        return (
-            self.permit_request is not None
-            and self.permit_request.permits > self.permit_request.limit.value
-        )
-
-    def ask_for(self, permit_request: PermitRequest) -> None:
-        """Make this a claim on a pool."""
-        self.permit_request = permit_request
-
-    def sponsor_by(self, hold: Hold, *, has_stalled: bool = False) -> None:
-        """Let this reader skip the queue for as long as the server knows this hold."""
-        assert self.permit_request is not None
-        self.permit_request = self.permit_request._replace(sponsor=hold.claim_id)
-        if hold.permits == WRITE:
-            self.own_write = hold
-        elif has_stalled:
-            self.generation = hold.claim.generation + 1
-            self.root = None
-        else:
-            self.generation = hold.claim.generation
-            self.root = hold.claim.root or hold
-
-    def start_over(self, parents: tuple[str, ...]) -> None:
-        """End this claim, so that the next one of its call names these parents in the queue."""
-        assert self.permit_request is not None
-        self.permit_request = self.permit_request._replace(parents=parents)
-        self.spent = True
-
-    def allot(self, grant: int, share: Allocation) -> None:
-        """Record the share that belongs to the grant with this number."""
-        self.allocations = {**self.allocations, grant: share}
-
-    def saw_limit(self, limit: int) -> None:
-        """Record the limit of another holder of the semaphore. 0 means that there is none."""
-        if limit and self.permit_request is not None and limit != self.permit_request.limit.value:
-            self.other_limit = limit
+        """True if the claim asks for more permits than its own limit. It is not queued then."""
+        request = self.permit_request
+        return request is not None and request.permits > request.limit.value
 
     def is_active(self) -> bool:
-        """Return True while a thread waits for the claim."""
+        """Return True while somebody waits for the claim, so that it needs keepalives."""
         return not self.closed
 
+    # --- where the claimant waits
+
+    def join_cohort(self, membership: CohortMembership) -> None:
+        """Record that the claim belongs to a cohort."""
+        self.cohort = membership
+
+    def join_window(self, window: ClaimWindow) -> None:
+        """Record that the claim is a member of a window, or is in its backlog."""
+        self.window = window
+
+    def sleeps_on(self, wakeup: Waker) -> None:
+        """Record how to wake the claimant from now on."""
+        self.wakeup = wakeup
+
     def wake(self) -> None:
-        """Wake the claiming thread if it sleeps."""
+        """Wake the claimant if it has begun to wait."""
         if self.wakeup is not None:
             self.wakeup.wake()
 
-    def granted(self, response: Grant) -> None:
-        """Record a grant that the server has answered."""
-        self.grant = response
+    # --- requests and their responses
+
+    def sending(self) -> None:
+        """Record that a request is about to be sent."""
+        self.may_exist = True
+
+    def not_sent(self, *, existed_before: bool) -> None:
+        """Undo :meth:`sending`, because the request never left this process."""
+        self.may_exist = existed_before
+
+    def granted(self, grant: Grant) -> None:
+        """Record a grant."""
+        self.grant = grant
+
+    def busy(self, response: Busy) -> None:
+        """Record that the lock is not free, and that the request has not joined the queue."""
+        self.holder_id = response.owner
+        self.may_exist = self.backend_state.unanswered or self.issued is not None
 
     def waiting(self, response: Waiting) -> None:
-        """Record the answer "wait".
-
-        A notification that came before this answer is taken into account now.
-        """
-        asked_at, issued, self.recheck_at = response.asked_at, response.issued, response.recheck_at
+        """Record that the claim is in the queue, and apply a notification that arrived early."""
+        self.recheck_at = response.recheck_at
         self.holder_id = response.owner or self.holder_id
-        if self.issued is None or issued > self.issued:
-            self.issued = issued
-        self.alive_until = max(
-            self.alive_until, asked_at + self.waiter_ttl_seconds * TRUSTED_FRACTION
-        )
-        if self.notification is not None:
-            token, abandoned = self.notification
-            self.notification = None
-            self.notified(token, abandoned, asked_at)
+        if self.issued is None or response.issued > self.issued:
+            self.issued = response.issued
+        alive_until = response.asked_at + self.waiter_ttl_seconds * TRUSTED_FRACTION
+        self.alive_until = max(self.alive_until, alive_until)
+        early = self._early_notification
+        if early is not None:
+            self._early_notification = None
+            self.notified(early.token, early.abandoned, response.asked_at)
 
-    def beat_answered(self, response: ClaimResponse | Exception) -> bool:
-        """Record the answer to a beat. Return True if the owner has to look at the claim.
+    def gone(self) -> None:
+        """Record that the claim has lost its place in the queue."""
+        self.spent = True
+        self.may_exist = self.backend_state.unanswered
 
-        The claim is still waited for, and has no grant yet.
+    def released(self) -> None:
+        """Record that the server no longer knows the claim, so that it needs no withdrawal."""
+        self.may_exist = False
+
+    def forget_grant(self) -> None:
+        """Record that the grant has ended at one server of a quorum."""
+        self.grant = None
+
+    def saw_holder(self, holder_id: str) -> None:
+        """Record who holds the lock. An empty id means that the holder is not known."""
+        self.holder_id = holder_id
+
+    def keepalive_answered(self, response: ClaimResponse | Exception) -> bool:
+        """Record the outcome of a keepalive. Return True if the claimant must be woken.
+
+        The caller has checked that the claim is neither closed nor granted.
         """
         recheck_before = self.recheck_at
         if isinstance(response, tuple):
@@ -328,91 +406,150 @@ class Claim:
         return self.must_poll or self.grant is not None or self.recheck_at < recheck_before
 
     def notified(self, token: int, abandoned: bool, now: float) -> None:
-        """Record a notification: take its grant, keep it, or have the thread ask the server.
+        """Record a notification that the lock was granted to this claim.
 
-        The notification may be old: the grant may have ended, and another owner may hold the lock.
-        So its token has to be greater than all tokens that were issued when the server last
-        answered
-        "wait", and the server must still count this waiter as alive. If the server has not answered
-        yet, the notification is kept until it does. If the waiter may count as dead, the thread
-        asks the server.
+        A notification can arrive late, when its grant has ended and somebody else holds the lock.
+        It is trusted only if its token is newer than the last ``Waiting`` response, and the
+        waiter's TTL has not run out. If the TTL has run out, the claimant polls the server instead.
+        A notification that overtakes the first response is kept until that response arrives.
         """
         if self.grant is not None:
             return
         if self.issued is None:
-            self.notification = (token, abandoned)
+            self._early_notification = Notification(token, abandoned)
         elif token <= self.issued:
             return
         elif now < self.alive_until:
-            self.grant = token, self.alive_until, abandoned, True
+            self.grant = (token, self.alive_until, abandoned, True)
         else:
             self.must_poll = True
 
+    def request_poll(self) -> None:
+        """Make the claimant send a request when it next wakes."""
+        self.must_poll = True
+
+    def take_poll_request(self) -> bool:
+        """Return True if a poll was requested, and clear the request."""
+        if not self.must_poll:
+            return False
+        self.must_poll = False
+        return True
+
+    # --- the end of the claim
+
+    def entering(self) -> None:
+        """Record that the claimant is turning the grant into a hold."""
+        self.has_entered = True
+
+    def mark_spent(self) -> None:
+        """Record that the claimant needs a new claim if it wants to go on waiting."""
+        self.spent = True
+
+    def close(self) -> None:
+        """Record that nobody waits for the claim any more."""
+        self.closed = True
+
+    # --- the permits of a shared lock
+
+    def request_permits(self, permit_request: PermitRequest) -> None:
+        """Make this a claim on a semaphore or a read-write lock."""
+        self.permit_request = permit_request
+
+    def sponsor_by(self, hold: Hold, *, has_stalled: bool = False) -> None:
+        """Let this reader skip the queue for as long as the server knows the sponsoring hold."""
+        assert self.permit_request is not None
+        theirs = hold.claim.sponsorship
+        if hold.permits == WRITE:
+            ours = self.sponsorship._replace(own_write=hold)
+        elif has_stalled:
+            ours = self.sponsorship._replace(root=None, generation=theirs.generation + 1)
+        else:
+            ours = self.sponsorship._replace(root=theirs.root or hold, generation=theirs.generation)
+        self.permit_request = self.permit_request._replace(sponsor=hold.claim_id)
+        self.sponsorship = ours
+
+    def start_over(self, parents: tuple[str, ...]) -> None:
+        """End this claim, so that its replacement joins the queue with these parents."""
+        assert self.permit_request is not None
+        self.permit_request = self.permit_request._replace(parents=parents)
+        self.spent = True
+
+    def allot(self, grant: int, allocation: Allocation) -> None:
+        """Record the allocation that belongs to the grant with this number."""
+        self.allocations = {**self.allocations, grant: allocation}
+
+    def saw_limit(self, limit: int) -> None:
+        """Record the limit of another holder of the semaphore. 0 means that there is no holder."""
+        if limit and self.permit_request is not None and limit != self.permit_request.limit.value:
+            self.other_limit = limit
+
+
+class HoldUpdate(NamedTuple):
+    """What a renewal tells the server about a hold."""
+
+    operation: int
+    depth: int
+    lease_seconds: float
+
 
 class Hold:
-    """A granted claim, with its depth (reentrancy count) and its lease."""
+    """A granted claim, with its lease and its depth (reentrancy count).
 
-    depth: int = 1
-    operation: int = 0
-    """The number of the depth and of the length of the lease that the server has to know. It keeps
-    a packet that arrives late from undoing a later one.
+    The owner, the heartbeat and a thread that closes the client all report to a hold. The methods
+    that change the lease, the depth or the state take ``STATE_MUTEX`` themselves. Where the caller
+    must hold that mutex, the docstring of the method says so. The remaining methods need no mutex,
+    because only the owner calls them, or the one thread that has ended the hold.
     """
-    told: tuple[int, int, float] | None = None
-    """The operation, the depth and the length of the lease in the last request that was packed, or
-    None if there was none but the claim's.
-    """
-    lease_operation: int = 0
-    """The operation by which the length of the lease was changed last."""
-    schedule: Schedule | None = None
-    """The schedule of the heartbeat in which the hold stands."""
+
+    # The defaults are class attributes, for the same reason as in Claim.
+
+    # --- the lease
     state: LeaseState = LeaseState.HELD
     reason: str = ""
-    accepted: frozenset[FencingToken] = frozenset()
-    """Its tokens that a fence has accepted."""
-    began_at: float = 0.0
-    """The local time since which the owner of a reader or writer has held the name."""
-    reported_at_risk: bool = False
-    """True if ``on_at_risk`` was called, and neither ``on_safe`` nor ``on_lost`` since."""
-    has_notice: bool = False
-    """True once a leader was told to stop before the end of its lease. No callback follows that."""
+    """Why the lease was lost, or why a leader was asked to stop."""
+    renew_until: float = math.inf
+    """The time after which the heartbeat stops renewing the lease, because of ``max_hold``."""
     lasts_until: float = 0.0
-    """The local time until which the server may keep the hold if it did not receive a request for a
-    shorter lease.
+    """Until when the server may keep the hold if it has missed a request for a shorter lease."""
+    unconfirmed: Hold | None = None
+    """The previous hold of the batch, until the server confirms that their grant is still valid."""
+
+    # --- what the server must learn
+    depth: int = 1
+    operation: int = 0
+    """Counts the changes of the depth and the lease length, so that the server can ignore a request
+    that arrives after a newer one.
     """
-    renew_until: float = float("inf")
-    """The local time after which the heartbeat does not renew the lease any more."""
+    _lease_operation: int = 0
+    """The operation that last changed the lease length."""
+    _last_update: HoldUpdate | None = None
+    """The update that was last put into a request. None if nothing has changed since the grant."""
+    returned: int = 0
+    """How many permits were released ahead of the others."""
+
+    # --- what the user has learned
+    reported_at_risk: bool = False
+    """True if ``on_at_risk`` was called, and neither ``on_safe`` nor ``on_lost`` has followed."""
+    has_notice: bool = False
+    """True once a leader was asked to stop before its lease ends. No callback follows that."""
+    _lost_event: Event | None = None
+    """Created on demand, because few users need it."""
+    _accepted: frozenset[FencingToken] = frozenset()
+    """The tokens of this hold that a fence has accepted."""
+
+    # --- the release
+    acquirer: Owner | None = None
+    """The thread or task that acquired the hold, if the owner is a handle."""
     successor: str = ""
-    """The owner on the server after the release, which keeps the lock closed: :data:`KEPT`,
-    :data:`LOST`, or a name that begins with :data:`DETACHED`. Empty if the lock is free then.
+    """The owner on the server that keeps the lock closed after the release: :data:`KEPT`,
+    :data:`LOST`, or a name that begins with ``DETACHED``. Empty if the release frees the lock.
     """
     closed_until: float = 0.0
-    """The local time until which the lock stays closed for the successor."""
-    timed: tuple[list[float], float] | None = None
-    """The histogram of its length and the local time of its grant, if there are statistics."""
-    returned: int = 0
-    """How many of its permits were released before the others."""
-    passed_to: str = ""
-    """The id of the claim of this process that has the lock after this hold, by the same grant."""
-    is_returned: bool = False
-    """True once its release was sent, because that claim did not take it."""
+    """Until when the lock stays closed for the successor."""
     is_detached: bool = False
-    """True once ``detach`` has ended it here, also if that has raised."""
-    patience: Deadline | None = None
-    """How long its release waits for the server, if its acquisition has failed after the grant."""
-    is_muted: bool = False
-    """True while a test keeps beats from it."""
-    unconfirmed: Hold | None = None
-    """The hold before this one in its batch, until the server says that the grant still stands."""
-    acquirer: Owner | None = None
-    """The thread or task that has acquired a hold of which a handle is the owner."""
-    lost_signal: Event | None = None
-    """The signal that is set when the lease is lost. It is made on request, because few users need
-    it and a hold should be small.
-    """
-    changing: ClassVar[AbstractContextManager[Any]] = nullcontext()
-    """The context in which the state changes. The core does not need it. The runtime puts a mutex
-    here, because it has threads.
-    """
+    """True once ``detach`` has ended the hold in this process, even if it has raised an error."""
+    release_deadline: Deadline | None = None
+    """Limits how long the release waits for the server, if the acquisition as a whole failed."""
 
     def __init__(
         self,
@@ -422,25 +559,26 @@ class Hold:
         abandoned: bool,
         handle: weakref.ref[Any],
         siblings: dict[int, Hold],
+        granted_at: float = 0.0,
     ) -> None:
-        self.claim: Claim = claim
-        self.handle: weakref.ref[Any] = handle
-        self.siblings: dict[int, Hold] = siblings
-        """Maps the ids of owners to their holds of this lock in this process. It contains this hold
-        until its owner has left it.
+        self.claim: Final[Claim] = claim
+        self.handle: Final[weakref.ref[Any]] = handle
+        """The lock object through which the hold was acquired."""
+        self.siblings: Final[dict[int, Hold]] = siblings
+        """The holds of this lock in this client, by the id of their owner.
+
+        A hold adds itself in :meth:`give_to_owner` and removes itself in :meth:`take_from_owner`.
         """
+        self.abandoned: Final[bool] = abandoned
+        self.granted_at: Final[float] = granted_at
         self.token: int = token
         self.granted: int = token
+        """The token by which the server knows the hold. In a batch, it is the first token."""
         self.claim_id: str = claim.id
-        """The server knows the hold by this id and by ``granted``: the first ones of its batch."""
-        self.abandoned: bool = abandoned
+        """The id by which the server knows the hold. In a batch, it is the first claim's id."""
         self.deadline: float = deadline
+        """When the lease ends unless it is renewed. Infinite if the backend's leases never end."""
         self.lease_seconds: float = claim.lease_seconds
-
-    def follow(self, before: Hold) -> None:
-        """Be the next hold of the batch of this one."""
-        self.granted, self.claim_id, self.unconfirmed = before.granted, before.claim_id, before
-        self.claim.backend_state = before.claim.backend_state
 
     @property
     def bound(self) -> BoundLock:
@@ -452,241 +590,320 @@ class Hold:
         """The owner of the hold."""
         return self.claim.owner
 
-    def is_active(self) -> bool:
-        """Return True while the lease is neither lost nor released."""
-        return self.state is LeaseState.HELD or self.state is LeaseState.UNKNOWN
+    def copy_for(self, claim: Claim, token: int, deadline: float) -> Hold:
+        """Return this hold as one server of a quorum knows it, under that server's claim."""
+        copy = Hold(claim, token, deadline, False, self.handle, {})
+        copy.operation = self.operation
+        copy.depth = self.depth
+        copy.lease_seconds = self.lease_seconds
+        return copy
 
-    def hurry(self, patience: Deadline) -> None:
-        """Let the background finish the release, if the server has not answered by this time."""
-        self.patience = patience
+    # --- the beginning
 
-    def begin(self, now: float) -> None:
-        """Record when a reader or writer has entered."""
-        outer = self.claim.own_write or self.claim.root
-        self.began_at = now if outer is None else outer.began_at
+    def follow(self, previous: Hold) -> None:
+        """Continue the batch of ``previous``, and take over its identity on the server."""
+        self.granted = previous.granted
+        self.claim_id = previous.claim_id
+        self.unconfirmed = previous
+        self.claim.backend_state = previous.claim.backend_state
+
+    def acquired_by(self, caller: Owner) -> None:
+        """Record the thread or task that uses a hold which belongs to a handle."""
+        self.acquirer = caller
+
+    def limit(self, max_hold_seconds: float, now: float, first_renewal_seconds: float) -> None:
+        """Stop the renewals early enough for the lease to end ``max_hold_seconds`` from now.
+
+        A grant by notification has a short first lease, so its first renewal is always allowed.
+        """
+        seconds = max(
+            max_hold_seconds - self.lease_seconds, LATE_RENEWAL_FACTOR * first_renewal_seconds
+        )
+        self.renew_until = now + seconds
+        if self.deadline == math.inf:
+            self.deadline = now + self.lease_seconds
+
+    def give_to_owner(self) -> None:
+        """Make this the current hold of its owner."""
+        self.siblings[self.claim.owner.id] = self
+
+    # --- tokens and permits
+
+    @property
+    def permits(self) -> int:
+        """The number of permits that are still held, or ``READ`` or ``WRITE``."""
+        request = self.claim.permit_request
+        return WRITE if request is None else request.permits - self.returned
+
+    def return_permit(self) -> None:
+        """Give back one of several permits. The caller holds ``STATE_MUTEX``."""
+        self.returned += 1
 
     @property
     def slots(self) -> tuple[int, ...]:
-        """The slots of the permits that it still has."""
-        share = self.claim.allocations.get(self.token)
-        return () if share is None else share.slots[: self.permits]
+        """The slots of the permits that are still held."""
+        allocation = self.claim.allocations.get(self.token)
+        return () if allocation is None else allocation.slots[: self.permits]
+
+    @property
+    def held_since(self) -> float:
+        """When the hold began. A sponsored reader counts from the beginning of its sponsor."""
+        sponsorship = self.claim.sponsorship
+        outer = sponsorship.own_write or sponsorship.root
+        return self.granted_at if outer is None else outer.held_since
 
     @property
     def fencing_tokens(self) -> tuple[FencingToken, ...]:
-        """A token for each slot of a semaphore, and a single token for any other hold."""
+        """One token for each slot of a semaphore, and a single token for any other hold."""
         name = self.bound.name
         if slots := self.slots:
             return tuple([FencingToken(slot_name(name, slot), self.token) for slot in slots])
-        write = self.claim.own_write
-        if write is not None and write.siblings.get(write.owner.id) is write:
+        write = self.claim.sponsorship.own_write
+        if write is not None and write.is_with_owner():
             return write.fencing_tokens  # a greater token would make fences refuse the writer's
-        share = self.claim.allocations.get(self.token)
-        return (FencingToken(name, share.joined if share and share.joined else self.token),)
+        allocation = self.claim.allocations.get(self.token)
+        if allocation is not None and allocation.joined:
+            return (FencingToken(name, allocation.joined),)
+        return (FencingToken(name, self.token),)
 
     @property
     def fencing_token(self) -> FencingToken:
-        """What ``with ... as token`` binds.
+        """The value that ``with ... as token`` binds.
 
-        For several permits that is the tuple of their tokens. Fences refuse a tuple, so nobody
-        checks only one of the slots by accident.
+        For several permits, this is the tuple of their tokens. Fences refuse a tuple, so nobody can
+        check only one of the slots by accident.
         """
         if self.claim.permit_request is None:
             return FencingToken(self.claim.bound.name, self.token)
         tokens = self.fencing_tokens
         return tokens[0] if len(tokens) == 1 else cast("FencingToken", tokens)
 
+    def raise_token(self, token: int) -> None:
+        """Pass this token to the successor. It must not be less than the hold's own token."""
+        assert token >= self.token
+        self.token = token
+
     def note_accepted(self, token: FencingToken) -> None:
-        """Record that a fence has accepted this token, if it is one of this hold."""
+        """Record that a fence has accepted this token, if the token belongs to this hold."""
         if token in self.fencing_tokens:
-            self.accepted |= {token}
+            self._accepted |= {token}
 
     @property
     def checked(self) -> bool:
-        """True once fences have accepted all of its tokens."""
-        return bool(self.accepted) and self.accepted.issuperset(self.fencing_tokens)
+        """True once fences have accepted all tokens of the hold."""
+        return bool(self._accepted) and self._accepted.issuperset(self.fencing_tokens)
+
+    # --- the lease
+
+    def is_active(self) -> bool:
+        """Return True while the lease is neither lost nor released, so that it needs renewals."""
+        return self.state is LeaseState.HELD or self.state is LeaseState.UNKNOWN
+
+    def remaining(self, now: float) -> float:
+        """Return the seconds that are left of the lease by the local clock, or 0 if it is lost."""
+        if self.state is _LOST:
+            return 0.0
+        if self.deadline == math.inf:
+            return self.lease_seconds
+        return max(0.0, self.deadline - now)
 
     @property
-    def permits(self) -> int:
-        """What it still has of its demand."""
-        return (
-            WRITE
-            if self.claim.permit_request is None
-            else self.claim.permit_request.permits - self.returned
-        )
+    def pace_seconds(self) -> float:
+        """The lease length from which the intervals and timeouts of renewals are derived.
+
+        A leader renews twice as often, so that it can retry a lost request before it has to stop.
+        """
+        return self.lease_seconds / 2 if self.owner.is_candidate else self.lease_seconds
+
+    def next_renewal_seconds(self, now: float) -> float:
+        """Return the delay from a successful renewal to the next one.
+
+        The last renewal that ``max_hold`` allows is sent just before :attr:`renew_until`.
+        """
+        usual = self.pace_seconds / 3
+        last = (self.renew_until - now) - LAST_RENEWAL_FRACTION * self.lease_seconds
+        return last if 0 < last < usual else usual
+
+    def show_progress(self, now: float) -> bool:
+        """Allow another renewal beyond ``max_hold``, because the owner has acquired the lock again.
+
+        Return True if the lease has run down far enough that it should be renewed now.
+        """
+        third = self.lease_seconds / 3
+        if self.deadline - now >= 2 * third:
+            return False
+        self.renew_until = max(self.renew_until, now + third)
+        return True
 
     def extend(self, deadline: float, operation: int) -> None:
-        """Record an answer to a beat or a nested operation: the lease is valid until ``deadline``.
+        """Record a successful renewal, which has made the lease valid until ``deadline``.
 
-        ``operation`` is the value of :attr:`operation` when the request was packed. If the length
-        of the lease has changed since, the answer says nothing about it, because a later request
-        may have asked for a shorter one.
+        ``operation`` is the value that :attr:`operation` had when the request was built. If the
+        lease length has changed since then, ``deadline`` is ignored, because a later request may
+        have shortened the lease.
         """
-        with self.changing:
-            if operation >= self.lease_operation:
+        with STATE_MUTEX:
+            if operation >= self._lease_operation:
                 self.deadline = deadline
             self.unconfirmed = None
             self.happened(LeaseEvent.RENEWED)
 
-    def change_lease(self, lease_seconds: float, now: float) -> None:
-        """Set the length of the lease for all later requests.
-
-        Until the server has answered, the earlier of the old and the new deadline counts.
-        """
-        with self.changing:
-            if self.deadline != _NO_END:
-                self.lasts_until = max(self.lasts_until, self.deadline)
-                self.deadline = min(self.deadline, now + lease_seconds * TRUSTED_FRACTION)
-            self.lease_seconds = lease_seconds
-            self.operation += 1
-            self.lease_operation = self.operation
-
-    def change_depth(self, depth: int) -> bool:
-        """Set the depth. Return True if the server has to learn of it.
-
-        It need not if the last request had the same depth, so a nested call that has ended before
-        the next request leaves no trace.
-        """
-        with self.changing:
-            self.depth = depth
-            operation, told_depth, told_seconds = self.told or (0, 1, self.claim.lease_seconds)
-            if (depth, self.lease_seconds) == (told_depth, told_seconds):
-                if self.lease_operation <= operation:
-                    self.operation = operation
-                    return False
-            elif self.operation != operation:
-                return True  # no request has had the present number
-            self.operation += 1
-            return True
-
-    def tell(self) -> tuple[int, int, float]:
-        """Return the operation, the depth and the length of the lease for a request."""
-        with self.changing:
-            now = self.operation, self.depth, self.lease_seconds
-            if self.operation:
-                self.told = now
-            return now
-
-    @property
-    def is_synced(self) -> bool:
-        """True if a request has had the present depth and the present length of the lease."""
-        return self.operation == (self.told[0] if self.told else 0)
-
-    def raise_token(self, token: int) -> None:
-        """Have the successor get this token, which must not be less than the hold's own."""
-        assert token >= self.token
-        self.token = token
-
-    def leave_to(self, successor: str, seconds: float, now: float) -> None:
-        """Have the release keep the lock closed for this successor, for so long from now on."""
-        self.successor, self.closed_until = successor, now + seconds
-
-    def succession_seconds(self, now: float) -> float:
-        """Return for how long the lock is to stay closed for the successor."""
-        return max(0.001, self.closed_until - now)
-
-    def limit(self, max_hold_seconds: float, now: float, first_beat_seconds: float) -> None:
-        """Let the lease end at ``max_hold_seconds`` from now at the latest, but for the first beat.
-
-        The first lease of a grant by hand-off is short, and the first beat makes it whole.
-        """
-        seconds = max(
-            max_hold_seconds - self.lease_seconds, LATE_RENEWAL_FACTOR * first_beat_seconds
-        )
-        self.renew_until = now + seconds
-        if self.deadline == _NO_END:
-            self.deadline = now + self.lease_seconds
-
-    @property
-    def pace_seconds(self) -> float:
-        """The length of lease from which the intervals and timeouts of renewals are derived.
-
-        A term is renewed twice as fast, so that a lost request is retried before the notice.
-        """
-        return self.lease_seconds / 2 if self.owner.is_candidate else self.lease_seconds
-
-    def notice_at(self) -> float:
-        """Return the local time at which a leader has to stop unless its lease is renewed."""
-        with self.changing:
-            # A longer lease that renew() asks for is not in the deadline until the response comes.
-            return self.deadline - NOTICE_FRACTION * min(
-                self.lease_seconds, self.claim.lease_seconds
-            )
-
-    def give_notice(self, reason: str) -> bool:
-        """Tell a leader to stop. The lease stays valid. Return False if it is too late for that."""
-        with self.changing:
-            if self.has_notice or not self.is_active():
-                return False
-            self.has_notice = True
-            self.reported_at_risk = False
-            self.reason = reason
-            if self.lost_signal is not None:
-                self.lost_signal.set()
-            return True
-
-    def next_renewal_seconds(self, now: float) -> float:
-        """Return after how many seconds the next beat is due, after one was answered.
-
-        The last one before :attr:`renew_until` comes just before it.
-        """
-        delay = self.pace_seconds / 3
-        last = (self.renew_until - now) - LAST_RENEWAL_FRACTION * self.lease_seconds
-        return last if 0 < last < delay else delay
-
     def happened(self, event: LeaseEvent, reason: str = "") -> bool:
-        """Apply an event to the state. Return True if the event has changed it."""
-        with self.changing:
+        """Apply an event to the state of the lease. Return True if the state has changed."""
+        with STATE_MUTEX:
             before = self.state
-            after = self.state = LEASE_TRANSITIONS.get((before, event), before)
+            after = LEASE_TRANSITIONS.get((before, event), before)
+            self.state = after
             if after is before:
                 return False
             if after is not _LOST:
                 return True
             self.reason = reason
+            self.reported_at_risk = False
             if event is LeaseEvent.FORKED:
-                # Its lock may be held by a thread that the child does not have.
-                self.lost_signal = None
-            elif self.lost_signal is not None:
-                self.lost_signal.set()
+                self._lost_event = None  # whoever waits for the event is not in the child
+            elif self._lost_event is not None:
+                self._lost_event.set()
             return True
 
-    def remaining(self, now: float) -> float:
-        """Return the seconds that are left of the lease by the local clock, or 0 if it is lost."""
-        left = self.lease_seconds if self.deadline == _NO_END else max(0.0, self.deadline - now)
-        return 0.0 if self.state is LeaseState.LOST else left
+    # --- what the server must learn
 
+    def change_lease(self, lease_seconds: float, now: float) -> None:
+        """Set the lease length for all later requests.
 
-class Waker(Protocol):
-    """Wakes whoever waits until its claim is granted: a thread or a task."""
+        Until the server responds, the earlier of the old and the new deadline applies.
+        """
+        with STATE_MUTEX:
+            if self.deadline != math.inf:
+                self.lasts_until = max(self.lasts_until, self.deadline)
+                self.deadline = min(self.deadline, now + lease_seconds * TRUSTED_FRACTION)
+            self.lease_seconds = lease_seconds
+            self.operation += 1
+            self._lease_operation = self.operation
 
-    def wake(self) -> None:
-        """Wake it. If it does not sleep now, its next sleep ends at once."""
+    def change_depth(self, depth: int) -> bool:
+        """Set the depth. Return True if the server must be updated.
 
+        No update is needed if the depth returns to the value that was last sent, so a short nested
+        acquisition costs no request.
+        """
+        with STATE_MUTEX:
+            self.depth = depth
+            # A HoldUpdate for the default would be a call, where a signal handler could raise.
+            sent = self._last_update or (0, 1, self.claim.lease_seconds)
+            sent_operation, sent_depth, sent_seconds = sent
+            if depth == sent_depth and self.lease_seconds == sent_seconds:
+                if self._lease_operation <= sent_operation:
+                    self.operation = sent_operation
+                    return False
+            elif self.operation != sent_operation:
+                return True  # the current number is still unused
+            self.operation += 1
+            return True
 
-class ThreadWaker(Waker, Protocol):
-    """Wakes a thread."""
-
-    woken: bool
-    """True from a wake-up until the sleep that it interrupts has ended."""
-    alarm: Callable[[], object] | None
-    """A function that wakes the thread if it sleeps by other means than :meth:`sleep`."""
-
-    def nudge(self) -> None:
-        """Wake the thread without a wake-up, so that it checks the state of its claim."""
-
-    def sleep(self, timeout_seconds: float) -> None:
-        """Sleep until a wake-up or a nudge, or until the timeout."""
-
-    def wait(self, timeout_seconds: float) -> None:
-        """Sleep like :meth:`sleep`, and clear :attr:`woken` afterwards."""
-
-
-class BackendState(Protocol):
-    """The record of a backend about one claim and its hold. The core only stores it."""
+    def next_update(self) -> HoldUpdate:
+        """Return the update for a request, and record that it may reach the server."""
+        with STATE_MUTEX:
+            update = HoldUpdate(self.operation, self.depth, self.lease_seconds)
+            if update.operation:
+                self._last_update = update
+            return update
 
     @property
-    def unanswered(self) -> bool:
-        """True if a packet of the claim had no answer and may still be executed."""
+    def is_synced(self) -> bool:
+        """True if the current depth and lease length have been put into a request."""
+        sent = self._last_update
+        return self.operation == (0 if sent is None else sent.operation)
+
+    # --- what the user has learned
+
+    def lost_event(self) -> Event:
+        """Return the event that is set when the lease is lost. It is the same on every call."""
+        with STATE_MUTEX:
+            event = self._lost_event
+            if event is None:
+                event = Event()
+                self._lost_event = event
+            if self.state is _LOST:
+                event.set()
+            return event
+
+    def inherit_lost_event(self, writer: Hold) -> None:
+        """Use the ``lost`` event of the write hold that is being downgraded to this read hold."""
+        self._lost_event = writer.lost_event()
+
+    def risk_reported(self) -> None:
+        """Record that ``on_at_risk`` was called. The caller holds ``STATE_MUTEX``."""
+        self.reported_at_risk = True
+
+    def safety_reported(self) -> None:
+        """Record that ``on_safe`` was called. The caller holds ``STATE_MUTEX``."""
+        self.reported_at_risk = False
+
+    def notice_at(self) -> float:
+        """Return the time at which a leader must stop unless its lease is renewed."""
+        with STATE_MUTEX:
+            # A longer lease that renew() has requested is not in the deadline until it is granted.
+            lease_seconds = min(self.lease_seconds, self.claim.lease_seconds)
+            return self.deadline - NOTICE_FRACTION * lease_seconds
+
+    def give_notice(self, reason: str) -> bool:
+        """Ask a leader to stop while its lease is still valid. Return False if that is too late."""
+        with STATE_MUTEX:
+            if self.has_notice or not self.is_active():
+                return False
+            self.has_notice = True
+            self.reported_at_risk = False
+            self.reason = reason
+            if self._lost_event is not None:
+                self._lost_event.set()
+            return True
+
+    # --- the release
+
+    def is_with_owner(self) -> bool:
+        """Return True while this is the current hold of its owner, even if its lease is lost."""
+        return self.siblings.get(self.claim.owner.id) is self
+
+    def take_from_owner(self) -> bool:
+        """End the hold in this process. Return False if another thread was first.
+
+        The state becomes RELEASED unless it is LOST.
+        """
+        siblings = self.siblings
+        owner = self.claim.owner
+        if owner.thread is not None:
+            taken = siblings.pop(owner.id, None)
+        else:
+            # Any thread may use a handle, so the entry may already belong to its next hold.
+            with STATE_MUTEX:
+                taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is self else None
+        if taken is not self:
+            return False
+        if self.state is not _LOST:  # a fast twin of happened(RELEASED)
+            self.state = _RELEASED
+        return True
+
+    def drop_with_owner(self) -> None:
+        """Remove the hold of an owner that has ended, and will therefore never release it."""
+        self.siblings.pop(self.claim.owner.id, None)
+
+    def hurry(self, deadline: Deadline) -> None:
+        """Leave the release to the heartbeat if the server has not responded by this deadline."""
+        self.release_deadline = deadline
+
+    def detaching(self) -> None:
+        """Record that ``detach`` has ended the hold, so that its ``with`` statement does not."""
+        self.is_detached = True
+
+    def leave_to(self, successor: str, seconds: float, now: float) -> None:
+        """Make the release keep the lock closed for this successor until ``seconds`` from now."""
+        self.successor = successor
+        self.closed_until = now + seconds
+
+    def succession_seconds(self, now: float) -> float:
+        """Return how much longer the lock must stay closed for the successor."""
+        return max(0.001, self.closed_until - now)
 
 
 def client_id_of(claim_id: str) -> str:

@@ -1,30 +1,24 @@
-"""The states of a lease."""
+"""The states of a lease, the events that change them, and the reasons for a loss."""
 
 from __future__ import annotations
 
 from enum import IntEnum, auto
 
 TRUSTED_FRACTION = 0.999
-"""The share of a lease for which a client counts on it.
+"""The fraction of a lease that a client relies on.
 
-The client's clock may be slower than the server's. NTP lets each of them be wrong by up to 0.05 %,
+The client's clock may run slower than the server's. NTP allows each clock to drift by up to 0.05 %,
 which is 15 ms in a lease of 30 s.
 """
-
 
 NOT_OURS_REASON = (
     "the server no longer lists this process as its holder. Likely causes: force_release(), a "
     "server that lost its data (restart, failover, FLUSHALL, eviction), or a process that stood "
     "still for longer than its lease"
 )
-
-
+EXPIRED_REASON = "its lease ended before a renewal succeeded"
 NOTICE_REASON = "its lease could not be renewed, and is about to end"
-
-
 CLOSED_REASON = "its client was closed"
-
-
 HELD_TOO_LONG_REASON = "it was held for longer than its max_hold, so its lease was not renewed"
 
 
@@ -32,8 +26,8 @@ class LeaseState(IntEnum):
     """The state of a lease, as far as its holder knows."""
 
     HELD = auto()
-    # A beat has failed, but the deadline has not passed: a lost packet does not mean a lost lock.
     UNKNOWN = auto()
+    """A renewal has failed, but the deadline has not passed. A lost packet is not a lost lock."""
     LOST = auto()
     RELEASED = auto()
 
@@ -44,11 +38,14 @@ class LeaseEvent(IntEnum):
     RENEWED = auto()
     RENEWAL_FAILED = auto()
     NOT_OURS = auto()
+    """The server no longer lists the hold."""
     DEADLINE_PASSED = auto()
     OWNER_DIED = auto()
-    FORKED = auto()  # this process is a forked child: it has a copy of the hold, but not the lock
+    FORKED = auto()
+    """This process is a forked child. It has a copy of the hold, but the parent has the lock."""
     RELEASED = auto()
-    RELEASE_REFUSED = auto()  # the server says that the lock was taken from us before the release
+    RELEASE_REFUSED = auto()
+    """The server reports that the lock had been taken away before the release."""
 
 
 LEASE_TRANSITIONS: dict[tuple[LeaseState, LeaseEvent], LeaseState] = {
@@ -67,8 +64,6 @@ LEASE_TRANSITIONS: dict[tuple[LeaseState, LeaseEvent], LeaseState] = {
     (LeaseState.UNKNOWN, LeaseEvent.FORKED): LeaseState.LOST,
     (LeaseState.UNKNOWN, LeaseEvent.RELEASED): LeaseState.RELEASED,
     (LeaseState.RELEASED, LeaseEvent.RELEASE_REFUSED): LeaseState.LOST,
-    # Otherwise LOST and RELEASED are final: the late answer to a beat does not change them.
+    # Apart from that, LOST and RELEASED are final, so a late response cannot revive a lease.
 }
-"""The next state for each state and event. A pair that is missing here leaves the state as it
-is.
-"""
+"""The next state for each state and event. A pair that is not listed leaves the state unchanged."""

@@ -1,4 +1,7 @@
-"""The responses that a backend returns for a claim, a renewal and a release."""
+"""The responses that a backend returns for a claim, a renewal and a release.
+
+All times are local times of this process, as returned by ``now_seconds()``.
+"""
 
 from __future__ import annotations
 
@@ -6,27 +9,27 @@ from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
 Grant: TypeAlias = tuple[int, float, bool, bool]
-"""The claim holds the lock. The fields are:
+"""The claim holds the lock: ``(token, deadline, abandoned, is_brief)``.
 
-- its token;
-- the local time until which the lease is valid: it is counted from the time at which the request
-  was sent, never from the answer;
-- True if the hold before it ended without a release;
-- True if its first lease is shorter than the claim asked for, and has to be extended soon.
+- ``token`` is the number of the fencing token.
+- ``deadline`` is the time until which the lease is valid. It is counted from the moment the request
+  was sent, never from the arrival of the response.
+- ``abandoned`` is True if the previous hold ended without a release.
+- ``is_brief`` is True if the first lease is shorter than requested and must be renewed soon.
 
-It is a plain tuple, because each acquisition makes one and takes it apart, which takes longer with
-a named tuple. A grant is recognized by its type: no other answer to a claim is a tuple.
+This is a plain tuple because every acquisition creates and unpacks one, and a named tuple is
+slower. No other response to a claim is a tuple, so callers recognize a grant by its type.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """Another claim holds the lock, and this claim has taken no place in the queue."""
+    """Another claim holds the lock, and this claim has not joined the queue."""
 
     owner: str = ""
-    """The id of the claim that holds the lock. Empty if the server does not tell it."""
+    """The id of the claim that holds the lock, or empty if the server did not report it."""
     no_service: str = ""
-    """Why the servers have not granted the lock, if none has said that another claim holds it."""
+    """Why the lock was not granted, if the reason is not that another claim holds it."""
 
 
 @dataclass(slots=True)
@@ -34,54 +37,45 @@ class Waiting:
     """Another claim holds the lock, and this claim has a place in the queue."""
 
     asked_at: float
-    """The local time at which the request was sent. The server counts the waiter as alive for its
-    span from then on.
-    """
+    """When the request was sent. The waiter's TTL is counted from this time."""
     issued: int
-    """The highest token that had been issued when the server answered."""
+    """The highest token that the server had issued when it responded."""
     recheck_at: float
-    """The local time at which the lease of the present holder ends unless it is renewed."""
+    """When the lease of the current holder ends unless it is renewed."""
     owner: str = ""
-    """The id of the claim that holds the lock. Empty if the server does not tell it."""
+    """The id of the claim that holds the lock, or empty if the server did not report it."""
     no_service: str = ""
-    """Why the servers grant this lock to nobody now, if that is the reason for the wait."""
+    """Why the servers cannot grant this lock to anybody, if that is the reason for the wait."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """The claim has no place in the queue, or has lost it."""
+    """The claim has no place in the queue, or has lost its place."""
 
 
 class Renewed(NamedTuple):
-    """The lease of the hold was extended until ``deadline``."""
+    """The lease was extended until ``deadline``."""
 
     deadline: float
 
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """This request, or an earlier copy of it, has ended the hold."""
+    """This request, or an earlier attempt of it, has ended the hold."""
 
 
 RELEASED: Released = Released()
 
 
 class NotOurs(NamedTuple):
-    """The hold does not have the lock: the lock is free, or another claim holds it.
-
-    ``ended`` is the highest token that is known to have been released cleanly, or 0 if there is
-    none. ``replayed`` is True if an earlier copy of the request had no answer, because that copy
-    may have ended the hold.
-    """
+    """The server does not know the hold: the lock is free, or another claim holds it."""
 
     ended: int = 0
+    """The highest token that is known to have been released cleanly, or 0 if there is none."""
     replayed: bool = False
+    """True if an earlier attempt got no response. That attempt may have ended the hold."""
 
 
 ClaimResponse: TypeAlias = Grant | Busy | Waiting | Gone
-
-
 RenewResponse: TypeAlias = Renewed | NotOurs
-
-
 ReleaseResponse: TypeAlias = Released | NotOurs

@@ -1,12 +1,14 @@
-"""How a claim that was not granted at once waits, as steps without I/O, threads and clocks.
+"""Decides what a waiting claim does next, without doing any I/O itself.
 
-:func:`wait_for_grant` is a generator. It yields what has to be done next, and a driver does it: the
-thread of :mod:`fencedlock._runtime.acquiring`, or a task of an event loop. The driver resumes the
-generator under the mutex of the client, because the heartbeat and the inbox change claims too.
+:func:`wait_for_grant` is a generator that yields steps. A *driver* carries them out: a thread in
+``_runtime/blocking.py``, or a task in ``asyncio/_operations.py``. The driver resumes the generator
+under the mutex of the client, because the heartbeat and the backend's listener also report to the
+claim.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeAlias
@@ -17,68 +19,72 @@ from fencedlock._errors import BackendError, BackendUnavailableError
 
 FIRST_PAUSE_SECONDS = 0.02
 MAX_PAUSE_SECONDS = 1.0
-"""The longest pause, in seconds. A pause is random, from 0 to a bound. The bound doubles with each
-failure, beginning with ``FIRST_PAUSE_SECONDS`` for no failure, up to this time.
-"""
+"""The bounds of the exponential backoff between retries. See :func:`pause_seconds`."""
 
 SLOW_SECONDS = 10.0
-"""The length of a wait after which the log tells who holds the lock."""
+"""After a wait of this length, a warning in the log names the holder of the lock."""
 
-SHORT_SECONDS = 0.25
-"""The least time for a question whose failure tells something.
+MIN_REQUEST_SECONDS = 0.5
+"""The shortest timeout for a request of a waiting caller, however little time that caller has left.
 
-The last question may have less, because the caller gives up. What it meets then is only that no
-answer came in time, and the error before it tells more.
+This lets ``acquire(timeout=0.01)`` get a free lock, and keeps it from mistaking a busy machine for
+an unreachable server.
 """
 
-_FOR_EVER = float("inf")
+SHORT_SECONDS = 0.25
+"""The error of a request that had less time than this is not reported to the caller.
+
+The last request before a timeout often has almost no time. The error before it is more informative.
+"""
 
 
-class Ask(NamedTuple):
-    """Ask the server for the lock, and send the outcome back to the generator."""
+class SendRequest(NamedTuple):
+    """Request the lock again, and send the outcome into the generator."""
 
     join: bool
-    """True if the claim takes a place in the queue when the lock is not free."""
+    """True if the claim should join the queue when the lock is not free."""
     give_up_at: float
-    """The local time at which the caller stops waiting."""
+    """When the caller stops waiting."""
 
 
 class Sleep(NamedTuple):
-    """Sleep until the wakeup of the claim is set, or until this local time. May return early."""
+    """Sleep until the claim is woken or until this time. The driver may return early."""
 
     until: float
 
 
 class Pause(NamedTuple):
-    """Sleep until the wakeup is set or until this local time, while no message can come."""
+    """Like :class:`Sleep`, but the claim is not in the queue, so no notification can arrive."""
 
     until: float
 
 
 class KeepPlace(NamedTuple):
-    """Have the heartbeat send beats for the claim from now on."""
+    """Start sending keepalives for the claim."""
 
 
 class LogHolder(NamedTuple):
-    """Tell the log who holds the lock."""
+    """Log who holds the lock."""
 
 
 class Stalled(NamedTuple):
-    """Check whether a holder waits for this claim: see :mod:`fencedlock._runtime.nesting`."""
+    """Check whether a holder is waiting for this claim. See ``_runtime/nesting.py``."""
 
     waiting_since: float
     is_endless: bool
     """True if the claim waits without a timeout."""
 
 
-Step: TypeAlias = Ask | Sleep | Pause | KeepPlace | LogHolder | Stalled
+Step: TypeAlias = SendRequest | Sleep | Pause | KeepPlace | LogHolder | Stalled
 Outcome: TypeAlias = ClaimResponse | BackendUnavailableError
 Steps: TypeAlias = Generator[Step, Outcome | None, Grant | None]
 
 _KEEP_PLACE = KeepPlace()
-_TELL_HOLDER = LogHolder()
+_LOG_HOLDER = LogHolder()
 
 
+# This is one generator because of signals: Python ignores the exception of a signal handler while
+# it closes an unfinished generator, and each nested generator would add such a moment.
 def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for each outcome
     claim: Claim,
     outcome: Outcome,
@@ -88,20 +94,32 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
     *,
     join: bool,
 ) -> Steps:
-    """Lead a claim from the outcome of its first question to a grant, a time-out or an error.
+    """Yield the steps that lead a claim to a grant, a timeout or an error.
 
-    Returns the grant. Returns None if the lock is busy and the claim may not wait, or not any
-    longer, or if the claim is spent. Raises BackendUnavailableError when the server stays away, or
-    grants the lock to nobody. ``join`` is the same as in :class:`Ask`, until the server has said
-    that the lock is busy.
+    Args:
+        claim: The claim, which has sent its first request.
+        outcome: The outcome of that request.
+        deadline: When the caller stops waiting. May be infinite.
+        outage_timeout: How many seconds a caller without a deadline waits for a silent server.
+        now_seconds: The clock.
+        join: Whether retries join the queue. They always do once the lock was found busy.
+
+    Returns:
+        The grant, or None if the claim is spent, or if the lock is busy and the time is over.
+
+    Raises:
+        BackendUnavailableError: The server stays unreachable, or cannot grant the lock to anybody.
     """
-    # The driver may have slept before it takes these steps.
+    # The driver may already have slept once since the first request.
     asked_at = outcome.asked_at if isinstance(outcome, Waiting) else now_seconds()
-    slow_at = asked_at + SLOW_SECONDS
-    waiting_since = claim.stalled_since or asked_at
+    backlog_since = 0.0 if claim.window is None else claim.window.waiting_since(claim)
+    waiting_since = backlog_since or asked_at
+    log_at = asked_at + SLOW_SECONDS
     stalled_at = waiting_since + claim.stall_seconds
+    has_keepalives = False
     failing_since: float | None = None
-    failures, is_short = 0, False
+    failures = 0
+    was_short = False
     while True:
         if isinstance(outcome, Waiting):
             failing_since = None
@@ -109,31 +127,30 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
             while claim.grant is None:
                 now = now_seconds()
                 if now >= deadline:
-                    claim.closed = True
-                    _raise_unless_busy(claim, outcome)
+                    claim.close()
+                    _raise_if_no_service(claim, outcome)
                     return None
-                if claim.is_paused or claim.spent:  # its demand has changed
-                    claim.spent = True
+                if claim.is_paused or claim.spent:  # its permit request has changed
+                    claim.mark_spent()
                     return None
                 if now >= stalled_at:
                     stalled_at = now + claim.stall_seconds
-                    yield Stalled(waiting_since, is_endless=deadline == _FOR_EVER)
+                    yield Stalled(waiting_since, is_endless=deadline == math.inf)
                     continue
-                if claim.must_poll or now >= claim.recheck_at:
-                    claim.must_poll = False
+                if claim.take_poll_request() or now >= claim.recheck_at:
                     break
-                until = min(deadline, claim.recheck_at, slow_at, stalled_at)
-                if claim.schedule is None:
-                    # Most claims are granted before their first beat is due. So the heartbeat
-                    # learns of a claim when that beat is due, and not before.
-                    beat_at = claim.first_keepalive_at
-                    if now >= beat_at:
+                until = min(deadline, claim.recheck_at, log_at, stalled_at)
+                # Most claims are granted before their first keepalive, so it is scheduled late.
+                if not has_keepalives:
+                    keepalive_at = claim.first_keepalive_at
+                    if now >= keepalive_at:
+                        has_keepalives = True
                         yield _KEEP_PLACE
                     else:
-                        until = min(until, beat_at)
-                if now >= slow_at:
-                    slow_at = _FOR_EVER
-                    yield _TELL_HOLDER
+                        until = min(until, keepalive_at)
+                if now >= log_at:
+                    log_at = math.inf
+                    yield _LOG_HOLDER
                     continue
                 yield Sleep(until)
             if claim.grant is not None:
@@ -142,52 +159,50 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
             claim.granted(outcome)
             return claim.grant
         elif isinstance(outcome, Busy):
-            failing_since, claim.holder_id = None, outcome.owner
-            claim.may_exist = claim.backend_state.unanswered or claim.issued is not None
+            failing_since = None
+            claim.busy(outcome)
             if not claim.blocking or now_seconds() >= deadline:
-                _raise_unless_busy(claim, outcome)
+                _raise_if_no_service(claim, outcome)
                 return None
             if claim.is_paused:
                 yield Pause(min(deadline, now_seconds() + SLOW_SECONDS))
-                claim.spent = True  # the next claim begins with the limit that counts by then
+                claim.mark_spent()  # the next claim uses the limit that applies by then
                 return None
             join = True
         elif isinstance(outcome, Gone):
-            if claim.issued is not None or claim.detached:
-                claim.spent, claim.may_exist = True, claim.backend_state.unanswered
-                return None
-            raise BackendError(
-                "the lock server says that this claim was withdrawn, which nobody did",
-                lock=claim.bound.name,
-            )
+            if claim.issued is None and not claim.detached:
+                raise BackendError(
+                    "the lock server says that this claim was withdrawn, which nobody did",
+                    lock=claim.bound.name,
+                )
+            claim.gone()
+            return None
         else:
             now = now_seconds()
             if failing_since is None:
                 failing_since = now if outcome.asked_at is None else outcome.asked_at
                 failures = 0
-                reason = outcome
-            elif not is_short:
-                reason = outcome
+                error = outcome
+            elif not was_short:
+                error = outcome
             failures += 1
             limit = _give_up_at(deadline, failing_since, outage_timeout)
-            wake_at = min(limit, now + pause_seconds(failures))
-            is_last = not claim.blocking or wake_at >= limit
-            yield Pause(wake_at if claim.blocking else now)
-            if is_last:
+            retry_at = min(limit, now + pause_seconds(failures))
+            yield Pause(retry_at if claim.blocking else now)
+            if not claim.blocking or retry_at >= limit:
                 try:
-                    raise reason
+                    raise error
                 finally:
-                    # An error in a variable of a frame that it has passed keeps all frames alive.
-                    del outcome, reason
+                    del outcome, error  # avoids a reference cycle through the traceback
         give_up_at = _give_up_at(deadline, failing_since, outage_timeout)
-        is_short = give_up_at - now_seconds() < SHORT_SECONDS
-        response = yield Ask(join, give_up_at)
-        assert response is not None
-        outcome = response
+        was_short = give_up_at - now_seconds() < SHORT_SECONDS
+        next_outcome = yield SendRequest(join, give_up_at)
+        assert next_outcome is not None
+        outcome = next_outcome
 
 
-def _raise_unless_busy(claim: Claim, response: Busy | Waiting) -> None:
-    """Raise BackendUnavailableError if the claim gives up although nobody may hold the lock."""
+def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:
+    """Raise BackendUnavailableError if the servers have failed, rather than found the lock busy."""
     if response.no_service:
         name = claim.bound.name
         raise BackendUnavailableError(
@@ -196,17 +211,14 @@ def _raise_unless_busy(claim: Claim, response: Busy | Waiting) -> None:
 
 
 def _give_up_at(deadline: float, failing_since: float | None, outage_timeout: float) -> float:
-    """Return when the caller stops waiting.
-
-    That is at its deadline, and without one when the server has been away for too long.
-    """
-    if deadline != _FOR_EVER or failing_since is None:
+    """Return the caller's deadline or, if it has none, the end of the outage timeout."""
+    if deadline != math.inf or failing_since is None:
         return deadline
     return failing_since + outage_timeout
 
 
 def pause_seconds(failures: int) -> float:
-    """Return how many seconds to wait after this number of requests in a row without an answer."""
-    failures = min(failures, 32)  # after a long outage, the power would not fit into a float
-    # This is jitter and needs no secure random numbers.
-    return random.uniform(0, min(MAX_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2**failures))  # noqa: S311
+    """Return a random pause before a retry. Its upper bound doubles with each failure in a row."""
+    failures = min(failures, 32)  # after a long outage, the power would overflow a float
+    longest = min(MAX_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2**failures)
+    return random.uniform(0, longest)  # noqa: S311 - jitter needs no secure random numbers

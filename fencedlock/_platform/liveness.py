@@ -10,8 +10,13 @@ from typing import NamedTuple
 
 from fencedlock._platform.interrupts import raise_if_handlers
 
-deputy_pid: int = 0
-"""The process whose end frees the locks of this one, if that is another: see ``_cli/run.py``."""
+_deputy_pid: int = 0
+
+
+def appoint_deputy(pid: int) -> None:
+    """Let the end of that process, instead of this one, free the locks of later clients."""
+    global _deputy_pid
+    _deputy_pid = pid
 
 
 def identity() -> str:
@@ -19,7 +24,7 @@ def identity() -> str:
 
     It is ``_place_pid_start``, or empty if the system does not tell that. Only Linux does.
     """
-    pid = deputy_pid or os.getpid()
+    pid = _deputy_pid or os.getpid()
     try:
         return f"_{_place()}_{pid}_{int(_status(pid)[_START])}"
     except (OSError, LookupError, ValueError) as error:

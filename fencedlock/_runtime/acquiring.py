@@ -1,177 +1,222 @@
-"""How a thread acquires a lock that it does not hold: at once if it is free, or after a wait.
+"""The parts of an acquisition that are the same for threads and tasks.
 
-:func:`acquire` asks the server with :func:`ask`, and :func:`enter` makes its grant a hold. Only if
-the lock is not free, a :class:`ThreadWait` waits for the grant.
+``blocking.py`` has the loop for threads, and ``asyncio/_operations.py`` has the loop for tasks.
+Both use an :class:`Acquisition` for their decisions, and :func:`enter` to turn a grant into a hold.
 """
 
 from __future__ import annotations
 
+import math
+import weakref
 from functools import partial
-from typing import TypeGuard
+from typing import TYPE_CHECKING, TypeGuard
 
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.info import Detail, LockInfo
-from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
-from fencedlock._core.responses import Grant
-from fencedlock._core.waiting import (
-    SLOW_SECONDS,
-)
+from fencedlock._core.owners import Owner
+from fencedlock._core.responses import Busy, ClaimResponse, Grant
+from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import (
     AcquireCancelledError,
     BackendError,
     BackendUnavailableError,
+    ConfigurationError,
     FencedLockError,
+    KindConflictError,
     NotOwnedError,
 )
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import nesting
-from fencedlock._runtime.client_state import (
-    ClientState,
-    HandleSettings,
-)
-from fencedlock._runtime.cohort import (
-    BATCH_SECONDS,
-    ENTRY_SECONDS,
-)
+from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import forget
-from fencedlock._runtime.loss import report_lost, report_owner_ended
-from fencedlock._runtime.owners import Owner, TaskOwner, current_owner
-from fencedlock._runtime.reporting import log_end_of_wait, log_long_wait
+from fencedlock._runtime.loss import report_owner_ended
+from fencedlock._runtime.owners import TaskOwner, current_owner, new_claim_id
+from fencedlock._runtime.reporting import log_long_wait
+from fencedlock._runtime.takeover import holder_has_ended
+from fencedlock._runtime.windows import Window, Windows
 
-SOON_SECONDS = 0.05
-"""The time after which the first lease of a grant by hand-off is extended, because it is short.
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
-A hold that ends earlier saves this request.
+BRIEF_RENEWAL_SECONDS = 0.05
+"""The delay before the short first lease of a grant by notification is renewed.
+
+A hold that ends sooner saves this request.
 """
 
 LISTENING_SECONDS = 1.0
-"""How long the first waiter of a client waits for the channel by which grants arrive.
+"""How long the first waiter of a client waits for its subscription to notifications.
 
-It goes on without the channel then, and asks the server more often.
+After that it goes on without notifications, and polls the server more often.
 """
 
 
-_NEVER = float("inf")
-_RELEASED = LeaseState.RELEASED
+class Acquisition:
+    """One call of ``acquire``, which may need several claims, one after another.
 
+    A new claim is needed if the previous one has lost its place in the queue, if its grant expired
+    on the way, or if the lock has just been taken from a process that has ended. Only the calling
+    thread or task uses this object.
 
-def needs_window(claim: Claim) -> bool:
-    """Return True for a claim that may wait at the server, unless it leads the line of an RLock.
-
-    The other claims of such a line get here when they all leave it, as they do in an outage.
+    Args:
+        settings: The lock.
+        timeout_seconds: How long to wait. 0 means a single attempt.
+        detached: The server's name for the detached hold to attach, or empty.
     """
-    is_leader = claim.lines is not None and claim.lines.leaders.get(claim.bound.name) is claim
-    return claim.blocking and not (is_leader or claim.detached)
+
+    _claim: Claim | None = None
+    _previous: Claim | None = None
+    _last_in_backlog: Claim | None = None
+    _ended_holder_id = ""
+    """The holder whose process was found to have ended. The lock is taken from it only once."""
+    _has_retried_conflict = False
+
+    def __init__(self, settings: HandleSettings, timeout_seconds: float, detached: str) -> None:
+        self._settings = settings
+        self._detached = detached
+        self._blocking = timeout_seconds > 0
+        self._began_at = 0.0 if settings.state.statistics is None else now_seconds()
+        self.deadline: float = (
+            math.inf if timeout_seconds == math.inf else now_seconds() + timeout_seconds
+        )
+
+    def new_claim(
+        self, owner: Owner, client_id: str, loop: weakref.ref[AbstractEventLoop] | None = None
+    ) -> Claim:
+        """Return the next claim."""
+        settings = self._settings
+        claim = Claim(
+            new_claim_id(client_id, owner.id),
+            settings.entry.bound,
+            owner,
+            settings.lease_seconds,
+            settings.fair,
+            self._blocking,
+            self.deadline if self._blocking else math.inf,
+            self._began_at,
+            loop,
+            self._detached,
+        )
+        self._previous = self._claim
+        self._claim = claim
+        return claim
+
+    def request_permits(self, claim: Claim, request: PermitRequest) -> Busy | None:
+        """Make this a claim on a shared lock. Return ``Busy`` if its limit keeps it from asking.
+
+        Raises:
+            ConfigurationError: It asks for more permits than the limit. That is allowed while the
+                limit is 0, or is being raised from 0.
+        """
+        entry = self._settings.entry
+        previous = self._previous
+        was_paused = (
+            previous is not None
+            and previous.issued is None
+            and previous is not self._last_in_backlog
+        )
+        if request.permits > request.limit.value > 0 and not was_paused:
+            raise ConfigurationError(
+                f"semaphore {entry.name!r} has a limit of {request.limit.value}, so "
+                f"{request.permits} permits would never be free: ask for fewer",
+                lock=entry.name,
+            )
+        nesting.prepare(entry, claim, request, previous, is_endless=self.deadline == math.inf)
+        return Busy() if claim.is_paused else None
+
+    def join_window(self, claim: Claim, windows: Windows) -> Window | None:
+        """Add the claim to its window if it needs one. Return the window if the claim must wait."""
+        # The followers of a cohort get here only when they all leave it, as they do in an outage.
+        is_head = claim.cohort is not None and claim.cohort.is_head(claim)
+        if is_head or claim.detached or not claim.blocking:
+            return None
+        had_place = self._previous is not None and self._previous.issued is not None
+        window = windows.add(claim, self._settings.state.backend.window_size, had_place=had_place)
+        if window is not None:
+            self._last_in_backlog = claim
+        return window
+
+    def first_request_seconds(self, claim: Claim) -> float:
+        """Return the timeout for the first request of a claim."""
+        if claim.give_up_at == math.inf:
+            return self._settings.request_seconds
+        return self._settings.state.seconds_for_claim(claim, self.deadline)
+
+    def is_over(self, claim: Claim) -> bool:
+        """Return True if a claim that got no grant should not be replaced by a new one."""
+        return bool(self._detached) or not claim.spent or now_seconds() >= self.deadline
+
+    def retries_after_error(self, claim: Claim, error: BaseException) -> bool:
+        """Return True if the caller should take over the lock and retry, instead of raising.
+
+        A deploy may have killed the last process that used the name as another kind of lock.
+        """
+        state = self._settings.state
+        may_retry = state.takes_over and not self._has_retried_conflict
+        if may_retry and isinstance(error, KindConflictError):
+            self._has_retried_conflict = True
+            return True
+        if state.statistics is not None:
+            state.statistics.failed(claim, error)
+        return False
+
+    def retries_after_timeout(self, claim: Claim) -> bool:
+        """Return True if the holder's process has ended, so that one more attempt is worthwhile.
+
+        The caller takes over the lock first. The remaining attempt does not wait.
+        """
+        state = self._settings.state
+        if claim.holder_id != self._ended_holder_id and holder_has_ended(state, claim):
+            self._ended_holder_id = claim.holder_id
+            self._blocking = False
+            return True
+        if state.statistics is not None:
+            state.statistics.failed(claim, None)
+        return False
 
 
-def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
-    """Make the grant a hold. False if it lapsed on its way to us, and must not be used."""
-    state = settings.state
-    token, deadline, abandoned, brief = grant
-    claim.has_entered = True  # before the clock is read: see Session.take_back
-    now = now_seconds()
-    beat_after = claim.lease_seconds / 3
-    if brief:
-        if claim.may_exist:
-            state.backend.saw(claim.bound.name, token, now)
-        elif now > claim.batch_until + ENTRY_SECONDS:
-            return False  # it was passed on too long ago
-        beat_after = min(SOON_SECONDS, (deadline - now) / 3)
-    if deadline <= now:
-        return False
-    holds = settings.entry.holds
-    hold = Hold(claim, token, deadline, abandoned, settings.handle, holds)
-    if claim.permit_request is not None:
-        if claim.allocations[token].limit > claim.permit_request.limit.value:
-            return False  # the limit was lowered, and the server did not know that yet
-        if owner.thread is not None:  # a permit counts only in a statement: it may be handed on
-            hold.begin(now)
-            nesting.enclose(hold)
-    elif claim.predecessor is not None and not claim.may_exist:
-        hold.follow(claim.predecessor)
-    elif claim.batch_until > now + BATCH_SECONDS:
-        claim.batch_until = now + BATCH_SECONDS
-    if owner.thread is owner:
-        settings.entry.entered.set((claim.id, 1))
-    elif isinstance(owner, TaskOwner):
-        owner.at_end(hold, partial(report_owner_ended, state))
-    else:
-        if owner.is_candidate:
-            beat_after = min(beat_after, hold.next_renewal_seconds(now))
-        hold.acquirer = current_owner()
-        _supersede(settings, holds.get(owner.id), hold.acquirer)
-    if settings.max_hold_seconds is not None:
-        hold.limit(settings.max_hold_seconds, now, beat_after if brief else 0.0)
-        beat_after = min(beat_after, hold.next_renewal_seconds(now))
-    holds[owner.id] = hold
-    state.heartbeat.begin(hold, beat_after, now + beat_after)
-    # Whoever closes the client, or the claim at the exit, sets this first, and looks for holds
-    # then. So one of us sees the other.
-    if state.closed or claim.closed:
-        forget(state, hold)
-        return False
-    state.claims.pop(claim.id, None)  # only now, so that who closes finds the claim or the hold
+def before_request(state: ClientState, claim: Claim) -> None:
+    """Register a claim that is about to send a request.
+
+    Raises:
+        AcquireCancelledError: The client has been closed.
+    """
+    # A thread that closes the client sets the flag and then looks for claims. This function works
+    # in the opposite order, so one of the two always sees the other.
+    state.register(claim)
+    if state.closed:
+        raise_if_client_closed(state, claim.bound.name)
+    claim.sending()
+
+
+def record_response(state: ClientState, claim: Claim, response: ClaimResponse) -> None:
+    """Let the claim's window and the client know that the server has responded."""
     if claim.window is not None:
-        claim.window.leave(claim)
-    if claim.wakeup is not None:  # it has waited, so the heartbeat may know it
-        state.heartbeat.discard(claim)
-        if claim.logged_at:
-            log_end_of_wait(claim, "has got")
-    settings.latest = hold
-    if state.statistics is not None and claim.began_at:
-        state.statistics._entered(settings, hold, now)
-    return True
-
-
-def no_such_hold(settings: HandleSettings) -> NotOwnedError:
-    """Return the error for a secret without a hold."""
-    name = settings.entry.name
-    return NotOwnedError(
-        f"no hold of lock {name!r} can be attached with this secret: it belongs to another lock, "
-        "it was used before, or the lease has ended meanwhile",
-        lock=name,
-    )
-
-
-def _supersede(settings: HandleSettings, before: Hold | None, acquirer: Owner) -> None:
-    """Keep the hold that this handle had before for whoever acquired it.
-
-    It was lost, because somebody else has the lock now. It is still to be released.
-    """
-    lost = settings.superseded
-    if before is not None and before.acquirer is not None and before.state is not _RELEASED:
-        report_lost(settings.state, before, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
-        for owner_id, hold in lost.copy().items():
-            if hold.acquirer is None or not hold.acquirer.alive():
-                lost.pop(owner_id, None)
-        lost[before.acquirer.id] = before
-    lost.pop(acquirer.id, None)
-
-
-def leave(settings: HandleSettings, claim: Claim) -> None:
-    """Take back what enter did, if Ctrl-C came in its middle."""
-    for hold in list(settings.entry.holds.values()):
-        if hold.claim is claim:
-            forget(settings.state, hold)
+        claim.window.answered(claim, response)
+    if claim.other_limit:
+        state.warn_of_two_limits(claim)
+    if state.outage.since:
+        state.outage.answered(response, state.backend.server_of(claim.bound))
 
 
 def record_failure(
-    error: BackendError, state: ClientState, claim: Claim, *, may_exist: bool
+    error: BackendError, state: ClientState, claim: Claim, *, existed_before: bool
 ) -> TypeGuard[BackendUnavailableError]:
-    """Name the lock in the error of a question. Return True if the claim may ask again.
+    """Add the lock's name to the error of a request. Return True if the request may be retried.
 
-    ``may_exist`` is what the claim knew before the question.
+    ``existed_before`` is the value that ``claim.may_exist`` had before the request.
     """
     if isinstance(error, BackendUnavailableError):
         if not error.sent:
-            claim.may_exist = may_exist
+            claim.not_sent(existed_before=existed_before)
         if not state.closed:
             state.outage.began(error, state.backend.server_of(claim.bound))
-        if claim.lines is not None and claim.lines.leaders.get(claim.bound.name) is claim:
-            for each in claim.lines.of(claim.bound.name):
-                each.wake()  # otherwise their outage timeouts would run one after another
+        if claim.cohort is not None:
+            # Without this, each follower would start its outage timeout only when it becomes head.
+            claim.cohort.wake_followers(claim)
     if error.lock is None:
-        error.lock, error.owner = claim.bound.name, claim.id
+        error.add_context(lock=claim.bound.name, owner=claim.id)
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
     if not isinstance(error, BackendUnavailableError):
         return False
@@ -180,30 +225,97 @@ def record_failure(
     return True
 
 
+# Every acquisition runs this function, so it is not split into further calls.
+def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
+    """Turn a grant into a hold. Return False if the grant is no longer valid."""
+    state = settings.state
+    entry = settings.entry
+    token, deadline, abandoned, is_brief = grant
+    claim.entering()  # before the clock is read: see Session.take_back
+    now = now_seconds()
+    renew_after = claim.lease_seconds / 3
+    if is_brief:
+        if claim.may_exist:
+            state.backend.saw(claim.bound.name, token, now)
+        elif claim.cohort is None or claim.cohort.is_stale(now):
+            return False
+        renew_after = min(BRIEF_RENEWAL_SECONDS, (deadline - now) / 3)
+    if deadline <= now:
+        return False
+    hold = Hold(claim, token, deadline, abandoned, settings.handle, entry.holds, now)
+    if claim.permit_request is not None:
+        if claim.allocations[token].limit > claim.permit_request.limit.value:
+            return False  # the limit was lowered before the server learned of it
+        if owner.thread is not None:  # a permit can be handed on, so only its statement encloses
+            nesting.enclose(hold)
+    elif claim.cohort is not None:
+        claim.cohort.entered(hold, now)
+
+    if owner.thread is owner:
+        entry.entered.set((claim.id, 1))
+    elif isinstance(owner, TaskOwner):
+        owner.at_end(hold, partial(report_owner_ended, state))
+    else:
+        if owner.is_candidate:
+            renew_after = min(renew_after, hold.next_renewal_seconds(now))
+        acquirer = current_owner()
+        hold.acquired_by(acquirer)
+        settings.supersede(hold.siblings.get(owner.id), acquirer)
+    if settings.max_hold_seconds is not None:
+        hold.limit(settings.max_hold_seconds, now, renew_after if is_brief else 0.0)
+        renew_after = min(renew_after, hold.next_renewal_seconds(now))
+
+    hold.give_to_owner()
+    state.scheduler.begin(hold, renew_after, now + renew_after)
+    # As in before_request, either this thread sees the flag, or the closing thread sees the hold.
+    if state.closed or claim.closed:
+        forget(state, hold)
+        return False
+    state.unregister(claim)  # not earlier, so that a closing thread finds the claim or the hold
+    if claim.window is not None:
+        claim.window.leave(claim)
+    if claim.wakeup is not None:  # the claim has waited
+        state.scheduler.discard(claim)
+        state.long_waits.ended(claim, "has got")
+    settings.acquired(hold)
+    if state.statistics is not None:
+        state.statistics.acquired(hold)
+    return True
+
+
+def undo_enter(settings: HandleSettings, claim: Claim) -> None:
+    """Remove the hold of a claim, in case an exception has interrupted :func:`enter`."""
+    for hold in list(settings.entry.holds.values()):
+        if hold.claim is claim:
+            forget(settings.state, hold)
+
+
+def log_holder(state: ClientState, claim: Claim) -> None:
+    """Ask the server who holds the lock that a claim has long been waiting for, and log it."""
+    if not state.long_waits.should_log(claim):
+        return
+    info: LockInfo | FencedLockError
+    try:
+        seconds = state.seconds_for_claim(claim, claim.give_up_at)
+        info = claim.bound.inspect(seconds, Detail.NO_LEASES)
+    except FencedLockError as error:
+        info = error
+    log_long_wait(claim, info)
+
+
 def raise_if_client_closed(state: ClientState, name: str) -> None:
-    """Raise AcquireCancelledError if the client was closed during this acquisition."""
+    """Raise AcquireCancelledError if the client was closed during an acquisition."""
     if state.closed:
         raise AcquireCancelledError(
             f"the acquisition of {name!r} ended because its client was closed", lock=name
         )
 
 
-def log_holder(state: ClientState, claim: Claim, deadline: float) -> None:
-    """Log who holds the lock that a claim waits for. Asks the server.
-
-    One waiter of a crowd does so. The answer contains the whole queue, so if each of a thousand
-    waiters asked, the server would have time for nothing else.
-    """
-    entries, now = state.entries_of(claim.bound.name), now_seconds()
-    with state.mutex:
-        for entry in entries[:1]:
-            if now < entry.slow_until:
-                return
-            entry.slow_until = now + SLOW_SECONDS
-    claim.logged_at = now
-    info: LockInfo | FencedLockError
-    try:
-        info = claim.bound.inspect(state.seconds_for_claim(claim, deadline), Detail.NO_LEASES)
-    except FencedLockError as error:
-        info = error
-    log_long_wait(claim, info)
+def no_such_hold(settings: HandleSettings) -> NotOwnedError:
+    """Return the error for a secret that belongs to no detached hold."""
+    name = settings.entry.name
+    return NotOwnedError(
+        f"no hold of lock {name!r} can be attached with this secret: it belongs to another lock, "
+        "it was used before, or the lease has ended meanwhile",
+        lock=name,
+    )

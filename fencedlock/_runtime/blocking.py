@@ -1,28 +1,31 @@
-"""How a thread acquires a lock."""
+"""How a thread acquires a lock. ``asyncio/_operations.py`` does the same for a task.
+
+:func:`acquire` sends one request, which is all that a free lock needs. If the lock is busy, a
+:class:`ThreadWait` blocks the thread until the lock is granted.
+"""
 
 from __future__ import annotations
 
+import math
 import threading
+from collections.abc import Callable
 from functools import partial
+from typing import TypeVar
 
 from fencedlock._core.claims import Claim
-from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
+from fencedlock._core.owners import Owner
+from fencedlock._core.responses import ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.waiting import (
-    Ask,
     KeepPlace,
     Outcome,
     Pause,
+    SendRequest,
     Sleep,
     Stalled,
     Step,
     wait_for_grant,
 )
-from fencedlock._errors import (
-    AcquireCancelledError,
-    BackendError,
-    BackendUnavailableError,
-    KindConflictError,
-)
+from fencedlock._errors import AcquireCancelledError, BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import wait_without_mutexes
@@ -30,358 +33,314 @@ from fencedlock._platform.process import CopiedProcessError, initialized, reset_
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime import nesting
 from fencedlock._runtime.acquiring import (
-    _NEVER,
     LISTENING_SECONDS,
+    Acquisition,
+    before_request,
     enter,
-    leave,
     log_holder,
-    needs_window,
     no_such_hold,
     raise_if_client_closed,
     record_failure,
+    record_response,
+    undo_enter,
 )
-from fencedlock._runtime.callbacks import callback_thread
-from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.client_state import (
-    ClientState,
-    HandleSettings,
-    LockEntry,
-)
-from fencedlock._runtime.cohort import (
-    BATCH_REQUEST_SECONDS,
-    FIRST_LOOK_SECONDS,
-    LOOK_SECONDS,
-)
-from fencedlock._runtime.deadlocks import (
-    raise_if_deadlocked,
-    raise_if_held_by_another_client,
-)
+from fencedlock._runtime.callbacks import is_callback_thread
+from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
+from fencedlock._runtime.client_state import ClientState, LockEntry
+from fencedlock._runtime.cohort import CHECK_SECONDS, FIRST_CHECK_SECONDS
+from fencedlock._runtime.deadlocks import raise_if_deadlocked, raise_if_held_by_another_client
 from fencedlock._runtime.detaching import detached_by
-from fencedlock._runtime.owners import Owner, current_owner, new_claim_id
-from fencedlock._runtime.takeover import holder_has_ended, take_over
+from fencedlock._runtime.handle_settings import HandleSettings
+from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.takeover import take_over
+from fencedlock._runtime.windows import Window
 from fencedlock._runtime.withdrawing import give_up
 
 MAX_SLEEP_SECONDS = 5.0
-"""The time after which a waiting thread wakes and looks whether it runs in a copy of its process.
+"""The interval at which a waiting thread checks whether its process has been forked.
 
-A signal handler may have made the copy, and nobody wakes the copy's thread.
+A signal handler may fork in the middle of a wait, and nothing would wake the thread in the child.
 """
 
+SUSPICION_SECONDS = 0.1
+"""After waiting this long without a timeout, a thread checks whether it is waiting for itself.
 
-def acquire(  # noqa: C901, PLR0912, PLR0915 - one loop with all ways out
+The check may need a request, and most waits are shorter.
+"""
+
+_T = TypeVar("_T")
+
+
+def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
     settings: HandleSettings,
     owner: Owner,
     timeout_seconds: float,
     cancel: Cancellation | None,
     detached: str = "",
 ) -> bool:
-    """Acquire for the calling thread, whose owner does not hold the lock. True if it holds it now.
+    """Acquire a lock that ``owner`` does not hold yet. Return False if the time runs out.
 
-    A timeout of 0 means one try. With ``detached``, attach the hold of this name on the server.
+    For ``timeout_seconds`` and ``detached``, see :class:`Acquisition`.
     """
     state = settings.state
+    entry = settings.entry
     raise_if_patched_too_late()
     if state.at_exit:
-        raise_if_ended(state, settings.entry.name, None)
+        raise_if_ended(state, entry.name, None)
     elif state.closed:
         state.raise_if_closed()
-    blocking, ended, statistics = timeout_seconds > 0, "", state.statistics
-    began_at = 0.0 if statistics is None else now_seconds()
-    deadline = now_seconds() + timeout_seconds if timeout_seconds != _NEVER else _NEVER
-    previous = None
-    has_waited = False
-    may_take_over = state.takes_over
     if cancel is not None:
-        cancel.raise_if_cancelled(settings.entry.name)
+        cancel.raise_if_cancelled(entry.name)
+    acquisition = Acquisition(settings, timeout_seconds, detached)
+    deadline = acquisition.deadline
     while True:
-        claim = Claim(
-            new_claim_id(state.client_id, owner.id),
-            settings.entry.bound,
-            owner,
-            settings.lease_seconds,
-            settings.fair,
-            blocking,
-        )
-        if began_at:
-            claim.began_at = began_at
-        response: Outcome | None = None
+        claim = acquisition.new_claim(owner, state.client_id)
+        outcome: Outcome | None = None
         try:
-            if detached:
-                claim.detached = detached
-            elif blocking and not settings.fair:
-                claim.lines, claim.batch_until = state.lines, now_seconds() + BATCH_REQUEST_SECONDS
-                if state.lines.leaders.setdefault(settings.entry.name, claim) is not claim:
-                    response = ThreadWait(settings.entry, claim, deadline, cancel).in_line()
+            if claim.blocking and not (claim.fair or detached):
+                if not state.cohorts.try_to_lead(claim):
+                    outcome = ThreadWait(entry, claim, deadline, cancel).in_cohort()
             elif settings.permit_request is not None:
-                nesting.prepare(
-                    settings.entry,
-                    claim,
-                    settings.permit_request,
-                    previous,
-                    is_endless=deadline == _NEVER,
-                )
-                previous = claim
-                response = Busy() if claim.is_paused else None
-            # A client's only claim needs no window, so a free lock pays nothing for it.
-            if state.claims and response is None and needs_window(claim):
-                size = state.backend.window_size
-                if not state.windows.admits(claim, size, has_waited=has_waited):
-                    response = ThreadWait(settings.entry, claim, deadline, cancel).in_window()
-            if response is None:
-                seconds = (
-                    settings.request_seconds
-                    if deadline == _NEVER or not blocking
-                    else state.seconds_for_claim(claim, deadline)
-                )
-                response = ask(state, claim, blocking and state.listening, seconds)
+                outcome = acquisition.request_permits(claim, settings.permit_request)
+            # A client's only claim needs no window, so an uncontended lock does not pay for one.
+            if outcome is None and state.claims:
+                window = acquisition.join_window(claim, state.windows)
+                if window is not None:
+                    outcome = ThreadWait(entry, claim, deadline, cancel).in_backlog(window)
+            if outcome is None:
+                join = claim.blocking and state.listening
+                outcome = send_request(state, claim, join, acquisition.first_request_seconds(claim))
             grant = (
-                response
-                if type(response) is tuple
-                else _wait(settings, claim, response, deadline, cancel)
+                outcome
+                if type(outcome) is tuple
+                else _wait(entry, claim, outcome, deadline, cancel)
             )
             if grant is not None and enter(settings, owner, claim, grant):
                 return True
-            has_waited = claim.issued is not None
             give_up(state, claim)
-        except CopiedProcessError:
-            reset_if_forked()  # by a fork in C, which told nobody
+        except CopiedProcessError:  # C code has forked, without running Python's fork hooks
+            reset_if_forked()
             owner = owner if owner.kind == "handle" else current_owner()
             continue
         except BaseException as error:
-            leave(settings, claim)
+            undo_enter(settings, claim)
             give_up(state, claim, reachable=not isinstance(error, BackendUnavailableError))
-            if may_take_over and isinstance(error, KindConflictError):
-                may_take_over = False
-                take_over(state, claim.bound)  # a deploy may have killed the other kind's holder
-                continue
-            if statistics is not None:
-                statistics._failed(claim, error)
-            raise
-        if grant is None and (detached or not claim.spent or now_seconds() >= deadline):
-            if claim.holder_id == ended or not holder_has_ended(state, claim):
-                if statistics is not None:
-                    statistics._failed(claim, None)
+            if not acquisition.retries_after_error(claim, error):
+                raise
+            take_over(state, claim.bound)
+            continue
+        if grant is None and acquisition.is_over(claim):
+            if not acquisition.retries_after_timeout(claim):
                 return False
             take_over(state, claim.bound)
-            ended, blocking = claim.holder_id, False
-        # The client was closed, or the grant lapsed on its way. In the second case, ask anew.
-        raise_if_ended(state, settings.entry.name, cancel)
+        raise_if_ended(state, entry.name, cancel)
 
 
-def ask(
-    state: ClientState, claim: Claim, join: bool, timeout_seconds: float
-) -> ClaimResponse | BackendUnavailableError:
-    """Ask for the lock once. With ``join``, take a place in its queue if it is not free."""
-    before = claim.may_exist
+def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
+    """Make ``owner`` the holder of the hold that was detached with this secret."""
+    if not acquire(settings, owner, math.inf, None, detached_by(secret)):
+        raise no_such_hold(settings)
+
+
+def send_request(state: ClientState, claim: Claim, join: bool, timeout_seconds: float) -> Outcome:
+    """Request the lock once. An error that allows a retry is returned instead of raised."""
+    existed_before = claim.may_exist
     try:
         if join and not state.listening:
             began_at = now_seconds()
             state.listen(min(timeout_seconds, LISTENING_SECONDS))
             timeout_seconds = state.seconds_for_claim(claim, began_at + timeout_seconds)
-        # Whoever closes the client has set this before, and then looks for claims.
-        state.claims[claim.id] = claim
-        if state.closed:
-            raise_if_client_closed(state, claim.bound.name)
-        claim.may_exist = True
+        before_request(state, claim)
         response = claim.bound.acquire(claim, join, timeout_seconds)
-        if claim.window is not None:
-            claim.window.answered(claim, response)
-        if claim.other_limit:
-            state.warn_of_two_limits(claim)
-        if state.outage.since:
-            state.outage.answered(response, state.backend.server_of(claim.bound))
+        record_response(state, claim, response)
         return response
     except BackendError as error:
-        if record_failure(error, state, claim, may_exist=before):
+        if record_failure(error, state, claim, existed_before=existed_before):
             return error
         raise
 
 
 def _wait(
-    settings: HandleSettings,
-    claim: Claim,
-    outcome: Outcome,
-    deadline: float,
-    cancel: Cancellation | None,
+    entry: LockEntry, claim: Claim, outcome: Outcome, deadline: float, cancel: Cancellation | None
 ) -> Grant | None:
-    """Wait for a grant after this outcome of the first question. None if there is none in time."""
-    if claim.closed:  # by a time-out in the line, by closing the client, or by the exit
-        raise_if_ended(settings.state, settings.entry.name, cancel)
-        claim.spent = True
+    """Wait for a grant after the first request has brought none. None if the claim ends first."""
+    state = entry.state
+    if claim.closed:  # it has timed out inside the process, or the client is closing
+        raise_if_ended(state, entry.name, cancel)
+        claim.mark_spent()
         return None
-    if claim.blocking and (settings.entry.holds or claim.permit_request) and not claim.detached:
-        raise_if_deadlocked(settings.entry, claim)
     if claim.blocking:
-        settings.state.heartbeat.watch_soon()
-    return ThreadWait(settings.entry, claim, deadline, cancel).for_grant(outcome)
-
-
-def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
-    """Take over the detached hold of this secret, for this owner."""
-    if not acquire(settings, owner, _NEVER, None, detached_by(secret)):
-        raise no_such_hold(settings)
+        if (entry.holds or claim.permit_request) and not claim.detached:
+            raise_if_deadlocked(entry, claim)
+        if state.takes_over:
+            state.scheduler.check_liveness_soon()
+    return ThreadWait(entry, claim, deadline, cancel).for_grant(outcome)
 
 
 def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -> None:
-    """Raise AcquireCancelledError if this acquisition was cancelled, or the client was closed."""
+    """Raise AcquireCancelledError if the acquisition was cancelled or the client was closed.
+
+    In a daemon thread, this blocks for ever once the interpreter is exiting. The interpreter does
+    not wait for such a thread, and an error would only print a traceback.
+    """
     if cancel is not None:
         cancel.raise_if_cancelled(name)
     if state.at_exit and threading.current_thread().daemon:
-        if callback_thread.makes_calls:  # the end of the interpreter waits for it
+        if is_callback_thread():  # our exit handler does wait for this thread
             raise AcquireCancelledError(
                 f"the acquisition of {name!r} ended because the interpreter ends", lock=name
             )
-        # The interpreter ends without this thread, whose error would only be a traceback.
         threading.Event().wait()
     raise_if_client_closed(state, name)
 
 
 class ThreadWait:
-    """Waits in the calling thread, by the steps of :mod:`fencedlock._core.waiting`."""
+    """Blocks the calling thread while its claim waits in a cohort, a backlog or the server's queue.
+
+    All public methods raise AcquireCancelledError if the acquisition is cancelled, and
+    CopiedProcessError if the thread finds itself in a forked child.
+    """
 
     def __init__(
         self, entry: LockEntry, claim: Claim, deadline: float, cancel: Cancellation | None
     ) -> None:
         self._entry = entry
-        self._state = state = entry.state
+        self._state = entry.state
         self._claim = claim
-        self._wakeup = claim.wakeup = Wakeup()
-        state.claims[claim.id] = claim
         self._deadline = deadline
         self._cancel = cancel
-        # A wait without a limit is interrupted once, to look whether this thread waits for itself.
-        self._longest_sleep_seconds: float = (
-            SUSPICION_SECONDS if deadline == _NEVER else MAX_SLEEP_SECONDS
+        self._longest_sleep_seconds = (
+            SUSPICION_SECONDS if deadline == math.inf else MAX_SLEEP_SECONDS
         )
+        self._wakeup = Wakeup()
+        claim.sleeps_on(self._wakeup)
+        entry.state.register(claim)
 
-    def in_line(self) -> ClaimResponse | None:  # noqa: C901
-        """Wait for the other threads of the client. Return None if this one has to ask."""
-        claim, state, lines, looks = self._claim, self._state, self._state.lines, 0
-        if claim.owner.thread is not claim.owner:
-            return None  # a task blocks its loop, and may wait for another task there
-        try:
-            if self._cancel is not None:
-                self._cancel._attach(self._wakeup)
-            more_seconds = lines.join(claim)
-            while True:
-                if self._cancel is not None or state.closed or state.at_exit:
-                    self._raise_if_ended()
-                now = now_seconds()
-                left = self._deadline - now
-                if (
-                    left <= 0
-                    or state.is_away(claim.bound)
-                    or not lines.stays(claim, now, self._deadline)
-                ):
-                    return lines.step_out(claim, now, self._deadline)
-                if looks == 0:
-                    self._wakeup.sleep(min(left, FIRST_LOOK_SECONDS + more_seconds))
-                else:
-                    raise_if_deadlocked(self._entry, claim)
-                    if looks == 1 and left == _NEVER:
-                        raise_if_held_by_another_client(state, claim)
-                    seconds = min(left, LOOK_SECONDS + more_seconds)
-                    wait_without_mutexes(partial(self._wakeup.sleep, seconds))
-                if not initialized[0] or lines is not state.lines:
-                    raise_if_ended(state, claim.bound.name, None)
-                    raise CopiedProcessError
-                looks += 1
-                if claim.predecessor is not None and not claim.closed:
-                    return lines.step_out(claim, now, self._deadline)
-        finally:
-            if self._cancel is not None:
-                self._cancel._detach(self._wakeup)
+    def in_cohort(self) -> ClaimResponse | None:
+        """Wait behind the head of the cohort. Return None if the claim must send a request."""
+        owner = self._claim.owner
+        if owner.thread is not owner:
+            return None  # this call blocks an event loop, and the head may be a task of that loop
+        return self._cancellably(self._follow)
 
-    def in_window(self) -> ClaimResponse | None:
-        """Wait in the line of the claim's window. Return None if the claim has to ask."""
-        claim, state = self._claim, self._state
-        assert claim.window is not None
-        raise_if_deadlocked(self._entry, claim)
-        if self._deadline == _NEVER:
-            raise_if_held_by_another_client(state, claim)
-        try:
-            if self._cancel is not None:
-                self._cancel._attach(self._wakeup)
-            for step in claim.window.wait(claim, self._deadline, state.outage_timeout):
-                self._raise_if_ended()
-                if isinstance(step, Stalled):
-                    nesting.review(self._entry, claim, step)
-                else:
-                    seconds = min(step.until - now_seconds(), MAX_SLEEP_SECONDS)
-                    wait_without_mutexes(partial(self._wakeup.wait, seconds))
-                self._raise_if_ended()
-        finally:
-            if self._cancel is not None:
-                self._cancel._detach(self._wakeup)
-        return Gone() if claim.closed else None
+    def in_backlog(self, window: Window) -> ClaimResponse | None:
+        """Wait in the backlog of a window. Return None if the claim must send a request."""
+        raise_if_deadlocked(self._entry, self._claim)
+        if self._deadline == math.inf:
+            raise_if_held_by_another_client(self._state, self._claim)
+        self._cancellably(partial(self._take_backlog_steps, window))
+        return Gone() if self._claim.closed else None
 
     def for_grant(self, outcome: Outcome) -> Grant | None:
-        """Return the grant, after this outcome of the first question.
+        """Wait for the server, after this outcome of the first request. See ``wait_for_grant``."""
+        if self._cancel is not None:
+            return self._cancellably(partial(self._take_steps, outcome))
+        if type(outcome) is Waiting:
+            grant = self._sleep_once(outcome)
+            if grant is not None:
+                return grant
+        return self._take_steps(outcome)
 
-        Returns None if the lock is busy and the claim may not wait, or not any longer, or if the
-        claim is spent. Raises AcquireCancelledError, and BackendUnavailableError if the server
-        stays away.
-        """
+    def _cancellably(self, wait: Callable[[], _T]) -> _T:
+        """Call ``wait``, and let the cancellation wake the thread in the meantime."""
         if self._cancel is None:
-            if type(outcome) is Waiting:
-                grant = self._sleep_once(outcome)
-                if grant is not None:
-                    return grant
-            return self._take_steps(outcome)
-        self._cancel._attach(self._wakeup)
+            return wait()
         try:
-            return self._take_steps(outcome)
+            subscribe(self._cancel, self._wakeup)
+            return wait()
         finally:
-            self._cancel._detach(self._wakeup)
+            unsubscribe(self._cancel, self._wakeup)
+
+    def _follow(self) -> ClaimResponse | None:
+        claim = self._claim
+        state = self._state
+        cohorts = state.cohorts
+        extra_seconds = cohorts.follow(claim)
+        checks = 0
+        while True:
+            if self._cancel is not None or state.closed or state.at_exit:
+                self._raise_if_ended()
+            now = now_seconds()
+            left = self._deadline - now
+            if (
+                left <= 0
+                or state.is_away(claim.bound)
+                or not cohorts.should_wait(claim, now, self._deadline)
+            ):
+                return cohorts.stop_following(claim, now, self._deadline)
+            if checks == 0:  # most waits end in this sleep, which skips the slower checks
+                self._wakeup.sleep(min(left, FIRST_CHECK_SECONDS + extra_seconds))
+            else:
+                raise_if_deadlocked(self._entry, claim)
+                if checks == 1 and left == math.inf:
+                    raise_if_held_by_another_client(state, claim)
+                seconds = min(left, CHECK_SECONDS + extra_seconds)
+                wait_without_mutexes(partial(self._wakeup.sleep, seconds))
+            if not initialized[0] or cohorts is not state.cohorts:
+                raise_if_ended(state, claim.bound.name, None)
+                raise CopiedProcessError
+            checks += 1
+            if cohorts.has_offer(claim) and not claim.closed:
+                return cohorts.stop_following(claim, now, self._deadline)
+
+    def _take_backlog_steps(self, window: Window) -> None:
+        for step in window.wait(self._claim, self._deadline, self._state.outage_timeout):
+            self._raise_if_ended()
+            if isinstance(step, Stalled):
+                nesting.review(self._entry, self._claim, step)
+            else:
+                seconds = min(step.until - now_seconds(), MAX_SLEEP_SECONDS)
+                wait_without_mutexes(partial(self._wakeup.wait, seconds))
+            self._raise_if_ended()
 
     def _sleep_once(self, response: Waiting) -> Grant | None:
-        """Sleep after the answer "wait", and return the grant if it has come by then.
+        """Sleep once after a ``Waiting`` response, and return the grant if it has arrived.
 
-        Twin of the first sleep of :func:`wait_for_grant`, spelt out because it is on the way of
-        each hand-off. If there is no grant, the steps begin with the same answer.
+        This is a fast twin of the first sleep in ``wait_for_grant``, because every hand-off passes
+        through it. If no grant arrives, ``wait_for_grant`` starts over with the same response.
         """
-        claim, state = self._claim, self._state
-        with state.mutex:
+        claim = self._claim
+        with self._state.mutex:
             claim.waiting(response)
         if claim.grant is None and not claim.must_poll:
             self._sleep(min(claim.first_keepalive_at, claim.recheck_at, self._deadline))
         return claim.grant
 
     def _take_steps(self, outcome: Outcome) -> Grant | None:
-        claim, state = self._claim, self._state
+        claim = self._claim
+        state = self._state
+        join = claim.blocking and state.listening
         steps = wait_for_grant(
-            claim,
-            outcome,
-            self._deadline,
-            state.outage_timeout,
-            now_seconds,
-            join=claim.blocking and state.listening,
+            claim, outcome, self._deadline, state.outage_timeout, now_seconds, join=join
         )
-        response: Outcome | None = None
+        result: Outcome | None = None
         while True:
             try:
                 with state.mutex:
-                    step = steps.send(response)
+                    step = steps.send(result)
             except StopIteration as stop:
                 grant: Grant | None = stop.value
                 return grant
-            response = self._take(step)
-            # A grant stays, so a thread that was woken by it needs no mutex to see it.
-            if claim.grant is not None and response is None:
+            result = self._take(step)
+            # A grant is never taken back, so it can be read without the mutex.
+            if claim.grant is not None and result is None:
                 return claim.grant
 
     def _take(self, step: Step) -> Outcome | None:
-        claim, state = self._claim, self._state
+        """Carry out one step. Return the outcome if the step was a request."""
+        claim = self._claim
+        state = self._state
         if isinstance(step, Sleep):
             wait_without_mutexes(partial(self._sleep, step.until))
-        elif isinstance(step, Ask):
+        elif isinstance(step, SendRequest):
             self._raise_if_ended()
-            outcome = ask(state, claim, step.join, state.seconds_for_claim(claim, step.give_up_at))
+            seconds = state.seconds_for_claim(claim, step.give_up_at)
+            outcome = send_request(state, claim, step.join, seconds)
             if not isinstance(outcome, tuple):
-                self._raise_if_ended()  # closing the client withdraws its claims
+                self._raise_if_ended()  # closing the client may have withdrawn the claim
             return outcome
         elif isinstance(step, KeepPlace):
-            state.heartbeat.add(claim, 0.0)
+            state.scheduler.add(claim, 0.0)
         elif isinstance(step, Pause):
             self._wakeup.wait(step.until - now_seconds())
             self._raise_if_ended()
@@ -389,15 +348,16 @@ class ThreadWait:
             if nesting.review(self._entry, claim, step):
                 nesting.raise_if_parents_wait(self._entry, claim)
         else:
-            log_holder(state, claim, self._deadline)
+            log_holder(state, claim)
         return None
 
     def _sleep(self, until: float) -> None:
-        claim, state = self._claim, self._state
+        claim = self._claim
+        state = self._state
         if self._cancel is not None or state.closed or state.at_exit:
             self._raise_if_ended()
-        seconds, longest = until - now_seconds(), self._longest_sleep_seconds
-        state.backend.wait(claim, self._wakeup, seconds if seconds < longest else longest)  # noqa: FURB136
+        longest = self._longest_sleep_seconds
+        state.backend.wait(claim, self._wakeup, min(until - now_seconds(), longest))
         if longest == SUSPICION_SECONDS and claim.grant is None:
             self._longest_sleep_seconds = MAX_SLEEP_SECONDS
             raise_if_held_by_another_client(state, claim)
@@ -406,20 +366,10 @@ class ThreadWait:
             self._raise_if_ended()
 
     def _raise_if_copied(self) -> None:
-        """Raise CopiedProcessError if a signal handler has forked in the middle of the wait.
-
-        The claim belongs to the original process, and the copy makes a new claim.
-        """
+        """Raise CopiedProcessError in a forked child. The claim belongs to the parent."""
         if not initialized[0] or not self._claim.id.startswith(f"{self._state.client_id}/"):
             raise CopiedProcessError
 
     def _raise_if_ended(self) -> None:
         self._raise_if_copied()
         raise_if_ended(self._state, self._claim.bound.name, self._cancel)
-
-
-SUSPICION_SECONDS = 0.1
-"""The length of a wait after which it is looked whether this thread waits for itself.
-
-That may take a request, and most waits are shorter.
-"""

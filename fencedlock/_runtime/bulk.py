@@ -1,64 +1,72 @@
-"""How several locks of one server are taken, or released, in one exchange. MultiLock does that.
+"""Acquires or releases several locks of one server in a single round trip, for ``MultiLock``.
 
-Only the ordinary case is handled here: free locks, and holds that are valid and not nested. For
-anything else, the caller goes on with one lock at a time.
+Only the ordinary case is handled here: locks that are free, and holds that are valid and not
+nested. For everything else, the caller falls back to one lock at a time.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from fencedlock._core.backend import BulkBackend
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.leases import LeaseState
+from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import CopiedProcessError
-from fencedlock._runtime.acquiring import enter, leave
-from fencedlock._runtime.client_state import ClientState, HandleSettings
+from fencedlock._runtime.acquiring import enter, undo_enter
+from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import (
     end_here,
     error_of_response,
     release_in_background,
     unless_checked,
 )
-from fencedlock._runtime.owners import Owner, new_claim_id
+from fencedlock._runtime.owners import new_claim_id
 from fencedlock._runtime.withdrawing import give_up
 
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
 MIN_LOCKS = 3
-"""Fewer locks are not worth it, because a busy one makes the others cost a release each."""
+"""Fewer locks are acquired one by one, because one busy lock costs a release of all later ones."""
 
 
 class Wanted(NamedTuple):
-    """A lock, and who is to own it."""
+    """A lock to acquire, and its future owner."""
 
     settings: HandleSettings
     owner: Owner
 
 
 class Tried(NamedTuple):
-    """The result of an attempt."""
+    """The result of an :class:`Attempt`."""
 
     taken: int
+    """How many of the locks are now held, counted from the first."""
     was_silent: bool
-    """True if the server has not answered in time. The next request must not wait as long again."""
+    """True if the request timed out. The caller must not wait that long a second time."""
 
 
 def can_share_requests(state: ClientState) -> bool:
-    """Return True if the client can send several requests at once, and nothing is unusual."""
-    is_usual = not (state.closed or state.at_exit or state.outage.since)
-    return is_usual and isinstance(state.backend, BulkBackend)
+    """Return True if the backend supports bulk requests and the client is working normally."""
+    is_normal = not (state.closed or state.at_exit or state.outage.since)
+    return is_normal and isinstance(state.backend, BulkBackend)
 
 
 class Attempt:
-    """One try at several locks, which keeps those before the first one that is not free.
+    """One attempt at several locks, which keeps only those before the first lock that is busy.
 
-    Whoever waits must hold only earlier names, or two MultiLocks could wait for each other. Call
-    :meth:`ask`, :meth:`enter` and :meth:`give_back`, and in any case :meth:`abandon`. A task calls
-    the first and the third in another thread, because they block.
+    The later locks are given back because a waiter must hold only earlier names. Otherwise two
+    MultiLocks could wait for each other.
+
+    Call :meth:`send`, :meth:`enter` and :meth:`give_back` in this order, and always finish with
+    :meth:`abandon`. A task runs ``send`` and ``give_back`` in another thread, because they block.
     """
 
     def __init__(
@@ -66,14 +74,16 @@ class Attempt:
         wanted: Sequence[Wanted],
         deadline: float,
         client_id: str,
-        loop: weakref.ref[Any] | None = None,
+        loop: weakref.ref[AbstractEventLoop] | None = None,
     ) -> None:
-        self._state = state = wanted[0].settings.state
+        state = wanted[0].settings.state
+        self._state = state
         self._backend = cast("BulkBackend", state.backend)
         self._deadline = deadline
         self._open: dict[Claim, HandleSettings] = {}
-        """The claims that are neither holds nor known to be gone from the server."""
-        self._answers: dict[Claim, ClaimResponse | Exception] = {}
+        """The claims that have neither become holds nor been given up."""
+        self._responses: dict[Claim, ClaimResponse | Exception] = {}
+        began_at = 0.0 if state.statistics is None else now_seconds()
         for settings, owner in wanted:
             claim = Claim(
                 new_claim_id(client_id, owner.id),
@@ -82,52 +92,53 @@ class Attempt:
                 settings.lease_seconds,
                 settings.fair,
                 blocking=False,
+                began_at=began_at,
+                loop=loop,
             )
-            claim.loop = loop
-            claim.began_at = 0.0 if state.statistics is None else now_seconds()
             self._open[claim] = settings
         shortest = min(self._open, key=lambda claim: claim.lease_seconds)
         self.seconds: float = state.request_seconds(shortest.lease_seconds)
-        """How long the server has to answer. A single try gets the whole time, as any other."""
+        """The timeout of the request. A non-blocking call gets the full timeout of a request."""
         if now_seconds() < deadline:
             self.seconds = state.seconds_for_claim(shortest, deadline)
         self.was_silent: bool = False
 
-    def ask(self) -> None:
-        """Try all locks."""
-        state, claims = self._state, list(self._open)
-        if state.outage.since:  # it has begun while this call waited for its thread
+    def send(self) -> None:
+        """Request all locks."""
+        state = self._state
+        claims = list(self._open)
+        if state.outage.since:  # it began while this call was waiting for a thread
             self.was_silent = True
             return
+        # The claims are registered before the flags are read, as in before_request.
         for claim in claims:
-            # Whoever closes the client has set that before, and then looks for claims.
-            state.claims[claim.id] = claim
-            claim.may_exist = True
-        if state.closed or claims[0].closed:
-            for claim in claims:  # the task may have been cancelled before this thread began
+            state.register(claim)
+            claim.sending()
+        if state.closed or claims[0].closed:  # the task may have been cancelled in the meantime
+            for claim in claims:
                 give_up(state, claim, reachable=False)
             return
-        asked_at = now_seconds()
+        sent_at = now_seconds()
         try:
             responses = self._backend.try_each(claims, self.seconds)
         except CopiedProcessError:
-            self._open.clear()  # they are those of the original process
+            self._open.clear()  # the claims belong to the parent process
             return
-        self._answers = dict(zip(claims, responses, strict=True))
-        for claim, response in self._answers.items():
-            # An error that comes at once may only say that a cluster has moved the slot.
+        self._responses = dict(zip(claims, responses, strict=True))
+        for claim, response in self._responses.items():
             if isinstance(response, BackendUnavailableError):
-                self.was_silent = now_seconds() - asked_at > self.seconds / 2
+                # An immediate error may only mean that a cluster has moved the slot.
+                self.was_silent = now_seconds() - sent_at > self.seconds / 2
                 if self.was_silent:
                     state.outage.began(response, state.backend.server_of(claim.bound))
 
     def enter(self) -> int:
-        """Make holds of the grants before the first refusal, and return their number."""
+        """Turn the grants before the first refusal into holds, and return their number."""
         count = 0
-        for claim, response in self._answers.items():
-            if type(response) is not tuple or not enter(
-                self._open[claim], claim.owner, claim, response
-            ):
+        for claim, response in self._responses.items():
+            if type(response) is not tuple:
+                break
+            if not enter(self._open[claim], claim.owner, claim, response):
                 break
             del self._open[claim]
             count += 1
@@ -135,91 +146,102 @@ class Attempt:
 
     @property
     def has_surplus(self) -> bool:
-        """True if there is something to give back to a server that answers."""
+        """True if there are claims to give back, and the server is responding."""
         return bool(self._open) and not self.was_silent
 
     def give_back(self) -> None:
-        """Remove the other claims from the server, so that the next try does not meet them."""
+        """Remove the remaining claims from the server, so they don't block the next attempt."""
         unused = []
         for claim, settings in self._open.copy().items():
-            response = self._answers.get(claim)
+            response = self._responses.get(claim)
             if isinstance(response, Busy):
-                claim.may_exist = claim.backend_state.unanswered
+                claim.busy(response)
             elif type(response) is tuple:
                 token, deadline, abandoned, _ = response
-                if not abandoned:  # a withdrawal keeps that for the next holder, a release does not
+                # A release would clear "abandoned". A withdrawal keeps it for the next holder.
+                if not abandoned:
                     unused.append(Hold(claim, token, deadline, False, settings.handle, {}))
-        is_reachable = True
-        if unused:
-            shortest = min(unused, key=lambda hold: hold.lease_seconds)
-            seconds = self._state.seconds_for_claim(shortest.claim, self._deadline)
-            for hold, end in zip(unused, self._backend.release_each(unused, seconds), strict=True):
-                hold.claim.may_exist = isinstance(end, Exception)
-                if isinstance(end, BackendUnavailableError):
-                    is_reachable = False
+        is_reachable = self._release(unused) if unused else True
         for claim in list(self._open):
             is_reachable = give_up(self._state, claim, reachable=is_reachable)
             self._open.pop(claim, None)
 
+    def _release(self, unused: list[Hold]) -> bool:
+        """Release grants that were never entered. Return False if the server did not respond."""
+        shortest = min(unused, key=lambda hold: hold.lease_seconds)
+        seconds = self._state.seconds_for_claim(shortest.claim, self._deadline)
+        responses = self._backend.release_each(unused, seconds)
+        is_reachable = True
+        for hold, response in zip(unused, responses, strict=True):
+            if isinstance(response, BackendUnavailableError):
+                is_reachable = False
+            elif not isinstance(response, Exception):
+                hold.claim.released()
+        return is_reachable
+
     def abandon(self) -> None:
-        """Have the background remove what an exception or a silent server has left."""
+        """Have the heartbeat withdraw whatever an exception or a silent server has left behind."""
         for claim, settings in self._open.copy().items():
             if claim.has_entered:
-                leave(settings, claim)
+                undo_enter(settings, claim)
             give_up(self._state, claim, reachable=False)
 
 
 def is_plain(hold: Hold) -> bool:
-    """Return True if the release of this hold needs nothing but one request."""
+    """Return True if releasing this hold takes one request and nothing else."""
     is_valid = hold.state is LeaseState.HELD and now_seconds() < hold.deadline
-    return is_valid and hold.depth == 1 and hold.claim.lines is None and not hold.reported_at_risk
+    return is_valid and hold.depth == 1 and hold.claim.cohort is None and not hold.reported_at_risk
 
 
 class Releases:
-    """The last releases of several plain holds of one client.
+    """The release of several plain holds of one client.
 
-    Call :meth:`begin` in the owner's thread or task, and then :meth:`send`, which blocks.
+    Call :meth:`begin` in the owner's thread or task, then :meth:`send`, which blocks, and always
+    finish with :meth:`abandon`.
     """
 
     def __init__(self, state: ClientState) -> None:
         self._state = state
         self._ended: list[Hold] = []
+        """The holds that have ended in this process, but not yet on the server."""
 
     def begin(self, holds: Sequence[Hold]) -> None:
-        """Take the holds from their owners."""
+        """End the holds in this process."""
         for hold in holds:
-            self._ended.append(hold)  # first, so that an interrupt leaves none of them held
-            if not end_here(hold):
+            self._ended.append(hold)  # first, so that abandon() finds it after an interrupt
+            if not end_here(self._state, hold):
                 self._ended.pop()
 
     def send(self) -> list[FencedLockError]:
-        """Release them on the server. Return the errors of those that had been lost."""
-        state, holds = self._state, list(self._ended)
+        """Release the holds on the server. Return an error for each one that had been lost."""
+        state = self._state
+        holds = list(self._ended)
         if not holds:
             return []
-        seconds = state.request_seconds(min(hold.lease_seconds for hold in holds))
-        patience = holds[0].patience
-        if patience is not None:
-            seconds = patience.left()
+        deadline = holds[0].release_deadline
+        if deadline is None:
+            seconds = state.request_seconds(min([hold.lease_seconds for hold in holds]))
+        else:
+            seconds = deadline.left()
         if not seconds:
-            return []  # abandon() passes them to the background
+            return []  # abandon() passes the holds to the heartbeat
         responses = cast("BulkBackend", state.backend).release_each(holds, seconds)
-        if patience is not None and not isinstance(responses[-1], Exception):
-            patience.restart()
+        if deadline is not None and not isinstance(responses[-1], Exception):
+            deadline.restart()
         errors: list[FencedLockError] = []
-        is_logged = False
+        has_logged = False
         for hold, response in zip(holds, responses, strict=True):
             if isinstance(response, Exception):
-                release_in_background(state, hold, None if is_logged else response)
-                is_logged = True
+                release_in_background(state, hold, None if has_logged else response)
+                has_logged = True
                 continue
-            state.heartbeat.discard(hold)
+            state.scheduler.discard(hold)
             if error := unless_checked(hold, error_of_response(state, hold, response)):
                 errors.append(error)
         self._ended = []
         return errors
 
     def abandon(self) -> None:
-        """Have the background release what an exception has left."""
+        """Have the heartbeat release whatever an exception has left behind."""
         for hold in self._ended:
             release_in_background(self._state, hold, None)

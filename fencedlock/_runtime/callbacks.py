@@ -1,4 +1,4 @@
-"""The user's callbacks, and the threads that run them."""
+"""The user's callbacks, such as ``on_lost``, and the threads that run them."""
 
 from __future__ import annotations
 
@@ -6,116 +6,137 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fencedlock._core.claims import Hold
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import Worker
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
+MAX_CALLBACK_THREADS = 64
+"""The most callbacks of one client that run at the same time."""
 
 LossCallback = Callable[[Any, str], object]
-"""The type of ``on_lost``: a function that receives the lost lock and the reason."""
-
+"""The type of ``on_lost``, which receives the lock and the reason for the loss."""
 
 RiskCallback = Callable[[Any, float], object]
-"""The type of ``on_at_risk``: a function that receives the lock and the seconds that are left."""
-
+"""The type of ``on_at_risk``, which receives the lock and the seconds left of its lease."""
 
 SafetyCallback = Callable[[Any], object]
-"""The type of ``on_safe``: a function that receives the lock."""
+"""The type of ``on_safe``, which receives the lock."""
 
 
 class Callbacks(NamedTuple):
-    """The functions of one handle, or of one client, whose handles may have none of their own."""
+    """The callbacks of one lock object, or the defaults of a client."""
 
     on_lost: LossCallback | None = None
     on_at_risk: RiskCallback | None = None
     on_safe: SafetyCallback | None = None
 
     def checked(self) -> Callbacks:
-        """Return these callbacks. Raise ConfigurationError for one that can't be called."""
+        """Return these callbacks, or raise ConfigurationError if one of them is not callable."""
         for kind, callback in self._asdict().items():
             if callback is not None and not callable(callback):
                 raise ConfigurationError(f"{kind} must be a function, not {callback!r}")
         return self
 
 
-def finish_coroutine(coroutine: Coroutine[Any, Any, object], loop: Any) -> None:
-    """Run what a coroutine function has returned: in this event loop, or without one in a new one.
+def finish_coroutine(
+    coroutine: Coroutine[Any, Any, object], loop: AbstractEventLoop | None
+) -> None:
+    """Run the coroutine that an ``async def`` callback has returned.
 
-    It is called on the thread of the callbacks, and does not wait for the event loop.
+    If ``loop`` is running, the coroutine is scheduled there and this function returns at once.
+    Otherwise it runs to completion in a new event loop.
     """
-    import asyncio  # only who has coroutine functions needs it here
+    import asyncio  # programs without coroutines should not pay for this import
 
     if loop is None or not loop.is_running():
         asyncio.run(coroutine)
         return
 
-    def look_at(done: Future[object]) -> None:
+    def log_failure(done: Future[object]) -> None:
         if not done.cancelled() and done.exception() is not None:
             logger.error("a callback failed", exc_info=done.exception())
 
-    asyncio.run_coroutine_threadsafe(coroutine, loop).add_done_callback(look_at)
+    asyncio.run_coroutine_threadsafe(coroutine, loop).add_done_callback(log_failure)
 
 
 class _ThisThread(threading.local):
-    makes_calls: bool = False
-    """True if the calling thread makes such calls."""
+    runs_callbacks: bool = False
 
 
-callback_thread: _ThisThread = _ThisThread()
+_this_thread = _ThisThread()
 
 
-MAX_CALLBACK_THREADS = 64
+def is_callback_thread() -> bool:
+    """Return True if the calling thread is one of those that run callbacks."""
+    return _this_thread.runs_callbacks
 
 
-class Calls:
-    """Makes the calls of such functions: those of one lock in order, and others beside them."""
+class _Call(NamedTuple):
+    kind: str
+    function: Callable[[], object]
+
+
+class CallbackThreads:
+    """Runs the callbacks of one lock in order, and those of different locks concurrently.
+
+    The fields are changed under ``STATE_MUTEX``. The callers of :meth:`add` already hold that
+    mutex, so a separate one would only add a lock order to maintain.
+    """
 
     def __init__(self) -> None:
-        self._mutex = Hold.changing  # callers of add() have it, so there is no second one to order
-        self._by_lock: dict[str, list[tuple[str, Callable[[], object]]]] = {}
+        self._pending: dict[str, list[_Call]] = {}
         """The calls that have not begun, by the name of their lock."""
-        self._busy: dict[Worker, str | None] = {}
-        """Maps each thread to the name of the lock whose calls it makes."""
+        self._workers: dict[Worker, str | None] = {}
+        """The running threads, each with the name of the lock whose callbacks it is running."""
 
     def add(self, kind: str, name: str, what: str, call: Callable[[], object]) -> None:
-        """Have the call made on a thread.
+        """Queue a callback.
 
-        If no thread can be started, the log tells ``what`` has happened to the lock of this name.
+        Args:
+            kind: The name of the callback, such as ``on_lost``.
+            name: The name of the lock.
+            what: What has happened. It is logged if no thread can be started.
+            call: Calls the callback with its arguments.
         """
         worker: Worker = Worker(lambda: self._run(worker), "fencedlock-callbacks")
         try:
-            with self._mutex:
-                self._by_lock.setdefault(name, []).append((kind, call))
-                if name not in self._busy.values() and len(self._busy) < MAX_CALLBACK_THREADS:
+            with STATE_MUTEX:
+                self._pending.setdefault(name, []).append(_Call(kind, call))
+                is_served = name in self._workers.values()
+                if not is_served and len(self._workers) < MAX_CALLBACK_THREADS:
                     worker.start()
-                    self._busy.setdefault(worker)
+                    self._workers.setdefault(worker)
         except RuntimeError as error:
             text = "%s of lock %r was not called, because no thread can be started (%s); %s"
-            logger.error(text, kind, name, error, what)  # noqa: TRY400 - a traceback tells nothing
+            logger.error(text, kind, name, error, what)  # noqa: TRY400 - a traceback adds nothing
 
     def wait(self, deadline: Deadline) -> None:
-        """Wait until all calls have been made."""
-        for worker in list(self._busy):
+        """Wait until all queued callbacks have returned, or until the deadline."""
+        for worker in list(self._workers):
             worker.wait(deadline.left())
 
     def _run(self, worker: Worker) -> None:
-        callback_thread.makes_calls = True
+        _this_thread.runs_callbacks = True
         while True:
-            with self._mutex:
-                self._busy[worker] = None
-                busy = set(self._busy.values())
-                name = next((each for each in self._by_lock if each not in busy), None)
+            with STATE_MUTEX:
+                self._workers[worker] = None
+                served = set(self._workers.values())
+                name = next((each for each in self._pending if each not in served), None)
                 if name is None:
-                    del self._busy[worker]
+                    del self._workers[worker]
                     return
-                self._busy[worker], calls = name, self._by_lock.pop(name)
-            for kind, call in calls:
+                self._workers[worker] = name
+                calls = self._pending.pop(name)
+            for call in calls:
                 try:
-                    call()
-                except BaseException:  # sys.exit() must not end the other calls
-                    logger.exception("%s of lock %r failed", kind, name)
+                    call.function()
+                except BaseException:  # not even sys.exit() may cancel the remaining callbacks
+                    logger.exception("%s of lock %r failed", call.kind, name)

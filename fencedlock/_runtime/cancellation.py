@@ -1,19 +1,22 @@
-"""Lets one thread end the acquisition of another."""
+"""Lets one thread interrupt the acquisition of another."""
 
 from __future__ import annotations
 
 from fencedlock._core.claims import Waker
-from fencedlock._errors import (
-    AcquireCancelledError,
-)
+from fencedlock._errors import AcquireCancelledError
 
 
 class Cancellation:
-    """An object by which another thread ends an acquisition.
+    """Lets another thread, or a signal handler, interrupt a blocking ``acquire``.
 
-    ``lock.acquire(cancel=cancellation)`` raises AcquireCancelledError once :meth:`cancel` was
-    called. One object may serve any number of acquisitions, at the same time or one after another.
-    It stays cancelled.
+    ``lock.acquire(cancel=cancellation)`` raises :class:`AcquireCancelledError` once :meth:`cancel`
+    has been called. One object can be passed to any number of acquisitions, and it stays cancelled.
+
+    Example::
+
+        shutdown = fencedlock.Cancellation()
+        signal.signal(signal.SIGTERM, lambda *_: shutdown.cancel())
+        lock.acquire(cancel=shutdown)
     """
 
     def __init__(self) -> None:
@@ -23,25 +26,36 @@ class Cancellation:
 
     @property
     def cancelled(self) -> bool:
-        """True once :meth:`cancel` was called."""
+        """True once :meth:`cancel` has been called."""
         return self._cancelled
 
     def cancel(self) -> None:
-        """End every acquisition that waits with this object, and every later one.
-
-        They raise AcquireCancelledError.
-        """
+        """Make every current and future acquisition that uses this object raise an error."""
         self._cancelled = True
         for wakeup in self._wakeups.copy():
             wakeup.wake()
 
     def raise_if_cancelled(self, name: str) -> None:
-        """Raise AcquireCancelledError for the lock of this name if :meth:`cancel` was called."""
+        """Raise an error if :meth:`cancel` has been called.
+
+        Args:
+            name: The name of the lock, for the error message.
+
+        Raises:
+            AcquireCancelledError: The object has been cancelled.
+        """
         if self._cancelled:
             raise AcquireCancelledError(f"the acquisition of {name!r} was cancelled", lock=name)
 
-    def _attach(self, wakeup: Waker) -> None:
-        self._wakeups.add(wakeup)
 
-    def _detach(self, wakeup: Waker) -> None:
-        self._wakeups.discard(wakeup)
+# These two are functions so that users do not see them among the methods of the public class.
+
+
+def subscribe(cancellation: Cancellation, wakeup: Waker) -> None:
+    """Have ``cancel()`` wake a waiter. The waiter checks ``cancelled`` after this call."""
+    cancellation._wakeups.add(wakeup)
+
+
+def unsubscribe(cancellation: Cancellation, wakeup: Waker) -> None:
+    """Undo :func:`subscribe`."""
+    cancellation._wakeups.discard(wakeup)

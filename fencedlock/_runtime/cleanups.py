@@ -1,4 +1,4 @@
-"""Releases and withdrawals that are retried in the background."""
+"""Releases and withdrawals that got no response, and are retried in the background."""
 
 from __future__ import annotations
 
@@ -9,25 +9,36 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
 from fencedlock._errors import BackendUnavailableError, FencedLockError
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.clock import Deadline, now_seconds
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
-
 RETRY_SECONDS = 0.25
-"""The pause after a cleanup that failed."""
+"""The pause after a cleanup has failed."""
+
+MIN_REQUEST_SECONDS = 0.02
+"""The shortest timeout that a request of the heartbeat gets, however little time there is."""
+
+_REFUSED = "refused"
+"""The key of the queue for cleanups that a working server has refused.
+
+They wait there so that they do not delay the other cleanups of that server.
+"""
 
 
-@dataclass(slots=True)
-class _Cleanup:
+@dataclass(frozen=True, slots=True)
+class Cleanup:
+    """A request that removes a claim or a hold from the server."""
+
     what: str
+    """Describes the cleanup in the log."""
     action: Callable[[float], object]
-    """Receives the request timeout in seconds."""
+    """Sends the request. Its argument is the timeout in seconds."""
     expires_at: Callable[[], float]
-    """Returns the local time at which the server has forgotten by itself what is to be undone."""
+    """Returns the time at which the server will have removed the claim or hold by itself."""
 
     def run(self, timeout_seconds: float) -> FencedLockError | None:
-        """Try it, unless it has expired. Return the error if it has to be tried again."""
+        """Try the action unless it has expired. Return the error if it should be retried."""
         try:
             if now_seconds() < self.expires_at():
                 self.action(timeout_seconds)
@@ -40,49 +51,67 @@ class _Cleanup:
 
 
 class Cleanups:
-    """The actions that are still to be done, in order, for each server by itself.
+    """The pending cleanups, in one queue for each server. None is dropped before it has expired.
 
-    None is dropped before it has expired. Any thread may add one, without a mutex.
+    There is no mutex. Any thread may call :meth:`add`, which is a single append. Only the heartbeat
+    takes cleanups, and it takes one at a time from each queue.
     """
 
     def __init__(self) -> None:
-        self._by_server: dict[Hashable, deque[_Cleanup]] = {}
+        self._by_server: dict[Hashable, deque[Cleanup]] = {}
         self._retry_at: dict[Hashable, float] = {}
 
     def __len__(self) -> int:
         return sum(map(len, list(self._by_server.values())))
 
-    def add(self, cleanup: _Cleanup, server: Hashable) -> None:
-        """Add an action that asks this server."""
+    def add(self, cleanup: Cleanup, server: Hashable) -> None:
+        """Add a cleanup whose request goes to this server."""
         self._by_server.setdefault(server, deque()).append(cleanup)
-
-    def take_all(self) -> list[deque[_Cleanup]]:
-        """Remove all actions, and return those of each server."""
-        by_server, self._by_server = self._by_server, {}
-        return list(by_server.values())
-
-    def _times(self) -> dict[Hashable, float]:
-        servers = [server for server, cleanups in self._by_server.copy().items() if cleanups]
-        return {server: self._retry_at.get(server, 0.0) for server in servers}
 
     @property
     def due(self) -> float:
-        """The local time at which the next one is to be tried, infinity if there is none."""
-        return min(self._times().values(), default=float("inf"))
+        """When the next cleanup should be tried, or infinity if there is none."""
+        return min(self._due_by_server().values(), default=math.inf)
 
-    def take_next(self) -> tuple[Hashable, _Cleanup]:
-        """Return the one that is due first. Its server gets no other one until it has run."""
-        times = self._times()
-        server = min(times, key=times.__getitem__)
+    def take_next(self) -> tuple[Hashable, Cleanup]:
+        """Return the server that is due first, and its first cleanup.
+
+        That server gets no other cleanup until this one has been passed to :meth:`run`.
+        """
+        due = self._due_by_server()
+        server = min(due, key=due.__getitem__)
         self._retry_at[server] = math.inf
         return server, self._by_server[server].popleft()
 
-    def run(self, server: Hashable, cleanup: _Cleanup, timeout_seconds: float) -> None:
-        """Try one that was taken. If it fails, its server gets a pause."""
+    def run(self, server: Hashable, cleanup: Cleanup, timeout_seconds: float) -> None:
+        """Try a cleanup from :meth:`take_next`. If it fails, queue it again after a pause."""
         error = cleanup.run(timeout_seconds)
         self._retry_at[server] = 0.0
         if error is not None:
-            if not isinstance(error, BackendUnavailableError):
-                server = "refused"  # the server works, so its other actions need not wait
-            self.add(cleanup, server)
-            self._retry_at[server] = now_seconds() + RETRY_SECONDS
+            key = server if isinstance(error, BackendUnavailableError) else _REFUSED
+            self.add(cleanup, key)
+            self._retry_at[key] = now_seconds() + RETRY_SECONDS
+
+    def finish(self, deadline: Deadline, request_timeout_seconds: float) -> None:
+        """Try each cleanup one last time, as long as its server responds, and log what is left."""
+        queues = self._by_server
+        self._by_server = {}
+        failed: list[Cleanup] = []
+        for queue in list(queues.values()):
+            while queue:
+                seconds = min(deadline.left() / 2, request_timeout_seconds)
+                error = queue[0].run(max(MIN_REQUEST_SECONDS, seconds))
+                if isinstance(error, BackendUnavailableError):
+                    failed += queue
+                    break
+                cleanup = queue.popleft()
+                if error is not None:
+                    failed.append(cleanup)
+                deadline.restart()
+        if failed:
+            text = "the client is closed without %s, and %d more; their leases have to run out"
+            logger.warning(text, failed[0].what, len(failed) - 1)
+
+    def _due_by_server(self) -> dict[Hashable, float]:
+        servers = [server for server, queue in self._by_server.copy().items() if queue]
+        return {server: self._retry_at.get(server, 0.0) for server in servers}

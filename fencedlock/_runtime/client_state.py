@@ -1,68 +1,112 @@
-"""What one client claims and holds in this process: the state that its threads share."""
+"""The state that the threads and tasks of one client share within one process.
+
+The operations on this state are functions in the modules above this one, such as ``acquiring.py``,
+``holding.py`` and ``lifecycle.py``. They read the fields, and change them only through methods.
+"""
 
 from __future__ import annotations
 
+import logging
 import warnings
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import NamedTuple, Protocol
 
 from fencedlock._core.backend import Backend, BackendFactory, not_on_quorum
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.info import Detail, LockInfo
-from fencedlock._core.leases import LeaseState
+from fencedlock._core.owners import Owner
 from fencedlock._core.responses import ClaimResponse
-from fencedlock._core.shared_locks import Allocation, Limit, PermitRequest
+from fencedlock._core.shared_locks import Allocation, Limit
+from fencedlock._core.waiting import MIN_REQUEST_SECONDS
 from fencedlock._errors import BackendError, ConfigurationError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.liveness import identity
 from fencedlock._platform.process import initialized
 from fencedlock._platform.threads import SharedWeakSet
-from fencedlock._runtime.callbacks import Callbacks, Calls
+from fencedlock._runtime.callbacks import Callbacks, CallbackThreads
 from fencedlock._runtime.cohort import Cohorts
 from fencedlock._runtime.owners import current_owner, new_client_id
-from fencedlock._runtime.reporting import Outage, logger
+from fencedlock._runtime.reporting import LongWaits, Outage
+from fencedlock._runtime.scheduler import Scheduler
+from fencedlock._runtime.statistics import Recorder
 from fencedlock._runtime.windows import Windows
 
-if TYPE_CHECKING:
-    from fencedlock._runtime.heartbeat import Heartbeat
-    from fencedlock._runtime.statistics import Statistics
-    from fencedlock.asyncio._session import Session
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 REQUEST_FRACTION_OF_LEASE = 0.3
-"""The share of a lease that a request about it may wait for its answer.
-
-So a failed request leaves time for another one.
-"""
-
-MIN_REQUEST_SECONDS = 0.5
-"""The time that a request of a waiting caller may take, however short the timeout is.
-
-So ``acquire(timeout=0.01)`` takes a free lock, and takes no busy machine for a server that is away.
-"""
+"""The timeout of a request as a fraction of its lease, which leaves time for a retry."""
 
 MIN_OUTAGE_REQUEST_SECONDS = 0.1
-"""The same while a server is known to be away."""
+"""Replaces ``MIN_REQUEST_SECONDS`` while a server is known to be unreachable."""
 
 CROWD = 50
-"""With so many holders and waiters, the state of a lock is used for a second: it lists them all."""
+"""A lock with this many holders and waiters is costly to inspect, so the result is cached."""
+
+CROWD_CACHE_SECONDS = 1.0
 
 MAX_LIMIT_WARNINGS = 100
-"""For how many names a client logs that two limits are in use. There may be one per customer."""
+"""For how many semaphores a client warns of two limits. There may be one for each customer."""
+
+SHARED_MODES = ("permit", "read", "write")
+"""The modes in which a shared lock is held. Each mode has its own :class:`LockEntry`."""
+
+
+class LoopSession(Protocol):
+    """What a client needs to know about an event loop that uses it. See ``asyncio/_session.py``."""
+
+    @property
+    def cohorts(self) -> Cohorts:
+        """The cohorts of the loop's tasks."""
+
+    @property
+    def windows(self) -> Windows:
+        """The windows of the loop's tasks."""
+
+    def is_here(self) -> bool:
+        """Return True if the loop is running in the calling thread."""
+
+    def reconnected(self) -> None:
+        """Send a keepalive for every waiting claim of the loop now."""
+
+    def take_back(self, now: float) -> bool:
+        """Release holds that were passed to tasks that don't run. True to be called again."""
+
+    def close_if_ended(self) -> None:
+        """Close the session if its loop was closed without being shut down."""
+
+    def close_soon(self) -> bool:
+        """Ask the loop to close the session, without waiting. False if the loop is closed."""
+
+    def close_from_outside(self, timeout_seconds: float) -> None:
+        """Close the session from any thread, and wait for that until the timeout."""
 
 
 class ClientState:
-    """The claims and holds of one client in one process, and what all operations on them need.
+    """The claims and holds of one client in one process.
 
-    The operations are functions in the modules above this one:
-    :mod:`~fencedlock._runtime.acquiring` and :mod:`~fencedlock._runtime.holding`.
+    :attr:`mutex` guards the progress of registered claims, the schedules of the heartbeat, and the
+    creation of lock entries. The registry of claims and the flags are changed by single operations
+    without it.
+
+    Args:
+        make_backend: Creates the backend. A forked child calls it again.
+        ttl: The default lease length in seconds.
+        outage_timeout: How many seconds a caller without a timeout waits for a silent server.
+        callbacks: The callbacks for locks that have none of their own.
+        make_handle: Creates a lock object to pass to a callback, if the original one is gone.
+        takes_over: Whether the client frees the locks of ended processes on this host, and lets
+            other processes free its own.
+        run_heartbeat: The body of the heartbeat thread.
+        before_heartbeat: Called before the heartbeat thread starts.
+
+    Raises:
+        ConfigurationError: The backend cannot support leases as long as ``ttl``.
     """
-
-    heartbeat: Heartbeat
 
     def __init__(
         self,
@@ -71,78 +115,194 @@ class ClientState:
         ttl: float,
         outage_timeout: float,
         callbacks: Callbacks,
-        make_handle: weakref.WeakMethod[Callable[[str], Any]],
+        make_handle: weakref.WeakMethod[Callable[[str], object]],
         takes_over: bool,
+        run_heartbeat: Callable[[ClientState, Scheduler], object],
+        before_heartbeat: Callable[[ClientState], object],
     ) -> None:
-        self.takes_over: bool = takes_over
-        """True if the client frees the locks of ended processes, and lets others free its own."""
         self.ttl: float = ttl
         self.outage_timeout: float = outage_timeout
         self.callbacks: Callbacks = callbacks
-        self.make_handle: weakref.WeakMethod[Callable[[str], Any]] = make_handle
+        self.make_handle: weakref.WeakMethod[Callable[[str], object]] = make_handle
+        self.takes_over: bool = takes_over
         self._make_backend = make_backend
-        self.statistics: Statistics | None = None
+        self._run_heartbeat = run_heartbeat
+        self._before_heartbeat = before_heartbeat
+        self.statistics: Recorder | None = None
+        """None until the user asks for statistics."""
         self.closed: bool = False
-        self.losses: int = 0
-        """How many holds were lost so far. While it stays the same, no other one was."""
         self.at_exit: bool = False
-        """True once everything was released because the interpreter ends.
-
-        Exit handlers that run later may still lock.
+        """True once the interpreter has begun to exit. Later exit handlers may still use locks."""
+        self.losses: int = 0
+        """The number of holds that were lost. While it is unchanged, no search for one is needed.
         """
         self.entries: weakref.WeakValueDictionary[str | tuple[str, str], LockEntry] = (
             weakref.WeakValueDictionary()
         )
-        """The locks by their names, and the parts of pools by name and part."""
+        """Exclusive locks by their name, and shared locks by their name and mode."""
         self._names_with_two_limits: set[str] = set()
-        self._begin()
-        all_states.add(self)  # last, because a fork must not meet a client that could not be made
+        self._init_process_state()
+        self.raise_if_forgotten(ttl)
+        all_states.add(self)  # last, so that a fork never meets a half-constructed client
 
-    def _begin(self) -> None:
-        """Make everything that belongs to this process alone. A forked child makes it again."""
+    def _init_process_state(self) -> None:
+        """Create everything that a forked child must not share with its parent."""
         self.client_id: str = new_client_id() + (identity() if self.takes_over else "")
-        # Reentrant: a destructor that the garbage collector runs in the middle of something may use
-        # a lock too.
         self.mutex: AbstractContextManager[bool] = make_mutex()
         self.listening: bool = False
+        """True once the backend has been asked to deliver notifications."""
         self.backend: Backend = self._make_backend(self.client_id)
-        # The backend must not keep a dropped client alive.
+        # The references are weak, because the backend must not keep an unused client alive.
         self.backend.tell_switch(
             partial(_call, weakref.WeakMethod(self._switched)),
             partial(_call, weakref.WeakMethod(self.maintain_by)),
         )
         self.claims: dict[str, Claim] = {}
-        """The claims by their ids that a message may come for."""
-        self.leaving: set[Claim] = set()
-        """The claims that are being withdrawn. Closing the client must not cut that short."""
-        self.lines: Cohorts = Cohorts(has_batches=self.backend.has_batches)
+        """The registered claims by their id. A notification may arrive for any of them."""
+        self.withdrawing: set[Claim] = set()
+        """The claims that are being withdrawn. Closing the client must complete that."""
+        self.end_withdrawal: Callable[[Claim], None] = self.withdrawing.discard
+        """Undoes :meth:`begin_withdrawal`. It is C code, so no signal handler can interrupt it."""
+        self.cohorts: Cohorts = Cohorts(has_batches=self.backend.has_batches)
         self.windows: Windows = Windows()
-        self.calls: Calls = Calls()
-        self.sessions: dict[Any, Session] = {}
-        """Maps each event loop whose tasks use this client to what they share."""
+        self.callback_threads: CallbackThreads = CallbackThreads()
+        self.sessions: dict[object, LoopSession] = {}
+        """The session of each event loop whose tasks use this client."""
         self.outage: Outage = Outage()
+        self.long_waits: LongWaits = LongWaits(self.mutex)
+        self.closer: Owner | None = None
+        """The thread or task that has called ``close()``, if any."""
+        self.has_ended: bool = False
+        """True once everything has been released and the backend is closed."""
+        self.scheduler: Scheduler = Scheduler(
+            self.backend,
+            self.mutex,
+            partial(self._run_heartbeat, self),
+            partial(self._before_heartbeat, self),
+        )
+        if self.at_exit:
+            self.scheduler.interpreter_exits()
 
-    def entries_of(self, name: str) -> list[LockEntry]:
-        """Return the lock of this name, or the parts of the pool."""
-        keys: Any = (name, (name, "permit"), (name, "read"), (name, "write"))
-        return list(filter(None, map(self.entries.get, keys)))
+    # --- the life cycle
 
-    def waiting_here(self, name: str) -> list[Claim]:
-        """Return the claims on this name that wait in the process, unknown to the server."""
-        claims = [*self.lines.of(name), *self.windows.waiting_for(name)]
-        for session in list(self.sessions.values()):
-            claims += [*session.lines.of(name), *session.windows.waiting_for(name)]
-        return claims
+    def reset(self) -> None:
+        """Start again with a new id and a new backend, holding nothing and waiting for nothing."""
+        previous = self.backend
+        self._init_process_state()
+        self.backend.inherit(previous)
+        for entry in list(self.entries.values()):
+            entry.reset()
 
-    def close_ended_sessions(self) -> None:
-        """Close the sessions of event loops that were closed without a shutdown."""
-        for session in list(self.sessions.values()):
-            session.close_if_ended()
+    def forget_callback_threads(self) -> None:
+        """In a forked child, stop waiting for callback threads that exist only in the parent."""
+        self.callback_threads = CallbackThreads()
+
+    def closing(self, closer: Owner | None = None) -> None:
+        """Refuse new acquisitions from now on. ``closer`` is the caller of ``close()``."""
+        self.closed = True
+        self.closer = closer or self.closer
+
+    def exiting(self) -> None:
+        """Record that the interpreter has begun to exit."""
+        self.at_exit = True
+        self.scheduler.interpreter_exits()
+
+    def ended(self) -> None:
+        """Record that everything has been released and the backend is closed."""
+        self.has_ended = True
 
     def raise_if_closed(self) -> None:
         """Raise ConfigurationError if the client is closed."""
         if self.closed:
             raise ConfigurationError("this client is closed: connect() again")
+
+    # --- locks, claims and holds
+
+    def entry(self, name: str, mode: str = "") -> LockEntry:
+        """Return the entry of a lock, creating it if needed.
+
+        Raises:
+            ConfigurationError: The name is not valid, or the client is closed.
+        """
+        self.raise_if_closed()
+        key = (name, mode) if mode else name
+        with self.mutex:
+            entry = self.entries.get(key) if isinstance(name, str) else None
+            if entry is None:
+                created = LockEntry(self, name)
+                # The mutex is reentrant, so a destructor may have added an entry in the meantime.
+                entry = self.entries.setdefault(key, created)
+            return entry
+
+    def entries_of(self, name: str) -> list[LockEntry]:
+        """Return the existing entries for this name, in all modes."""
+        entries = [self.entries.get(name)]
+        entries += [self.entries.get((name, mode)) for mode in SHARED_MODES]
+        return [entry for entry in entries if entry is not None]
+
+    def register(self, claim: Claim) -> None:
+        """Let notifications, and a thread that closes the client, find this claim."""
+        self.claims[claim.id] = claim
+
+    def unregister(self, claim: Claim) -> None:
+        """Undo :meth:`register`."""
+        self.claims.pop(claim.id, None)
+
+    def begin_withdrawal(self, claim: Claim) -> None:
+        """Close and unregister a claim. The caller withdraws it, then calls ``end_withdrawal``."""
+        with self.mutex:
+            claim.close()
+            self.withdrawing.add(claim)
+            self.claims.pop(claim.id, None)
+
+    def registered_claims(self) -> list[Claim]:
+        """Return the claims that are in progress."""
+        return list(self.claims.values())
+
+    def waiting_here(self, name: str) -> list[Claim]:
+        """Return the claims on this name that wait inside the process, unknown to the server."""
+        claims = self.cohorts.followers(name) + self.windows.backlog_of(name)
+        for session in self.all_sessions():
+            claims += session.cohorts.followers(name) + session.windows.backlog_of(name)
+        return claims
+
+    def active_holds(self) -> list[Hold]:
+        """Return the holds that are neither lost nor released. Takes no mutex."""
+        entries = [reference() for reference in self.entries.valuerefs()]
+        holds = [hold for each in entries if each is not None for hold in list(each.holds.values())]
+        return [hold for hold in holds if hold.is_active()]
+
+    def count_loss(self) -> None:
+        """Record that a hold was lost. The caller holds ``STATE_MUTEX``."""
+        self.losses += 1
+
+    def enable_statistics(self, groups: tuple[str, ...]) -> Recorder:
+        """Return the recorder of statistics, creating it with these groups on the first call."""
+        with self.mutex:
+            if self.statistics is None:
+                self.statistics = Recorder(self, groups)
+            return self.statistics
+
+    # --- event loops
+
+    def add_session(self, loop: object, session: LoopSession) -> None:
+        """Record the session of an event loop."""
+        self.sessions[loop] = session
+
+    def remove_session(self, loop: object, session: LoopSession) -> bool:
+        """Forget the session of an event loop. Return False if it had already been removed."""
+        return self.sessions.get(loop) is session and self.sessions.pop(loop, None) is session
+
+    def all_sessions(self) -> list[LoopSession]:
+        """Return a snapshot of the sessions."""
+        return list(self.sessions.values())
+
+    def close_ended_sessions(self) -> None:
+        """Close the sessions of event loops that were closed without being shut down."""
+        for session in self.all_sessions():
+            session.close_if_ended()
+
+    # --- what the backend supports
 
     def raise_if_forgotten(self, lease_seconds: float) -> None:
         """Raise ConfigurationError if the server would forget a holder before its lease ends."""
@@ -164,22 +324,20 @@ class ClientState:
             )
 
     def refuse_on_quorum(self, feature: str) -> None:
-        """Raise ConfigurationError if the servers are a quorum, which does not have this."""
+        """Raise ConfigurationError if the backend is a quorum, which lacks this feature."""
         if self.backend.quarantine_seconds is not None:
             raise not_on_quorum(feature)
 
-    def is_away(self, bound: BoundLock) -> bool:
-        """Return True if the last call to the server of this lock had no answer."""
-        return bool(self.outage.since) and self.backend.server_of(bound) in self.outage.since
+    # --- the limits of semaphores
 
     def limit_changed(self, limit: Limit) -> None:
-        """Have the claims that wait under this limit ask again."""
-        for claim in list(self.claims.values()):
+        """Make the claims that wait under this limit poll the server."""
+        for claim in self.registered_claims():
             if claim.permit_request is not None and claim.permit_request.limit is limit:
                 self.request_poll(claim.id)
 
     def warn_of_two_limits(self, claim: Claim) -> None:
-        """Log, once for each name, that the claim has met a holder with another limit."""
+        """Log, once for each name, that the claim has met a holder with a different limit."""
         assert claim.permit_request is not None
         name = claim.bound.name
         with self.mutex:
@@ -195,42 +353,38 @@ class ClientState:
             claim.other_limit,
         )
 
-    # --- how long to wait for the server
+    # --- timeouts
+
+    def is_away(self, bound: BoundLock) -> bool:
+        """Return True if the last request to the server of this lock got no response."""
+        return bool(self.outage.since) and self.backend.server_of(bound) in self.outage.since
 
     def request_seconds(self, lease_seconds: float) -> float:
-        """Return how long a request about a lease of this length may wait for its answer."""
-        longest, share = (
-            self.backend.request_timeout_seconds,
-            REQUEST_FRACTION_OF_LEASE * lease_seconds,
-        )
-        # min() takes longer, on the way of each release.
-        return share if share < longest else longest  # noqa: FURB136
+        """Return the timeout for a request about a lease of this length."""
+        return min(self.backend.request_timeout_seconds, REQUEST_FRACTION_OF_LEASE * lease_seconds)
 
     def seconds_for_claim(self, claim: Claim, deadline: float) -> float:
-        """Return how long a request of a claim may wait whose caller gives up at ``deadline``."""
+        """Return the timeout for a request of a claim whose caller gives up at ``deadline``."""
         least = MIN_OUTAGE_REQUEST_SECONDS if self.outage.since else MIN_REQUEST_SECONDS
         return min(self.request_seconds(claim.lease_seconds), max(least, deadline - now_seconds()))
 
     def expires_at(self, target: Claim | Hold) -> Callable[[], float]:
-        """Return a function that tells when the server has forgotten the target by itself."""
+        """Return a function that gives the time at which the server drops the target by itself."""
         return partial(self.backend.forgets_at, target, now_seconds())
 
-    # --- messages: this is the Listener of the backend
+    # --- notifications: this class is the Listener of its backend
 
     def listen(self, timeout_seconds: float) -> None:
-        """Open the channel by which grants arrive, and wait for it until the timeout.
-
-        A claim takes its place in a queue after that.
-        """
+        """Subscribe to notifications. A claim must not join a queue before this was called."""
         self.backend.listen(self, timeout_seconds)
         self.listening = True
 
     def notify(
         self, claim_id: str, token: int, abandoned: bool, share: Allocation | None = None
     ) -> None:
-        """Record that a release has granted the lock to this claim.
+        """Record that a release has granted the lock to this claim, and wake its claimant.
 
-        If nobody waits for the claim any more, it has been withdrawn, or will be.
+        If nobody waits for the claim any more, it has been withdrawn or is about to be.
         """
         with self.mutex:
             claim = self.claims.get(claim_id)
@@ -243,69 +397,63 @@ class ClientState:
             claim.notified(token, abandoned, now_seconds())
         claim.wake()
 
-    def beat_answered(self, claim: Claim, response: ClaimResponse | Exception) -> bool:
-        """Record the answer to a beat, and wake the waiter if it has to look.
-
-        Return False if nobody waits for the claim any more.
-        """
+    def keepalive_answered(self, claim: Claim, response: ClaimResponse | Exception) -> bool:
+        """Record the outcome of a keepalive. Return False if the claim needs no more of them."""
         with self.mutex:
             if claim.closed or claim.grant is not None:
                 return False
-            must_look = claim.beat_answered(response)
-        if must_look:
+            must_wake = claim.keepalive_answered(response)
+        if must_wake:
             claim.wake()
         return True
 
     def request_poll(self, claim_id: str) -> None:
-        """Have a claim ask again, or all claims of an owner, whose id is ``client/owner``.
+        """Make a claim poll the server, because what it knows about the holder is out of date.
 
-        What they know of the lease of the holder is no longer right. If none waits, the holds of
-        the owner get a beat now, because a quorum may have lost one of its servers.
+        An id of the form ``client/owner`` means all claims of that owner. If the owner has no
+        claims, its holds are renewed now, because a quorum may have lost one of its servers.
         """
-        claim = self.claims.get(claim_id)
-        claims = (
-            [claim]
-            if claim is not None
-            else [
-                claim
-                for claim in list(self.claims.values())
-                if claim.may_exist and _is_of(claim.id, claim_id)
-            ]
-        )
+        exact = self.claims.get(claim_id)
+        if exact is not None:
+            claims = [exact]
+        else:
+            sent = [claim for claim in self.registered_claims() if claim.may_exist]
+            claims = [claim for claim in sent if _belongs_to(claim.id, claim_id)]
         for claim in claims:
             with self.mutex:
-                claim.must_poll = True
+                claim.request_poll()
             if not claim.closed:
                 claim.wake()
         if not claims:
             with self.mutex:
-                for hold in self.heartbeat.holds():
-                    if _is_of(hold.claim_id, claim_id):
-                        self.heartbeat.add(hold, 0.0)
+                for hold in self.scheduler.holds():
+                    if _belongs_to(hold.claim_id, claim_id):
+                        self.scheduler.add(hold, 0.0)
 
     def reconnected(self) -> None:
-        """Send a beat for every waiting claim now, because messages may have been missed."""
-        for claim in list(self.claims.values()):
+        """Send a keepalive for every waiting claim now, as notifications may have been lost."""
+        for claim in self.registered_claims():
             if claim.issued is not None and claim.id.startswith(f"{self.client_id}/"):
-                self.heartbeat.add(claim, 0.0)
-        for session in list(self.sessions.values()):
+                self.scheduler.add(claim, 0.0)
+        for session in self.all_sessions():
             session.reconnected()
 
     def _switched(self) -> None:
-        """Send a beat for every hold now, because the new server may not know of it."""
+        """Renew every hold now, because a server that has just taken over may not know it."""
         with self.mutex:
-            for hold in self.heartbeat.holds():
-                self.heartbeat.add(hold, 0.0)
+            for hold in self.scheduler.holds():
+                self.scheduler.add(hold, 0.0)
 
     def maintain_by(self, at: float) -> None:
-        """Have the backend called at this local time."""
-        self.heartbeat.wake_by(at)
+        """Have the heartbeat call the backend's ``maintain`` no later than this time."""
+        self.scheduler.wake_by(at)
 
 
-def _is_of(claim_id: str, owner_id: str) -> bool:
-    """Return True if the claim is that of this owner, whose id is ``client/owner``.
+def _belongs_to(claim_id: str, owner_id: str) -> bool:
+    """Return True if the claim was made by the owner whose id is ``client/owner``.
 
-    A quorum names the client, also if it is one of its event loops that claims.
+    The id of an event loop's session is its client's id followed by a hyphen and a number. A quorum
+    names only the client, so that suffix is ignored.
     """
     client_id, _, owner = owner_id.partition("/")
     claiming_id, _, rest = claim_id.partition("/")
@@ -314,76 +462,78 @@ def _is_of(claim_id: str, owner_id: str) -> bool:
 
 
 def _call(reference: weakref.WeakMethod[Callable[..., object]], *arguments: object) -> None:
-    """Call the method, unless its client is gone."""
+    """Call a weakly referenced method, unless its object is gone."""
     method = reference()
     if method is not None:
         method(*arguments)
 
 
 all_states: SharedWeakSet[ClientState] = SharedWeakSet()
-"""Those of all clients of this process."""
+"""The states of all clients in this process. A state outlives its client while its threads run."""
+
+
+class _CachedInfo(NamedTuple):
+    valid_until: float
+    info: LockInfo | None
 
 
 class LockEntry:
-    """One named lock of a client. All handles with its name share it and keep it alive."""
+    """One named lock within a client. All lock objects of that name share it and keep it alive."""
 
-    spare_variables: ClassVar[list[ContextVar[tuple[str, int]]]] = []
-    """They are used again, because a context keeps each variable that was ever set in it."""
-    rows: tuple[Any, ...] | None = None
-    """Where the statistics count this lock."""
     reader: object = None
-    """Of the writers of an RWLock: the handle that releases for them after a downgrade."""
+    """For the writers of an RWLock, the handle that releases for them after a downgrade."""
 
     def __init__(self, state: ClientState, name: str) -> None:
         self.state: ClientState = state
         self.name: str = name
         self.bound: BoundLock = state.backend.bind_lock(name)
         self.holds: dict[int, Hold] = {}
-        """Maps the id of an owner to its hold.
+        """The holds by the id of their owner. Each hold adds and removes itself.
 
-        There is more than one hold only while a lost hold is not unwound yet.
+        An exclusive lock has more than one entry only while a lost hold has not been released.
         """
         self.entered: ContextVar[tuple[str, int]] = _take_variable()
-        """The claim and the depth of the hold that the calling work has entered last.
+        """The claim id and the depth of the hold that the calling context has entered last.
 
-        A thread may run several requests or coroutines in turns, each in a context of its own.
+        One thread may interleave several requests or coroutines, each in its own context.
         """
-        self._crowded: tuple[float, LockInfo | None] = 0.0, None
-        """What the server said of a long queue, after the local time until which that is used."""
-        self.slow_until: float = 0.0
-        """The local time until which it is known to the log that this lock is waited for."""
+        self._crowd = _CachedInfo(0.0, None)
+
+    def reset(self) -> None:
+        """Forget all holds, and use the client's new backend."""
+        self.holds = {}
+        self.bound = self.state.backend.bind_lock(self.name)
 
     def recent_info(self, timeout_seconds: float) -> LockInfo | None:
-        """Return the holders and the waiters, or None if the server does not answer in time."""
-        until, info = self._crowded
-        if now_seconds() >= until:
-            try:
-                info = self.bound.inspect(timeout_seconds, Detail.NO_LEASES)
-            except BackendError:
-                info = None
-            if info is None or len(info.waiters) + len(info.holders) >= CROWD:
-                self._crowded = now_seconds() + 1, info
+        """Return the holders and the waiters, or None if the server does not respond in time."""
+        cached = self._crowd
+        if now_seconds() < cached.valid_until:
+            return cached.info
+        try:
+            info = self.bound.inspect(timeout_seconds, Detail.NO_LEASES)
+        except BackendError:
+            info = None
+        if info is None or len(info.waiters) + len(info.holders) >= CROWD:
+            self._crowd = _CachedInfo(now_seconds() + CROWD_CACHE_SECONDS, info)
         return info
 
     def is_callers(self, hold: Hold) -> bool:
-        """Return False if the calling thread has this hold for other work than the caller's."""
+        """Return False if the calling thread has this hold, but on behalf of another context."""
         if hold.claim.owner.kind != "thread":
             return True
         claim_id, depth = self.entered.get()
-        # A thread that runs an event loop holds its locks for all tasks.
-        return (claim_id == hold.claim.id and depth >= hold.depth) or current_owner().kind == "task"
+        if claim_id == hold.claim.id and depth >= hold.depth:
+            return True
+        # A thread that runs an event loop holds its locks on behalf of all tasks.
+        return current_owner().kind == "task"
 
     def __del__(self) -> None:
-        if hasattr(self, "entered"):
-            self.spare_variables.append(self.entered)
-        # A copy, because the heartbeat may remove a lost hold meanwhile.
-        held = [
-            hold
-            for hold in getattr(self, "holds", {}).copy().values()
-            if hold.state in (LeaseState.HELD, LeaseState.UNKNOWN)
-        ]
+        if not hasattr(self, "entered"):  # the constructor has raised an error
+            return
+        _spare_variables.append(self.entered)
+        held = [hold for hold in self.holds.copy().values() if hold.is_active()]
         if held and initialized[0]:
-            self.state.heartbeat.collect(held)
+            self.state.scheduler.dropped(held)
             warnings.warn(
                 f"the last handle of held lock {self.name!r} was collected; it is released",
                 ResourceWarning,
@@ -392,59 +542,18 @@ class LockEntry:
             )
 
 
+_spare_variables: list[ContextVar[tuple[str, int]]] = []
+"""Context variables are reused, because a context keeps every variable that was ever set in it."""
+
+
 def _take_variable() -> ContextVar[tuple[str, int]]:
     try:
-        return LockEntry.spare_variables.pop()
+        return _spare_variables.pop()
     except IndexError:
         return ContextVar("fencedlock", default=("", 0))
 
 
 def holds_named(name: str) -> list[tuple[LockEntry, Hold]]:
-    """Return the holds that all clients of this process have of the locks with this name."""
-    entries = [each for state in all_states for each in state.entries_of(name)]
-    return [(each, hold) for each in entries for hold in list(each.holds.values())]
-
-
-class HandleSettings:
-    """The settings of a handle, which apply to each acquisition.
-
-    They are in an object of their own because handles have several classes, and Python is slower if
-    the same code meets objects of several classes in turn.
-    """
-
-    __slots__ = (
-        "entry",
-        "fair",
-        "handle",
-        "latest",
-        "lease_seconds",
-        "max_hold_seconds",
-        "permit_request",
-        "request_seconds",
-        "state",
-        "superseded",
-    )
-
-    def __init__(
-        self,
-        handle: object,
-        entry: LockEntry,
-        lease_seconds: float,
-        max_hold_seconds: float | None,
-        fair: bool,
-        permit_request: PermitRequest | None = None,
-    ) -> None:
-        self.handle: weakref.ref[Any] = weakref.ref(handle)
-        self.state: ClientState = entry.state
-        self.entry: LockEntry = entry
-        self.lease_seconds: float = lease_seconds
-        self.max_hold_seconds: float | None = max_hold_seconds
-        self.request_seconds: float = entry.state.request_seconds(lease_seconds)
-        self.fair: bool = fair
-        self.permit_request: PermitRequest | None = permit_request
-        self.latest: Hold | None = None
-        """The latest hold that was acquired by this handle."""
-        self.superseded: dict[int, Hold] = {}
-        """The lost holds of a handle that has another one by now. Maps the id of the thread or task
-        that has acquired each, and has not released it yet, to the hold.
-        """
+    """Return the holds of this name in all clients of the process, each with its entry."""
+    entries = [entry for state in all_states for entry in state.entries_of(name)]
+    return [(entry, hold) for entry in entries for hold in list(entry.holds.values())]

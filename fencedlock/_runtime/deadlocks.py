@@ -1,72 +1,40 @@
-"""Detects waits that can never end."""
+"""Detects a thread that is about to wait for a lock which only that same thread could release.
+
+``nesting.py`` handles a related case: the holder of a shared lock waits for work that needs it too.
+"""
 
 from __future__ import annotations
 
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import fits
-from fencedlock._errors import (
-    FencedLockError,
-    WouldDeadlockError,
-)
+from fencedlock._errors import FencedLockError, WouldDeadlockError
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.client_state import (
-    ClientState,
-    LockEntry,
-    holds_named,
-)
-from fencedlock._runtime.owners import Owner, current_owner, this_thread
+from fencedlock._runtime.client_state import ClientState, LockEntry, holds_named
+from fencedlock._runtime.owners import current_owner, this_thread
 
 
 def raise_if_deadlocked(entry: LockEntry, claim: Claim) -> None:
-    """Raise WouldDeadlockError if another owner of this thread holds the lock.
+    """Raise WouldDeadlockError if a blocking call would wait for another owner in its own thread.
 
-    Any thread may release a :class:`fencedlock.Lock`, but only tasks release one of
-    ``fencedlock.asyncio``, and those of this thread's event loop do not run while the thread waits.
+    That owner is usually a task of the event loop that the call blocks.
     """
-    owner, stuck = claim.owner, []
-    for hold in _holds_against(entry, claim):
-        holder = hold.acquirer or hold.owner
-        if _is_in_thread(hold, owner) or (
-            hold.claim.loop is not None
-            and holder.alive()
-            and holder.thread is current_owner().thread
-            and _is_valid(hold)
-        ):
-            stuck.append(hold)
+    stuck = [hold for hold in _competing_holds(entry, claim) if _needs_this_thread(hold, claim)]
     if stuck and not _has_room_beside(stuck, claim):
-        raise _deadlock(stuck[0], f"{(stuck[0].acquirer or stuck[0].owner).name()} of this thread")
-
-
-def _has_room_beside(holds: list[Hold], claim: Claim) -> bool:
-    """Return True if the permits that others hold are enough for a claim."""
-    if claim.permit_request is None or claim.permit_request.permits < 1:
-        return False
-    return fits(
-        claim.permit_request.permits,
-        [hold.permits for hold in holds],
-        claim.permit_request.limit.value,
-    )
-
-
-def _holds_against(entry: LockEntry, claim: Claim) -> list[Hold]:
-    """Return the holds of this client that a claim may have to wait for."""
-    if claim.permit_request is None:
-        return list(entry.holds.values())
-    if claim.permit_request.permits > 0 and not entry.state.sessions:
-        return []  # any thread may release the permit of a thread, and there may be thousands
-    sides = entry.state.entries_of(entry.name)
-    holds = [hold for side in sides for hold in list(side.holds.values())]
-    return [hold for hold in holds if hold.owner is not claim.owner]  # a writer may read
+        holder = stuck[0].acquirer or stuck[0].owner
+        raise _deadlock(stuck[0], f"{holder.name()} of this thread")
 
 
 def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:
-    """Raise WouldDeadlockError if the thread has acquired the lock before it began to run the loop.
+    """Raise WouldDeadlockError if a task would wait for the thread that runs its event loop.
 
-    It can't release the lock while the loop runs. Other tasks can, so a task may wait for them.
+    That thread acquired the lock before it started the loop, and cannot release it until the loop
+    ends. Waiting for another task is fine.
     """
     thread = this_thread.owner
-    for side in [entry] if claim.permit_request is None else entry.state.entries_of(entry.name):
-        hold = side.holds.get(thread.id)
+    entries = [entry] if claim.permit_request is None else entry.state.entries_of(entry.name)
+    for each in entries:
+        hold = each.holds.get(thread.id)
         if hold is not None and _is_in_thread(hold, thread):
             raise WouldDeadlockError(
                 f"lock {entry.name!r} is held by {thread.name()}, which runs this event loop "
@@ -77,19 +45,51 @@ def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:
 
 
 def raise_if_held_by_another_client(state: ClientState, claim: Claim) -> None:
-    """Raise WouldDeadlockError if this thread holds the lock that it waits for by another client.
+    """Raise WouldDeadlockError if this thread already holds the lock through another client.
 
-    The server is asked only if another client of this process holds a lock of this name in this
-    thread, because that may be the lock of another server.
+    The other client may use a different server, so a suspicion is confirmed by asking the server.
     """
     for entry, hold in holds_named(claim.bound.name):
         if entry.state is not state and _is_in_thread(hold, claim.owner):
             try:
                 info = claim.bound.inspect(state.request_seconds(claim.lease_seconds))
             except FencedLockError:
-                return  # the wait goes on, and reports what is wrong with the server
-            if any(each.owner == hold.claim_id for each in info.holders):
+                return  # the wait goes on, and reports the server's problem itself
+            if hold.claim_id in [holder.owner for holder in info.holders]:
                 raise _deadlock(hold, f"{hold.owner.name()} by another client of its server")
+
+
+def _competing_holds(entry: LockEntry, claim: Claim) -> list[Hold]:
+    """Return the holds of this client that the claim may have to wait for."""
+    if claim.permit_request is None:
+        return list(entry.holds.values())
+    if claim.permit_request.permits > 0 and not entry.state.sessions:
+        return []  # any thread may release a thread's permit, and there may be thousands
+    entries = entry.state.entries_of(entry.name)
+    holds = [hold for each in entries for hold in list(each.holds.values())]
+    return [hold for hold in holds if hold.owner is not claim.owner]  # a writer may also read
+
+
+def _needs_this_thread(hold: Hold, claim: Claim) -> bool:
+    """Return True if the hold cannot be released while the claimant's thread is blocked."""
+    if _is_in_thread(hold, claim.owner):
+        return True
+    # Any thread may release a fencedlock.Lock, but only a task releases a fencedlock.asyncio.Lock.
+    holder = hold.acquirer or hold.owner
+    return (
+        hold.claim.loop is not None
+        and holder.alive()
+        and holder.thread is current_owner().thread
+        and _is_valid(hold)
+    )
+
+
+def _has_room_beside(holds: list[Hold], claim: Claim) -> bool:
+    """Return True if a semaphore has enough permits for the claim even while these holds last."""
+    request = claim.permit_request
+    if request is None or request.permits < 1:
+        return False
+    return fits(request.permits, [hold.permits for hold in holds], request.limit.value)
 
 
 def _is_in_thread(hold: Hold, owner: Owner) -> bool:

@@ -1,4 +1,4 @@
-"""How a hold is detached from its owner."""
+"""Ends a hold in this process while it lives on at the server, so that others can attach it."""
 
 from __future__ import annotations
 
@@ -11,15 +11,12 @@ from functools import partial
 
 from fencedlock._core.claims import Hold
 from fencedlock._core.info import DETACHED
-from fencedlock._errors import (
-    LockLostError,
-    NotOwnedError,
-)
+from fencedlock._core.leases import LeaseState
+from fencedlock._errors import LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import (
-    _HELD,
-    _clean_up,
+    clean_up,
     end_here,
     error_of_response,
     forget,
@@ -27,9 +24,13 @@ from fencedlock._runtime.holding import (
     release_lost,
 )
 
+_SECRET_BYTES = 32
+_SECRET = re.compile(r"[\w-]{43}", re.ASCII)
+"""Matches that many random bytes in URL-safe Base64."""
+
 
 def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
-    """End the hold here, but not on the server, where it lasts for this time. Return its secret."""
+    """Detach a hold, which the server then keeps for ``lease_seconds``. Return its secret."""
     with detaching(state, hold, lease_seconds) as secret:
         response = hold.bound.release(hold, state.request_seconds(hold.lease_seconds), 2)
         raise_unless_none(error_of_response(state, hold, response))
@@ -38,21 +39,22 @@ def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
 
 @contextmanager
 def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[str]:
-    """End the hold here, and have the body of the statement detach it on the server.
+    """End a hold in this process and yield its secret. The ``with`` body sends the request.
 
-    After any exception the background releases the lock, because nobody knows the secret.
+    After any exception the heartbeat releases the lock, because nobody has received the secret.
     """
-    if hold.state is not _HELD or now_seconds() >= hold.deadline:
+    if hold.state is not LeaseState.HELD or now_seconds() >= hold.deadline:
         try:
             raise_unless_none(release_lost(state, hold))
         except LockLostError:
-            hold.is_detached = True  # so that a statement around this call releases nothing
+            hold.detaching()
             raise
     try:
-        if not end_here(hold):
+        if not end_here(state, hold):
             name = hold.bound.name
             raise NotOwnedError(f"somebody else releases lock {name!r} just now", lock=name)
-        hold.is_detached, secret = True, secrets.token_urlsafe(32)
+        secret = secrets.token_urlsafe(_SECRET_BYTES)
+        hold.detaching()
         hold.leave_to(detached_by(secret), lease_seconds, now_seconds())
         forget(state, hold)
         yield secret
@@ -60,18 +62,19 @@ def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[
         raise
     except BaseException:
         forget(state, hold)
-        for token in sorted({hold.granted, hold.token}):  # it has the second one once detached
-            _clean_up(state, hold, partial(hold.bound.force_release, token))
+        # In a batch, the server knows the hold by the first token until it has been detached.
+        for token in sorted({hold.granted, hold.token}):
+            clean_up(state, hold, partial(hold.bound.force_release, token))
         raise
 
 
 def is_secret(text: str) -> bool:
-    """Return True if this may be what :func:`detach` returns."""
-    return isinstance(text, str) and re.fullmatch(r"[\w-]{43}", text, re.ASCII) is not None
+    """Return True if the text looks like a result of :func:`detach`."""
+    return isinstance(text, str) and _SECRET.fullmatch(text) is not None
 
 
 def detached_by(secret: str) -> str:
-    """Return the owner on the server of the hold that was detached with this secret."""
+    """Return the server's name for the hold with this secret. It does not reveal the secret."""
     if not isinstance(secret, str):
         raise TypeError(f"the secret of a detached lock is a str, not {type(secret).__name__}")
     return DETACHED + hashlib.sha256(secret.encode(errors="surrogatepass")).hexdigest()

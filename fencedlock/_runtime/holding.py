@@ -1,81 +1,74 @@
-"""What becomes of a hold: its release, and before that nested calls, renewals and its loss.
+"""What an owner does with its hold: release it, nest it, and renew it.
 
-A lock that nobody else wants needs only :func:`release`.
+An uncontended lock needs only :func:`release`. ``loss.py`` handles holds that end in other ways.
 """
 
 from __future__ import annotations
 
+import logging
+import math
 import time
 from collections.abc import Callable
 from functools import partial
 
 from fencedlock._core.claims import KEPT, Hold
-from fencedlock._core.leases import (
-    NOT_OURS_REASON,
-    LeaseEvent,
-    LeaseState,
-)
+from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, Renewed
 from fencedlock._core.waiting import pause_seconds
-from fencedlock._errors import (
-    BackendError,
-    BackendUnavailableError,
-    FencedLockError,
-    LockLostError,
-)
+from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError, LockLostError
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import make_mutex
-from fencedlock._platform.process import in_child
-from fencedlock._runtime.client_state import ClientState, HandleSettings
+from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.loss import (
-    beat_answered,
     lost_error,
     raise_if_lost,
+    renewal_succeeded,
     report_lost,
     report_safe,
 )
 from fencedlock._runtime.owners import TaskOwner
-from fencedlock._runtime.reporting import logger
-from fencedlock._runtime.statistics import add_time
 
-_HELD, _LOST, _RELEASED = LeaseState.HELD, LeaseState.LOST, LeaseState.RELEASED
-# Reentrant, because a destructor that the garbage collector runs inside may use a lock too.
-_changing = make_mutex()
-in_child("mutexes", _changing._at_fork_reinit)
-_NEVER = float("inf")
-Hold.changing = _changing
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+_HELD = LeaseState.HELD  # looking up a member of an enum is slow, and every release needs this one
 
 
-def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> None:
-    """End the hold, by its last release. Raises LockLostError if the lease had ended before.
+def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> None:  # noqa: C901
+    """End a hold at its outermost release.
 
-    With ``keep_seconds``, nobody gets the lock before that time is over.
+    If the server does not respond, the heartbeat retries the release and no error is raised.
+
+    Args:
+        settings: The lock.
+        hold: The hold to end.
+        keep_seconds: How long the lock stays closed to everybody afterwards.
+
+    Raises:
+        LockLostError: The lease had already ended.
     """
     state = settings.state
     if hold.state is not _HELD or now_seconds() >= hold.deadline:
         raise_unless_none(unless_checked(hold, release_lost(state, hold)))
     try:
         claim = hold.claim
-        if not end_here(hold, keep_seconds):
-            return  # it was lost, or whoever closes the client has it, and releases it
-        if claim.lines is not None and claim.lines.pass_on(hold):
-            state.heartbeat.discard(hold)
+        if not end_here(state, hold, keep_seconds):
+            return  # it was lost, or a thread that closes the client is releasing it
+        if claim.cohort is not None and claim.cohort.pass_on(hold):
+            state.scheduler.discard(hold)
             return
-        if hold.patience is None:
-            seconds = (
-                settings.request_seconds
-                if hold.lease_seconds == settings.lease_seconds
-                else state.request_seconds(hold.lease_seconds)  # renew(ttl) has changed the lease
-            )
+        if hold.release_deadline is None:
+            seconds = settings.request_seconds
+            if hold.lease_seconds != settings.lease_seconds:  # renew(ttl) has changed the lease
+                seconds = state.request_seconds(hold.lease_seconds)
             response = claim.bound.release(hold, seconds, 2)
-        elif seconds := hold.patience.left():
+        elif seconds := hold.release_deadline.left():
             response = claim.bound.release(hold, seconds, 1)
-            hold.patience.restart()
+            hold.release_deadline.restart()
         else:
             release_in_background(state, hold, None)
             return
-        # After the release, because somebody else waits for that.
-        state.heartbeat.discard(hold)
+        # This comes after the request, because a waiter should not have to wait for it.
+        state.scheduler.discard(hold)
     except BaseException as error:
         release_in_background(state, hold, error)
         if not isinstance(error, FencedLockError):
@@ -87,32 +80,81 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         report_safe(state, hold)
 
 
-def end_here(hold: Hold, keep_seconds: float = 0.0) -> bool:
-    """Take a hold from its owner, as released. Return False if another thread has done so."""
-    siblings, owner = hold.siblings, hold.claim.owner
-    if owner.thread is not None:
-        taken = siblings.pop(owner.id, None)
-        if type(owner) is TaskOwner:
-            owner.forget(hold)
-    else:
-        # Another thread may have released it, and a third one may have the next hold.
-        with hold.changing:
-            taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is hold else None
-    if taken is not hold:
+def end_here(state: ClientState, hold: Hold, keep_seconds: float = 0.0) -> bool:
+    """End a hold in this process, but not on the server. Return False if another thread has."""
+    is_first = hold.take_from_owner()
+    owner = hold.claim.owner
+    if type(owner) is TaskOwner:
+        owner.forget(hold)
+    if not is_first:
         return False
-    if hold.state is not _LOST:  # twin of Hold.happened, because each release runs this
-        hold.state = _RELEASED
-    if hold.timed is not None:
-        add_time(hold.timed[0], now_seconds() - hold.timed[1])
+    if state.statistics is not None:
+        state.statistics.released(hold)
     if keep_seconds:
         hold.leave_to(KEPT, keep_seconds, now_seconds())
     return True
 
 
-def unless_checked(hold: Hold, error: LockLostError | None) -> LockLostError | None:
-    """Return the error of a release. If a fence has accepted the token, only log it.
+def forget(state: ClientState, hold: Hold) -> None:
+    """Remove every trace of a hold from this process, however it has ended. Safe to repeat."""
+    if hold.is_with_owner():
+        end_here(state, hold)
+    hold.happened(LeaseEvent.RELEASED)
+    if hold.claim.cohort is not None:
+        hold.claim.cohort.leave(hold.claim)
+    state.scheduler.discard(hold)
+    if hold.reported_at_risk:
+        report_safe(state, hold)
 
-    An error would look as if the work had failed, and a retry would do it twice.
+
+# --- the errors of a release
+
+
+def error_of_response(
+    state: ClientState, hold: Hold, response: ReleaseResponse
+) -> LockLostError | None:
+    """Return the error that the response to a release implies, or None if all went well.
+
+    ``NotOurs`` in response to the first attempt means that the lock had been taken from us. After a
+    retry it can also mean that the first attempt succeeded, or that the lease expired during the
+    retries. Both are harmless, because the protected work was already done. The same applies if a
+    thread that closes the client has released the hold.
+    """
+    if response is RELEASED:
+        return None
+    assert isinstance(response, NotOurs)
+    was_released = response.ended >= hold.granted
+    has_expired = now_seconds() >= hold.deadline and not hold.successor
+    if (response.replayed or state.closed) and (was_released or has_expired):
+        return None
+    report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, NOT_OURS_REASON)
+    return lost_error(hold)
+
+
+def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
+    """If the lease has ended, forget the hold and return the error for its release. No I/O.
+
+    Raises:
+        NotOwnedError: The hold has already been released.
+    """
+    try:
+        raise_if_lost(state, hold)
+    except LockLostError as error:
+        forget(state, hold)
+        if hold.claim.backend_state.unanswered:  # an old request may still be in flight
+            release_later(state, hold)
+        elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
+            # The server may have missed a request to shorten the lease, or may have executed
+            # renewals whose responses were lost.
+            clean_up(state, hold, partial(hold.bound.force_release, hold.granted))
+        return error
+    return None
+
+
+def unless_checked(hold: Hold, error: LockLostError | None) -> LockLostError | None:
+    """Return the error of a release, but only log it if a fence has accepted the hold's token.
+
+    In that case an error would suggest that the work had failed, and a retry would do it twice.
     """
     if error is None or not hold.checked:
         return error
@@ -126,83 +168,47 @@ def raise_unless_none(error: LockLostError | None) -> None:
         if error is not None:
             raise error
     finally:
-        # An error in a variable of a frame that it has passed keeps all frames alive.
-        del error
+        del error  # avoids a reference cycle through the traceback
+
+
+# --- releases by the heartbeat
 
 
 def release_in_background(state: ClientState, hold: Hold, error: BaseException | None) -> None:
-    """Have the background release a hold, after a release that ended with this error."""
+    """Have the heartbeat complete a release that was cut short, by ``error`` if there is one."""
     forget(state, hold)
-    if not hold.passed_to:
+    cohort = hold.claim.cohort
+    if cohort is None or not cohort.passed_to:
         release_later(state, hold)
-    elif (following := state.claims.get(hold.passed_to)) is not None:
-        following.wake()
+    elif (follower := state.claims.get(cohort.passed_to)) is not None:
+        follower.wake()
     if isinstance(error, FencedLockError):
         text = "the release of lock %r had no answer; trying again until its lease ends: %s"
         logger.warning(text, hold.bound.name, error)
 
 
-def error_of_response(
-    state: ClientState, hold: Hold, response: ReleaseResponse
-) -> LockLostError | None:
-    """Return the error of a release that the server has answered so. None if the hold is over.
-
-    "Not ours" to the first copy of the request means that the hold was taken from us. To a later
-    copy it may mean that the first one ended the hold, or that the lease ran out while we asked,
-    which harms nobody because the body was done. Whoever closes the client may have released it.
-    """
-    if response is RELEASED:
-        return None
-    assert isinstance(response, NotOurs)
-    is_over = response.ended >= hold.granted or (
-        now_seconds() >= hold.deadline and not hold.successor
-    )
-    if (response.replayed or state.closed) and is_over:
-        return None
-    report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, NOT_OURS_REASON)
-    return lost_error(hold)
-
-
-def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
-    """Forget a hold that is to be released, if its lease has ended. Return the error for that.
-
-    Raises NotOwnedError if the hold was released. No I/O.
-    """
-    try:
-        raise_if_lost(state, hold)
-    except LockLostError as error:
-        forget(state, hold)
-        if hold.claim.backend_state.unanswered:  # an old packet may still be under way
-            release_later(state, hold)
-        elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
-            # The server may not know how short the lease was, or beats without an answer have
-            # renewed it.
-            _clean_up(state, hold, partial(hold.bound.force_release, hold.granted))
-        return error
-    return None
-
-
 def release_later(state: ClientState, hold: Hold) -> None:
-    """Have the heartbeat release the hold."""
-    _clean_up(state, hold, partial(hold.bound.release, hold))
+    """Have the heartbeat send the release of a hold that has ended in this process."""
+    clean_up(state, hold, partial(hold.bound.release, hold))
 
 
 def release_unused(state: ClientState, hold: Hold) -> None:
-    """Have the heartbeat release a hold that was passed to a claim in vain, and tell of a loss."""
+    """Have the heartbeat release a hold that was passed to a follower which has given up."""
 
-    def release(timeout_seconds: float) -> None:
-        is_first, hold.is_returned = not hold.is_returned, True
+    def send(timeout_seconds: float) -> None:
+        assert hold.claim.cohort is not None
+        is_first = hold.claim.cohort.begin_return()
         response = hold.bound.release(hold, timeout_seconds)
-        if is_first:
+        if is_first:  # only the response to the first attempt proves a loss
             error_of_response(state, hold, response)
 
-    _clean_up(state, hold, release)
+    clean_up(state, hold, send)
 
 
-def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
-    """Have the heartbeat release the hold by this action, until its lease has ended."""
+def clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
+    """Have the heartbeat retry an action that ends the hold, for as long as the hold may exist."""
     expires_at = state.expires_at(hold)
-    state.heartbeat.clean_up(
+    state.scheduler.clean_up(
         f"the release of lock {hold.bound.name!r}",
         action,
         lambda: max(expires_at(), hold.lasts_until, hold.closed_until),
@@ -210,34 +216,19 @@ def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object])
     )
 
 
-def forget(state: ClientState, hold: Hold) -> None:
-    """Record that the owner is done with the hold, however it ended."""
-    if hold.siblings.get(hold.owner.id) is hold:
-        end_here(hold)  # another thread, which closes the client, may do the same
-    hold.happened(LeaseEvent.RELEASED)
-    if hold.claim.lines is not None:
-        hold.claim.lines.leave(hold.claim)
-    state.heartbeat.discard(hold)
-    if hold.reported_at_risk:
-        report_safe(state, hold)
-
-
 def release_dropped(state: ClientState, hold: Hold) -> None:
-    """Take away one level for a ``with`` statement whose end was interrupted before it began.
-
-    The heartbeat calls this.
-    """
-    if not hold.is_active() or hold.siblings.get(hold.owner.id) is not hold:
+    """Release one level on behalf of a ``with`` statement whose ``__exit__`` never ran."""
+    if not (hold.is_active() and hold.is_with_owner()):
         return
     if hold.depth > 1:
         set_depth(state, hold, hold.depth - 1)
-    elif end_here(hold):
+    elif end_here(state, hold):
         forget(state, hold)
         release_later(state, hold)
 
 
 def release_collected(state: ClientState, hold: Hold) -> None:
-    """Release a hold whose last handle was collected. The heartbeat calls this."""
+    """Release a hold whose last handle has been garbage-collected."""
     if hold.is_active():
         text = "the last handle of held lock %r was collected; it is released"
         logger.warning(text, hold.bound.name)
@@ -245,11 +236,14 @@ def release_collected(state: ClientState, hold: Hold) -> None:
         release_later(state, hold)
 
 
-def acquire_nested(state: ClientState, hold: Hold) -> None:
-    """Add one level for a nested acquire, without I/O. Raises LockLostError if the lease has ended.
+# --- reentrancy
 
-    The lease is ours by the local clock, so the server need not be asked. It learns of the depth
-    soon, if that lasts.
+
+def acquire_nested(state: ClientState, hold: Hold) -> None:
+    """Add one level to a hold. No I/O is needed, because the lease is valid by the local clock.
+
+    Raises:
+        LockLostError: The lease has ended.
     """
     try:
         raise_if_lost(state, hold)
@@ -259,26 +253,18 @@ def acquire_nested(state: ClientState, hold: Hold) -> None:
     depth = hold.depth
     try:
         set_depth(state, hold, depth + 1)
-        if hold.renew_until != _NEVER:
-            _prove_life(state, hold)
-    except BaseException:  # an interrupt, so this acquire did not happen
+        if hold.renew_until != math.inf and hold.show_progress(now_seconds()):
+            state.scheduler.add(hold, 0.0)
+    except BaseException:  # a signal handler has raised, so this acquisition does not count
         hold.change_depth(depth)
         raise
 
 
-def _prove_life(state: ClientState, hold: Hold) -> None:
-    """Have a lease extended that has reached its ``max_hold``, because its holder works."""
-    now, third = now_seconds(), hold.lease_seconds / 3
-    if hold.deadline - now < 2 * third:
-        hold.renew_until = max(hold.renew_until, now + third)
-        state.heartbeat.add(hold, 0.0)
-
-
 def release_nested(state: ClientState, hold: Hold) -> None:
-    """Take away one level for a nested release, without I/O.
+    """Remove one level from a hold, without I/O.
 
-    Raises LockLostError if the lease has ended, so that a loss is reported at once and not only at
-    the last release. The level is taken away in this case too.
+    Raises:
+        LockLostError: The lease has ended. The level is removed anyway.
     """
     depth = hold.depth - 1
     try:
@@ -291,84 +277,87 @@ def release_nested(state: ClientState, hold: Hold) -> None:
 
 
 def set_depth(state: ClientState, hold: Hold, depth: int) -> None:
-    """Set the depth, and have the server learn of it soon."""
+    """Set the depth of a hold, and have the heartbeat send it to the server soon."""
     if hold.change_depth(depth):
-        state.heartbeat.sync_soon(hold)
+        state.scheduler.sync_soon(hold)
 
 
 def sync_depth(state: ClientState, hold: Hold) -> None:
-    """Have the server know the depth of the hold now, if it answers."""
+    """Send the depth of a hold to the server now, if it has changed."""
     if not hold.is_synced and hold.state is LeaseState.HELD:
         try:
-            _tell(state, hold, state.request_seconds(hold.lease_seconds))
+            _send_renewal(state, hold, state.request_seconds(hold.lease_seconds))
         except FencedLockError:
-            pass  # a beat tells it later
+            pass  # the next renewal carries the depth too
 
 
-def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float = _NEVER) -> None:
-    """Extend the lease now, and give it this length from now on.
+# --- renewal on request
 
-    If the renewal is part of an acquisition, ``deadline`` is the local time of its timeout.
-    Raises LockLostError, and BackendError if the server refuses or does not answer.
+
+def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float = math.inf) -> None:
+    """Renew the lease now, and use this lease length from now on.
+
+    If the renewal is part of an acquisition, ``deadline`` is when that acquisition times out.
+
+    Raises:
+        LockLostError: The lease has ended.
+        BackendError: The server has refused the request, or has not responded.
     """
     state.raise_if_past_quarantine(lease_seconds)
     raise_if_lost(state, hold)
     timeout_seconds = state.request_seconds(min(hold.lease_seconds, lease_seconds))
-    if deadline != _NEVER and hold.claim.blocking:
+    if deadline != math.inf and hold.claim.blocking:
         timeout_seconds = state.seconds_for_claim(hold.claim, deadline)
     try:
         hold.change_lease(lease_seconds, now_seconds())
-        _tell(state, hold, timeout_seconds, deadline, manual=True)
+        _send_renewal(state, hold, timeout_seconds, deadline, manual=True)
     except LockLostError:
         raise
     except BaseException as error:
-        state.heartbeat.add(hold, 0.0)
+        state.scheduler.add(hold, 0.0)
         if isinstance(error, BackendError):
-            error.lock, error.token, error.owner = (
-                hold.bound.name,
-                hold.fencing_tokens[0],
-                hold.claim_id,
-            )
+            token = hold.fencing_tokens[0]
+            error.add_context(lock=hold.bound.name, token=token, owner=hold.claim_id)
         raise
-    state.heartbeat.add(hold, hold.pace_seconds / 3)
+    state.scheduler.add(hold, hold.pace_seconds / 3)
 
 
-def _tell(
+def _send_renewal(
     state: ClientState,
     hold: Hold,
     timeout_seconds: float,
-    deadline: float = _NEVER,
+    deadline: float = math.inf,
     *,
     manual: bool = False,
 ) -> None:
-    """Send the depth and the lease of a hold, and learn whether it stands.
+    """Renew a hold in the calling thread. Raises the same errors as :func:`renew`.
 
-    A manual renewal asks as often as there is time. Other operations ask twice, because the next
-    beat tells the server. Nothing is repeated after ``deadline``. Raises LockLostError,
-    BackendError.
+    A ``manual`` renewal is retried for as long as the timeout allows. Any other is retried once,
+    because the heartbeat will send the same data. Nothing is retried after ``deadline``.
     """
-    operation, failures, give_up_at = hold.operation, 0, now_seconds() + timeout_seconds
+    operation = hold.operation
+    give_up_at = now_seconds() + timeout_seconds
+    attempts = 0
     while True:
         (response,) = state.backend.renew([hold], timeout_seconds, exact=manual)
-        failures += 1
+        attempts += 1
         if not isinstance(response, BackendUnavailableError) or now_seconds() >= deadline:
             break
-        if deadline != _NEVER:
+        if deadline != math.inf:
             timeout_seconds = state.seconds_for_claim(hold.claim, deadline)
-        if failures == 1:
+        if attempts == 1:
             continue
         left = give_up_at - now_seconds()
         if left <= 0 or not manual:
             break
-        time.sleep(min(left, pause_seconds(failures)))
+        time.sleep(min(left, pause_seconds(attempts)))
     if isinstance(response, Renewed):
-        beat_answered(state, hold, response, operation)
+        renewal_succeeded(state, hold, response, operation)
     elif isinstance(response, Exception):
         try:
             raise response
         finally:
-            # An error in a variable of a frame that it has passed keeps all frames alive.
-            del response
+            del response  # avoids a reference cycle through the traceback
     else:
         report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
         raise lost_error(hold)

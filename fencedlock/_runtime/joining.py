@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
+from fencedlock._core.owners import Owner
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import in_child
-from fencedlock._runtime.owners import Owner, TaskOwner, ThreadOwner, current_owner
+from fencedlock._runtime.owners import TaskOwner, ThreadOwner, current_owner
 
 _T = TypeVar("_T")
 

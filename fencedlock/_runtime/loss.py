@@ -1,12 +1,18 @@
-"""Reports that a lease is lost, at risk, or safe again."""
+"""Reports that a lease is at risk, is safe again, or is lost: to the hold, the log and callbacks.
+
+Any thread may call these functions. A change of state and the queueing of its callback happen
+together under ``STATE_MUTEX``, so each callback runs once, and callbacks run in the right order.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 
 from fencedlock._core.claims import LOST, Hold
 from fencedlock._core.leases import (
+    EXPIRED_REASON,
     HELD_TOO_LONG_REASON,
     NOT_OURS_REASON,
     NOTICE_REASON,
@@ -14,31 +20,20 @@ from fencedlock._core.leases import (
     LeaseState,
 )
 from fencedlock._core.responses import Renewed
-from fencedlock._errors import (
-    LockLostError,
-    NotOwnedError,
-)
+from fencedlock._errors import LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import Event
+from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.reporting import logger
 
-
-def lost_event(hold: Hold) -> Event:
-    """Return the event that is set when the lease of the hold is lost, always the same one."""
-    with hold.changing:
-        event = hold.lost_signal
-        if event is None:
-            event = hold.lost_signal = Event()
-        if hold.state is LeaseState.LOST:
-            event.set()
-        return event
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 
 def raise_if_lost(state: ClientState, hold: Hold) -> None:
-    """Raise LockLostError if the lease has ended, by the local clock or by the server's answer.
+    """Check that a hold is still valid, without I/O.
 
-    Raises NotOwnedError if the hold was released. No I/O.
+    Raises:
+        LockLostError: The lease has ended, according to the local clock or to the server.
+        NotOwnedError: The hold has been released.
     """
     now = now_seconds()
     if hold.state is not LeaseState.LOST and now >= hold.deadline:
@@ -46,9 +41,8 @@ def raise_if_lost(state: ClientState, hold: Hold) -> None:
     if hold.state is LeaseState.LOST:
         raise lost_error(hold)
     if hold.state is LeaseState.RELEASED:
-        raise NotOwnedError(
-            f"cannot release un-acquired lock ({hold.bound.name!r})", lock=hold.bound.name
-        )
+        name = hold.bound.name
+        raise NotOwnedError(f"cannot release un-acquired lock ({name!r})", lock=name)
 
 
 def lost_error(hold: Hold) -> LockLostError:
@@ -65,136 +59,153 @@ def lost_error(hold: Hold) -> LockLostError:
     )
 
 
-def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> None:
-    """Record that the lease has ended without a release, and tell the log and ``on_lost``."""
-    if not _tell_lost(state, hold, event, reason):
-        return
-    state.heartbeat.discard(hold)
-    if hold.claim.lines is not None:
-        hold.claim.lines.leave(hold.claim)
-    if state.statistics is not None:
-        state.statistics._lost(hold)
-    logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
-    if reason == NOT_OURS_REASON and hold.unconfirmed is not None:
-        _report_batch(state, hold)
-    if event is LeaseEvent.OWNER_DIED:
-        hold.siblings.pop(hold.owner.id, None)
-    if event in (LeaseEvent.OWNER_DIED, LeaseEvent.DEADLINE_PASSED):
-        # On the server, the lease may have been renewed by a beat whose answer was lost, or go on
-        # for other holds.
-        end: Callable[[float], object] = partial(hold.bound.force_release, hold.granted)
-        if state.backend.lock_delay_seconds:
-            hold.leave_to(LOST, state.backend.lock_delay_seconds, now_seconds())
-            end = partial(hold.bound.release, hold)
-        state.heartbeat.clean_up(
-            f"the end of lost lock {hold.bound.name!r}", end, state.expires_at(hold), hold.bound
-        )
+# --- lost
 
 
-def _tell_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> bool:
-    """Set ``lost`` and call ``on_lost``. Return False if the event changes nothing."""
-    call = _callback(state, hold, "on_lost")
-    with hold.changing:
-        if not hold.happened(event, reason):
-            return False
-        state.losses += 1
-        hold.reported_at_risk = False
-        if call is not None and not hold.has_notice:
-            what = f"the lock was lost: {reason}"
-            state.calls.add("on_lost", hold.bound.name, what, lambda: call(reason))
-    return True
-
-
-def report_notice(state: ClientState, hold: Hold) -> None:
-    """Tell a leader, its ``on_lost`` and the log that the lease is about to end."""
-    now = now_seconds()
-    if now >= hold.deadline:  # the process stood still
-        report_deadline_passed(state, hold, now)
-        return
-    reason = HELD_TOO_LONG_REASON if now > hold.renew_until else NOTICE_REASON
-    call = _callback(state, hold, "on_lost")
-    with hold.changing:
-        if not hold.give_notice(reason):
-            return
-        if call is not None:
-            state.calls.add("on_lost", hold.bound.name, reason, partial(call, reason))
-    text = "the leader of election %r has to stop within %.1f s: %s"
-    logger.warning(text, hold.bound.name, hold.deadline - now, reason)
-
-
-def _report_batch(state: ClientState, last: Hold) -> None:
-    """Tell of the holds before a lost one, which were released without asking the server."""
-    tokens, hold = [last.token], last.unconfirmed
-    while hold is not None:
-        reason = f"token {hold.token} may have been lost before its release: {NOT_OURS_REASON}"
-        _tell_lost(state, hold, LeaseEvent.RELEASE_REFUSED, reason)
-        tokens, hold = [hold.token, *tokens], hold.unconfirmed
-    text = "lock %r may have had another holder beside each of these tokens of one batch: %s"
-    logger.warning(text, last.bound.name, ", ".join(map(str, tokens)))
+def report_deadline_passed(state: ClientState, hold: Hold, now: float) -> None:
+    """Report that a lease has expired by the local clock."""
+    state.scheduler.log_standstill()
+    reason = HELD_TOO_LONG_REASON if now > hold.renew_until else EXPIRED_REASON
+    report_lost(state, hold, LeaseEvent.DEADLINE_PASSED, reason)
 
 
 def report_owner_ended(state: ClientState, hold: Hold) -> None:
-    """Record that the thread or task of a hold has ended, which makes the hold lost."""
+    """Report that the owner of a hold has ended without releasing it."""
     kind = hold.owner.kind
     advice = "" if kind == "handle" else f" (a Lock belongs to its handle, and outlives a {kind})"
     report_lost(state, hold, LeaseEvent.OWNER_DIED, f"its {kind} ended without a release{advice}")
 
 
-def renewal_failed(state: ClientState, hold: Hold) -> None:
-    """Record that a beat was not answered or refused, and tell ``on_at_risk`` of the first one."""
+def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> None:
+    """Report that a lease has ended without a release. Does nothing if that is already known."""
+    if not _mark_lost(state, hold, event, reason):
+        return
+    state.scheduler.discard(hold)
+    if hold.claim.cohort is not None:
+        hold.claim.cohort.leave(hold.claim)
     if state.statistics is not None:
-        state.statistics._count("renewal_failures", hold.bound.name)
-    call = None if hold.reported_at_risk else _callback(state, hold, "on_at_risk")
-    with hold.changing:
-        hold.happened(LeaseEvent.RENEWAL_FAILED)
-        if hold.has_notice:
+        state.statistics.lost(hold)
+    logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
+    if reason == NOT_OURS_REASON and hold.unconfirmed is not None:
+        _report_batch(state, hold)
+    if event is LeaseEvent.OWNER_DIED:
+        hold.drop_with_owner()
+    if event in (LeaseEvent.OWNER_DIED, LeaseEvent.DEADLINE_PASSED):
+        _end_on_server(state, hold)
+
+
+def _mark_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> bool:
+    """Change the state and queue ``on_lost``. Return False if the event has no effect."""
+    on_lost = _callback(state, hold, "on_lost")
+    with STATE_MUTEX:
+        if not hold.happened(event, reason):
+            return False
+        state.count_loss()
+        if on_lost is not None and not hold.has_notice:
+            what = f"the lock was lost: {reason}"
+            state.callback_threads.add("on_lost", hold.bound.name, what, partial(on_lost, reason))
+    return True
+
+
+def _report_batch(state: ClientState, last: Hold) -> None:
+    """Report the earlier holds of a lost batch, which were released without asking the server."""
+    tokens = [last.token]
+    hold = last.unconfirmed
+    while hold is not None:
+        reason = f"token {hold.token} may have been lost before its release: {NOT_OURS_REASON}"
+        _mark_lost(state, hold, LeaseEvent.RELEASE_REFUSED, reason)
+        tokens.insert(0, hold.token)
+        hold = hold.unconfirmed
+    text = "lock %r may have had another holder beside each of these tokens of one batch: %s"
+    logger.warning(text, last.bound.name, ", ".join(map(str, tokens)))
+
+
+def _end_on_server(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat end a hold that is lost here, but may still exist on the server.
+
+    The server may have executed a renewal whose response was lost, or the hold may share its lease
+    with other holds that are still being renewed.
+    """
+    action: Callable[[float], object]
+    if state.backend.lock_delay_seconds:
+        hold.leave_to(LOST, state.backend.lock_delay_seconds, now_seconds())
+        action = partial(hold.bound.release, hold)
+    else:
+        action = partial(hold.bound.force_release, hold.granted)
+    what = f"the end of lost lock {hold.bound.name!r}"
+    state.scheduler.clean_up(what, action, state.expires_at(hold), hold.bound)
+
+
+def report_notice(state: ClientState, hold: Hold) -> None:
+    """Ask the leader of an election to stop, because its lease is about to end."""
+    now = now_seconds()
+    if now >= hold.deadline:  # the process stood still, and it is too late for a notice
+        report_deadline_passed(state, hold, now)
+        return
+    reason = HELD_TOO_LONG_REASON if now > hold.renew_until else NOTICE_REASON
+    on_lost = _callback(state, hold, "on_lost")
+    with STATE_MUTEX:
+        if not hold.give_notice(reason):
             return
-        if call is not None and hold.state is LeaseState.UNKNOWN and not hold.reported_at_risk:
-            what = "its beats are not answered"
-            state.calls.add(
-                "on_at_risk", hold.bound.name, what, lambda: call(hold.remaining(now_seconds()))
+        if on_lost is not None:
+            state.callback_threads.add("on_lost", hold.bound.name, reason, partial(on_lost, reason))
+    text = "the leader of election %r has to stop within %.1f s: %s"
+    logger.warning(text, hold.bound.name, hold.deadline - now, reason)
+
+
+# --- at risk, and safe again
+
+
+def renewal_failed(state: ClientState, hold: Hold) -> None:
+    """Record a failed renewal. The first failure in a row calls ``on_at_risk``."""
+    if state.statistics is not None:
+        state.statistics.count("renewal_failures", hold.bound.name)
+    on_at_risk = None if hold.reported_at_risk else _callback(state, hold, "on_at_risk")
+    with STATE_MUTEX:
+        hold.happened(LeaseEvent.RENEWAL_FAILED)
+        if on_at_risk is None or hold.has_notice or hold.reported_at_risk:
+            return
+        if hold.state is LeaseState.UNKNOWN:
+            state.callback_threads.add(
+                "on_at_risk",
+                hold.bound.name,
+                "its renewals are failing",
+                lambda: on_at_risk(hold.remaining(now_seconds())),
             )
-            hold.reported_at_risk = True
+            hold.risk_reported()
 
 
-def beat_answered(state: ClientState, hold: Hold, response: Renewed, operation: int) -> None:
-    """Record an answer to a beat or a nested operation, and tell ``on_safe`` if one had failed."""
+def renewal_succeeded(state: ClientState, hold: Hold, response: Renewed, operation: int) -> None:
+    """Record a successful renewal. For ``operation``, see ``Hold.extend``."""
     hold.extend(response.deadline, operation)
     if state.statistics is not None:
-        state.statistics._count("renewals", hold.bound.name)
+        state.statistics.count("renewals", hold.bound.name)
     if hold.reported_at_risk:
         report_safe(state, hold)
 
 
 def report_safe(state: ClientState, hold: Hold) -> None:
-    """Tell ``on_safe`` that a hold of which ``on_at_risk`` was told is safe again, or released."""
-    call = _callback(state, hold, "on_safe")
-    with hold.changing:
+    """Call ``on_safe`` if a hold that was reported to be at risk has been renewed or released."""
+    on_safe = _callback(state, hold, "on_safe")
+    with STATE_MUTEX:
         if hold.reported_at_risk and hold.state in (LeaseState.HELD, LeaseState.RELEASED):
-            if call is not None:
-                state.calls.add("on_safe", hold.bound.name, "its beats are answered again", call)
-            hold.reported_at_risk = False
+            if on_safe is not None:
+                what = "its renewals succeed again"
+                state.callback_threads.add("on_safe", hold.bound.name, what, on_safe)
+            hold.safety_reported()
 
 
 def _callback(state: ClientState, hold: Hold, kind: str) -> Callable[..., object] | None:
-    """Return the callback of this kind, of the handle or else of the client, with the lock.
+    """Return the lock's or else the client's callback of this kind, bound to the lock, or None.
 
-    Return None if there is none. The caller must not have the mutex in which the state changes.
+    This may take the mutex of the client, so the caller must not hold ``STATE_MUTEX``.
     """
     handle = hold.handle()
     callback = getattr(handle and handle._callbacks, kind, None) or getattr(state.callbacks, kind)
     if callback is None:
         return None
     if handle is None and not state.closed:
-        # The handle that took the lock is gone, and another one keeps the lock alive.
+        # The object that acquired the lock is gone, and another one of its name keeps it alive.
         make_handle = state.make_handle()
         handle = make_handle and make_handle(hold.bound.name)
     return None if handle is None else handle._caller(callback, hold)
-
-
-def report_deadline_passed(state: ClientState, hold: Hold, now: float) -> None:
-    """Record that the deadline of the lease has passed, which makes the hold lost."""
-    state.heartbeat.log_standstill()
-    too_long = now > hold.renew_until
-    reason = HELD_TOO_LONG_REASON if too_long else "its lease ended before a beat was answered"
-    report_lost(state, hold, LeaseEvent.DEADLINE_PASSED, reason)

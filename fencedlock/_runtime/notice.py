@@ -10,7 +10,7 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.loss import lost_event, report_notice
+from fencedlock._runtime.loss import report_notice
 
 MAX_SLEEP_SECONDS = 0.25
 """A longer sleep could miss that ``renew`` has shortened the lease, or that the host was suspended.
@@ -30,7 +30,7 @@ class NoticeTimer:
 
     def start(self) -> None:
         """Start the thread, unless the lease has no end, as in ``memory://``."""
-        lost_event(self._hold).call(self)
+        self._hold.lost_event().call(self)
         if self._hold.deadline == math.inf:
             return
         with suppress(RuntimeError):  # no thread can be started in an exit handler

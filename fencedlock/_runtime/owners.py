@@ -18,6 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from fencedlock._core.claims import Hold
+from fencedlock._core.owners import Owner
 from fencedlock._platform.process import in_child
 
 MAX_TASK_NAME = 40
@@ -48,43 +49,25 @@ class Dropped(weakref.ref[partial[None]]):
     it.
     """
 
+    def take_hold(self) -> Hold | None:
+        """Return the hold that the statement has not left, and forget it."""
+        hold = self.hold
+        self.hold = None
+        return hold
 
-class Owner:
-    """Whoever claims and holds locks: one thread of one process, one task, or one handle.
 
-    The object may exist longer than the thread or task, for example in the frames of a traceback.
-    :meth:`alive` tells.
-    """
+class Caller(Owner):
+    """A thread or a task: an owner that runs code, as opposed to a handle."""
 
-    __slots__ = ("entering", "holder", "id", "thread")
+    __slots__ = ("entering",)
 
-    kind: str
-    """What it is, in a word."""
-    is_candidate: bool = False
-    """True if its holds are the terms of an election."""
-
-    def __init__(self, holder: str) -> None:
+    def __init__(self, holder: str, thread: Owner) -> None:
+        super().__init__(next(_numbers), holder, thread)
         self.entering: Dropped | None = None
         """The reference for the ``with`` statement that this owner is about to enter."""
-        self.id: int = next(_numbers)
-        self.holder: str = holder
-        """Host, process id and native thread id, for people to read.
-
-        The name of a task follows. The text is ASCII, so its length in bytes is its length.
-        """
-        self.thread: Owner | None = self
-        """The owner for the thread in which it runs. None for a handle, which any thread uses."""
-
-    def alive(self) -> bool:
-        """Return False once the owner has ended."""
-        raise NotImplementedError
-
-    def name(self) -> str:
-        """Return how an error calls it."""
-        raise NotImplementedError
 
 
-class ThreadOwner(Owner):
+class ThreadOwner(Caller):
     """One thread of one process."""
 
     __slots__ = ("_life", "_native_id", "ident")
@@ -93,7 +76,7 @@ class ThreadOwner(Owner):
 
     def __init__(self, life: _Life) -> None:
         self._native_id = threading.get_native_id()
-        super().__init__(f"{_host()}/{os.getpid()}/{self._native_id}")
+        super().__init__(f"{_host()}/{os.getpid()}/{self._native_id}", self)
         self._life = weakref.ref(life)
         self.ident: int = _thread.get_ident()
 
@@ -107,7 +90,7 @@ class ThreadOwner(Owner):
         return f"the thread with native id {self._native_id}"
 
 
-class TaskOwner(Owner):
+class TaskOwner(Caller):
     """One task of an event loop."""
 
     __slots__ = ("_at_end", "_name", "_task")
@@ -120,8 +103,7 @@ class TaskOwner(Owner):
         self._at_end: dict[Hold, Callable[[Hold], object]] | None = None
         shown = ascii(self._name)[1:-1].replace(" ", "_")[:MAX_TASK_NAME]
         thread = this_thread.owner
-        super().__init__(f"{thread.holder}/{shown}")
-        self.thread: Owner | None = thread
+        super().__init__(f"{thread.holder}/{shown}", thread)
 
     @property
     def task(self) -> object:
@@ -164,8 +146,7 @@ class HandleOwner(Owner):
     kind = "handle"
 
     def __init__(self, handle: object) -> None:
-        super().__init__(this_thread.owner.holder)
-        self.thread: Owner | None = None
+        super().__init__(next(_numbers), this_thread.owner.holder, None)
         self._handle = weakref.ref(handle)
         self.note: str = ""
         """What others read after the holder: a blank and an ASCII text, or nothing."""
@@ -202,7 +183,7 @@ class _ThisThread(threading.local):
     def begin(self) -> None:
         """Make a new owner for this thread. The only thread of a forked child needs one."""
         self._life = _Life()
-        self.owner: Owner = ThreadOwner(self._life)
+        self.owner: Caller = ThreadOwner(self._life)
 
 
 this_thread: _ThisThread = _ThisThread()
@@ -224,11 +205,16 @@ def _first_look() -> Any:
 
 _get_running_loop: Callable[[], Any] = _first_look
 _current_task: Callable[[Any], Any]
-_owners_of_tasks: weakref.WeakKeyDictionary[Any, Owner] = weakref.WeakKeyDictionary()
+_owners_of_tasks: weakref.WeakKeyDictionary[Any, Caller] = weakref.WeakKeyDictionary()
 """The owners of tasks of a class that takes no attributes."""
 
 
-def current_owner() -> Owner:
+def running_loop() -> object:
+    """Return the event loop that is running in the calling thread, or None."""
+    return _get_running_loop()
+
+
+def current_owner() -> Caller:
     """Return the owner that calls: the current task if an event loop runs, otherwise the thread.
 
     All tasks of a loop share a thread. If the thread were the owner, they would re-enter each
@@ -242,15 +228,15 @@ def current_owner() -> Owner:
     return this_thread.owner
 
 
-def _owner_of(task: Any) -> Owner:
-    owner: Owner | None = getattr(task, "_fencedlock_owner", None) or _owners_of_tasks.get(task)
+def _owner_of(task: Any) -> Caller:
+    owner: Caller | None = getattr(task, "_fencedlock_owner", None) or _owners_of_tasks.get(task)
     if owner is None:
         owner = TaskOwner(task)
         _set_owner(task, owner)
     return owner
 
 
-def _set_owner(task: Any, owner: Owner) -> None:
+def _set_owner(task: Any, owner: Caller) -> None:
     try:
         task._fencedlock_owner = owner
     except AttributeError:
@@ -258,7 +244,7 @@ def _set_owner(task: Any, owner: Owner) -> None:
 
 
 @contextmanager
-def acting_for(owner: Owner) -> Iterator[None]:
+def acting_for(owner: Caller) -> Iterator[None]:
     """Let the running task acquire and release for another one, which has asked it to."""
     task = _current_task(_get_running_loop())
     before = _owner_of(task)

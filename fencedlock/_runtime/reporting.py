@@ -1,9 +1,10 @@
-"""How users are told what happens to their locks: by the log, and by callbacks."""
+"""Logs long waits and outages, once for each and not once for every waiter."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Hashable
+from contextlib import AbstractContextManager
 
 from fencedlock._core.claims import Claim
 from fencedlock._core.info import LockInfo
@@ -15,44 +16,85 @@ from fencedlock._platform.clock import now_seconds
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 
+class LongWaits:
+    """Remembers which long waits a client has logged.
+
+    Entries are added under the mutex of the client. :meth:`ended` removes one without the mutex.
+    """
+
+    def __init__(self, mutex: AbstractContextManager[bool]) -> None:
+        self._mutex = mutex
+        self._quiet_until: dict[str, float] = {}
+        """For each lock, the time until which no further wait is logged. The oldest comes first."""
+        self._logged_at: dict[Claim, float] = {}
+
+    def should_log(self, claim: Claim) -> bool:
+        """Return True if the caller should log this wait, and record that it does.
+
+        Only one waiter of a crowd is chosen. The log entry needs the whole queue from the server,
+        and a thousand waiters that all fetched it would leave the server time for nothing else.
+        """
+        name = claim.bound.name
+        now = now_seconds()
+        with self._mutex:
+            self._forget_expired(now)
+            if name in self._quiet_until:
+                return False
+            self._quiet_until[name] = now + SLOW_SECONDS
+            self._logged_at[claim] = now
+        if claim.closed or claim.has_entered:  # a task goes on while another thread logs for it
+            self._logged_at.pop(claim, None)
+        return True
+
+    def ended(self, claim: Claim, outcome: str) -> None:
+        """Log the end of a wait if its beginning was logged. ``outcome`` is a verb phrase."""
+        logged_at = self._logged_at.pop(claim, None)
+        if logged_at is not None:
+            seconds = SLOW_SECONDS + now_seconds() - logged_at
+            text = "%s (host/process/thread) %s lock %r after %.0f s"
+            logger.warning(text, claim.owner.holder, outcome, claim.bound.name, seconds)
+
+    def _forget_expired(self, now: float) -> None:
+        while self._quiet_until:
+            name, until = next(iter(self._quiet_until.items()))
+            if now < until:
+                return
+            self._quiet_until.pop(name, None)
+
+
 def log_long_wait(claim: Claim, info: LockInfo | FencedLockError) -> None:
-    """Log that a claim has waited for long. ``info`` is about the lock, or says why it is not."""
+    """Log a long wait, with the state of the lock or with the error of the request for it."""
     if isinstance(info, FencedLockError):
         held = f"the server does not say who holds it: {info}"
     else:
-        held = f"it is held by {info.holder or 'nobody just now'}, token {info.token}, "
-        held += f"and {len(info.waiters)} wait"
+        holder = info.holder or "nobody just now"
+        held = f"it is held by {holder}, token {info.token}, and {len(info.waiters)} wait"
     text = "%s (host/process/thread) waits for lock %r for %.0f s so far; %s"
     logger.warning(text, claim.owner.holder, claim.bound.name, SLOW_SECONDS, held)
 
 
-def log_end_of_wait(claim: Claim, outcome: str) -> None:
-    """Log how a wait has ended, if the log has told of it."""
-    logged_at, claim.logged_at = claim.logged_at, 0.0
-    if logged_at:
-        seconds = SLOW_SECONDS + now_seconds() - logged_at
-        text = "%s (host/process/thread) %s lock %r after %.0f s"
-        logger.warning(text, claim.owner.holder, outcome, claim.bound.name, seconds)
-
-
 class Outage:
-    """Knows from the calls of one client whether its server answers."""
+    """Tracks which of a client's servers have stopped responding.
+
+    Any thread may report to it. There is no mutex, because a race can only repeat a log entry.
+    """
 
     def __init__(self) -> None:
         self.since: dict[Hashable, float] = {}
-        """Maps each server that is away to the local time of the first call without an answer."""
+        """For each unreachable server, the time of the first request that got no response."""
 
     def began(self, error: BackendUnavailableError, server: Hashable) -> None:
-        """Record that a call had no answer."""
+        """Record that a request got no response."""
         if server not in self.since:
             self.since[server] = now_seconds()
             text = "%s. Locks that are held stay so until their leases end; calls are tried again"
             logger.warning(text, str(error).rstrip("."))
 
     def answered(self, response: ClaimResponse, server: Hashable) -> None:
-        """Record that a question for a lock was answered."""
+        """Record that a server has responded to a claim."""
         if isinstance(response, Waiting) and response.no_service:
             return
+        # The key is None if the outage began before a cluster's nodes were known.
         since = self.since.pop(server, None) or self.since.pop(None, None)
         if since is not None:
             logger.warning("the lock server answers again, after %.1f s", now_seconds() - since)

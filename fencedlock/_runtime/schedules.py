@@ -1,120 +1,131 @@
-"""When renewals and keepalives are due."""
+"""Keeps track of when the renewal of each hold, or the keepalive of each claim, is due."""
 
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Generic, TypeVar
 
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import Claim, Hold
 
 EARLY_FRACTION = 0.1
-"""The share of its delay by which a beat may be sent early, together with a beat that is due. One
-exchange for many beats costs less than many exchanges.
+"""A target may be served early by this fraction of its interval if another target is due.
+
+One round trip for many targets costs less than one round trip for each.
 """
 
-
 MAX_AT_ONCE = 2000
-"""The largest number of beats of one schedule in a round. After that the others have their turn."""
+"""The most targets of one interval that are served in a round, so that others get their turn."""
+
+_Target = TypeVar("_Target", bound=Hold | Claim)
 
 
-class Schedule(dict[Any, float]):
-    """Targets that get a beat every ``delay_seconds``, ordered by due time.
+class Schedules(Generic[_Target]):
+    """Targets that are due at regular intervals.
 
-    Maps each target to the local time of its next beat.
-    """
+    Each interval has a queue of its own. Appending keeps such a queue sorted by due time, so the
+    cost of adding or removing a target does not depend on the number of targets.
 
-    def __init__(self, delay_seconds: float) -> None:
-        self.delay_seconds: float = delay_seconds
-
-
-class Schedules:
-    """The schedules of all delays. A target is in one of them, or is a newcomer.
-
-    The targets of each delay are in a schedule of their own, so the cost of adding and discarding a
-    target does not depend on the number of targets. The caller has the mutex of the client in all
-    methods.
+    Most holds are released long before their first renewal. A new target is therefore only noted as
+    a *newcomer*, and is moved to its queue when somebody next reads the schedule. :meth:`announce`,
+    :meth:`retract` and :meth:`interval_of` need no mutex. For all other methods, the caller holds
+    the mutex of the client.
     """
 
     def __init__(self) -> None:
-        self._by_delay: dict[float, Schedule] = {}
-        self.newcomers: dict[Any, tuple[float, float]] = {}
-        """Targets that are in no schedule yet. Maps each to its delay in seconds and to the local
-        time of its next beat.
+        self._newcomers: dict[_Target, tuple[float, float]] = {}
+        """The interval and the due time of each newcomer. A named tuple would be slower."""
+        self._queues: dict[float, dict[_Target, float]] = {}
+        """For each interval, its targets and their due times."""
+        self._intervals: dict[_Target, float] = {}
+        """For each target that has been in a queue, the interval of its latest queue."""
 
-        Each acquisition adds its hold here, and most releases remove it again. They do so by single
-        operations on the dictionary, without the mutex, which would take longer than these.
-        """
+    def announce(self, target: _Target, interval_seconds: float, due: float) -> None:
+        """Add a target that is not in the schedule yet."""
+        self._newcomers[target] = (interval_seconds, due)
 
-    def plan(self, target: Any, delay_seconds: float, due: float) -> None:
-        """Send beats for the target with this delay, the first at this time. Forget old plans."""
-        self.settle()  # so that earlier targets stay before this one
-        # This comes first, because Ctrl-C in between must not leave the target without a beat.
-        self.newcomers[target] = delay_seconds, due
-        if target.schedule is not None:
-            target.schedule.pop(target, None)
+    def retract(self, target: _Target) -> bool:
+        """Remove a newcomer. Return False if it has been in a queue, and so needs :meth:`drop`."""
+        self._newcomers.pop(target, None)
+        return target not in self._intervals
 
-    def drop(self, target: Any) -> None:
-        """Send no more beats for the target."""
-        self.newcomers.pop(target, None)
-        target.schedule.pop(target, None)
+    def plan(self, target: _Target, interval_seconds: float, due: float) -> None:
+        """Add a target, or replace its interval and due time."""
+        self._settle()  # keeps earlier targets ahead of this one
+        # The target is added before it is removed, so that an interrupt cannot lose it.
+        self._newcomers[target] = (interval_seconds, due)
+        self._dequeue(target)
 
-    def settle(self) -> None:
-        """Move the newcomers into their schedules."""
-        for target in list(self.newcomers):
-            planned = self.newcomers.get(target)
-            if planned is None:
-                continue
-            delay_seconds, due = planned
-            schedule = self._by_delay.get(delay_seconds)
-            if schedule is None:
-                schedule = self._by_delay[delay_seconds] = Schedule(delay_seconds)
-            # The target is added to the schedule before it is removed here. So a thread that does
-            # not find it here finds it there, and Ctrl-C can't leave it without a beat.
-            target.schedule = schedule
-            schedule[target] = due
-            if self.newcomers.pop(target, None) is None:
-                schedule.pop(target, None)  # it was discarded meanwhile
+    def drop(self, target: _Target) -> None:
+        """Remove a target, wherever it is."""
+        self._newcomers.pop(target, None)
+        self._dequeue(target)
+        self._intervals.pop(target, None)
 
-    def targets(self) -> list[Any]:
+    def interval_of(self, target: _Target) -> float | None:
+        """Return the interval of the target's latest queue, or None if it has not been in one."""
+        return self._intervals.get(target)
+
+    def targets(self) -> list[_Target]:
         """Return all targets."""
-        return [
-            *list(self.newcomers),
-            *(target for schedule in self._by_delay.values() for target in schedule),
-        ]
+        newcomers = list(self._newcomers)
+        queued = [target for queue in self._queues.values() for target in queue]
+        return newcomers + queued
 
-    def has_leases(self) -> bool:
+    def has_expiring_hold(self) -> bool:
         """Return True if one of the targets is a hold whose lease can end."""
-        self.settle()
-        return any(
-            isinstance(target, Hold) and target.deadline != math.inf
-            for schedule in self._by_delay.values()
-            for target in schedule
-        )
+        self._settle()
+        for queue in self._queues.values():
+            for target in queue:
+                if isinstance(target, Hold) and target.deadline != math.inf:
+                    return True
+        return False
 
-    def next_ones(self) -> list[tuple[Any, float]]:
-        """Return the next target of each delay, with the local time of its beat."""
-        self.settle()
-        for delay in [delay for delay, schedule in self._by_delay.items() if not schedule]:
-            del self._by_delay[delay]
-        return [next(iter(schedule.items())) for schedule in self._by_delay.values()]
+    def next_targets(self) -> dict[_Target, float]:
+        """Return the first target of each interval, with its due time."""
+        self._settle()
+        unused = [interval for interval, queue in self._queues.items() if not queue]
+        for interval in unused:
+            del self._queues[interval]
+        return dict([next(iter(queue.items())) for queue in self._queues.values()])
 
     def next_due(self) -> float:
-        """Return the local time at which the next beat is due, infinity if none is planned."""
-        return min((due for _, due in self.next_ones()), default=float("inf"))
+        """Return when the next target is due, or infinity if there is none."""
+        return min(self.next_targets().values(), default=math.inf)
 
-    def take_due(self, now: float) -> list[Any]:
-        """Return the targets whose beats are due, and plan their next beats."""
-        self.settle()
-        taken = []
-        for delay_seconds, schedule in self._by_delay.items():
-            due: list[Any] = []
-            for target, due_at in schedule.items():
-                latest = now + EARLY_FRACTION * delay_seconds if due else now
+    def take_due(self, now: float) -> list[_Target]:
+        """Return the targets that are due, and schedule each of them again after its interval."""
+        self._settle()
+        taken: list[_Target] = []
+        for interval_seconds, queue in self._queues.items():
+            due: list[_Target] = []
+            for target, due_at in queue.items():
+                latest = now + EARLY_FRACTION * interval_seconds if due else now
                 if due_at > latest or len(due) == MAX_AT_ONCE:
                     break
                 due.append(target)
             for target in due:
-                del schedule[target]
-                schedule[target] = now + delay_seconds  # the outcome of this beat may change that
+                del queue[target]
+                queue[target] = now + interval_seconds
             taken += due
         return taken
+
+    def _settle(self) -> None:
+        """Move the newcomers into their queues."""
+        for target in list(self._newcomers):
+            planned = self._newcomers.get(target)
+            if planned is None:
+                continue
+            interval_seconds, due = planned
+            self._dequeue(target)  # in case plan() was interrupted
+            queue = self._queues.setdefault(interval_seconds, {})
+            # The target enters its queue before it stops being a newcomer. That way retract()
+            # always finds it in one of the two places, and an interrupt cannot lose it.
+            self._intervals[target] = interval_seconds
+            queue[target] = due
+            if self._newcomers.pop(target, None) is None:
+                self.drop(target)  # it was retracted in the meantime
+
+    def _dequeue(self, target: _Target) -> None:
+        interval_seconds = self._intervals.get(target)
+        if interval_seconds is not None:
+            self._queues.get(interval_seconds, {}).pop(target, None)

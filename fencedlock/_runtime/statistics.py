@@ -1,215 +1,326 @@
-"""What a client counts once somebody has asked for it.
+"""Counts what the locks of a client do, once the user has asked for statistics.
 
-No code of others runs on the way of a lock: libraries for metrics read the counts when they need
-them, and observers are called by a thread of their own.
+No foreign code runs while a lock is being acquired or released. Metrics libraries read the counts
+when they need them, and observers are called on a thread of their own.
 """
 
 from __future__ import annotations
 
 import contextvars
 import itertools
+import logging
 import time
 import weakref
 from bisect import bisect_left
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from functools import lru_cache, partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol, TypeAlias
 
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import Worker
-from fencedlock._runtime.reporting import logger
 
-if TYPE_CHECKING:
-    from fencedlock._runtime.client_state import ClientState, HandleSettings
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 BOUNDS: tuple[float, ...] = tuple(2.0**power for power in range(-14, 12, 2))
-"""The upper bounds of the buckets, in seconds: from 61 µs to 17 minutes. One more has no bound."""
+"""The upper bounds of the buckets in seconds, from 61 µs to 17 minutes. A last one is unbounded."""
 
 METRICS = {
     "acquire_duration_seconds": ("histogram", "Time of acquisitions, without nested ones"),
     "hold_duration_seconds": ("histogram", "Time from a grant to its release"),
     "lost": ("counter", "Leases that ended before their release"),
     "abandoned": ("counter", "Grants after a hold that was not released"),
-    "renewals": ("counter", "Beats of holds that were answered"),
-    "renewal_failures": ("counter", "Beats of holds that had no answer, or were refused"),
+    "renewals": ("counter", "Renewals that succeeded"),
+    "renewal_failures": ("counter", "Renewals that got no response, or were refused"),
     "stale_tokens": ("counter", "Tokens that a fence of this process has refused"),
     "observer_errors": ("counter", "Events for which an observer raised, or was too slow"),
     "held": ("gauge", "Holds of this process"),
     "waiting": ("gauge", "Acquisitions under way"),
     "oldest_wait_seconds": ("gauge", "Age of the oldest acquisition under way"),
 }
-"""The type and the meaning of each metric."""
+"""The type and the description of each metric."""
 
 MIN_WAIT_SECONDS = 0.001
+"""Observers are not called for shorter waits."""
+
 MAX_EVENTS = 1000
+"""Events are dropped while this many are waiting for the observers."""
+
+CACHED_NAMES = 4096
+"""For how many lock names the group is cached."""
+
+_DEFAULT_GROUP = "other"
+
+_Labels: TypeAlias = tuple[str, str]
+"""The kind of a lock and its group. A plain tuple, because each acquisition needs one."""
 
 
 class Sample(NamedTuple):
-    """The value of a metric for some labels."""
+    """The value of one metric for one combination of labels."""
 
     name: str
+    """The name of the metric, which is a key of ``METRICS``."""
     labels: dict[str, str]
+    """``group``, and for some metrics also ``kind`` and ``outcome``."""
     value: float
-    """For a histogram, the sum of its seconds."""
+    """The value of a counter or a gauge. For a histogram, the sum of all durations in seconds."""
     buckets: tuple[int, ...] = ()
-    """For a histogram, how many times were up to each of ``BOUNDS``, and then how many in all."""
+    """For a histogram, the cumulative count for each of ``BOUNDS``, followed by the total count."""
 
 
 class Event(NamedTuple):
-    """What an observer is told: that a hold was ``lost``, or how a wait has ended."""
+    """What an observer receives when a wait ends or a hold is lost."""
 
     lock: str
+    """The name of the lock."""
     kind: str
+    """``lock``, ``semaphore``, ``rwlock`` or ``election``."""
     outcome: str
     """``acquired``, ``busy``, ``cancelled``, ``error`` or ``lost``."""
     seconds: float
-    """The length of the wait, or of the lost hold."""
+    """The duration of the wait, or of the lost hold."""
     at: float
-    """Its end, in seconds since 1970."""
+    """When the wait or the hold ended, in seconds since 1970."""
 
 
 class Statistics:
-    """The counts of one client in this process: see :meth:`fencedlock.Client.statistics`."""
+    """The metrics of one client in this process. See :meth:`fencedlock.Client.statistics`."""
 
-    def __init__(self, state: ClientState, groups: tuple[str, ...]) -> None:
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+
+    @property
+    def groups(self) -> tuple[str, ...]:
+        """The patterns by which the names of locks are grouped."""
+        return self._recorder.groups
+
+    def samples(self) -> list[Sample]:
+        """Return the current values of all metrics, without network I/O."""
+        return self._recorder.samples()
+
+    def observe(self, observer: Callable[[Event], object]) -> None:
+        """Call a function for each lost hold, and for each wait of at least a millisecond.
+
+        Args:
+            observer: Receives an :class:`Event`. It runs later, on a background thread, with the
+                context variables of the waiter. If it raises an exception or falls 1,000 events
+                behind, the metric ``observer_errors`` is incremented.
+        """
+        self._recorder.observe(observer)
+
+
+class Observed(Protocol):
+    """The client whose statistics are recorded."""
+
+    @property
+    def closed(self) -> bool:
+        """True once the client is closed."""
+
+    def active_holds(self) -> list[Hold]:
+        """Return the holds that are neither lost nor released."""
+
+    def registered_claims(self) -> list[Claim]:
+        """Return the claims that are in progress."""
+
+
+class _Histogram:
+    """Durations, counted in the buckets of ``BOUNDS``."""
+
+    def __init__(self) -> None:
+        self._counts = [0] * (len(BOUNDS) + 1)
+        self._sum_seconds = 0.0
+
+    def add(self, seconds: float) -> None:
+        bucket = bisect_left(BOUNDS, seconds)
+        with STATE_MUTEX:
+            self._counts[bucket] += 1
+            self._sum_seconds += seconds
+
+    def sample(self, name: str, labels: dict[str, str]) -> Sample:
+        with STATE_MUTEX:
+            counts = self._counts.copy()
+            sum_seconds = self._sum_seconds
+        return Sample(name, labels, sum_seconds, tuple(itertools.accumulate(counts)))
+
+
+class Recorder:
+    """Records the statistics of one client. Any thread may report to it.
+
+    The counters and histograms are changed under ``STATE_MUTEX``.
+    """
+
+    def __init__(self, client: Observed, groups: tuple[str, ...]) -> None:
         self.groups: tuple[str, ...] = groups
-        self._state = weakref.ref(state)
+        self.public: Statistics = Statistics(self)
+        """The view of this recorder that users get."""
+        self._client = weakref.ref(client)
+        self._group_of = lru_cache(CACHED_NAMES)(partial(_first_match, groups))
         self._observers: list[Callable[[Event], object]] = []
-        self.begin()
+        self.reset()
 
-    def begin(self) -> None:
-        """Count from nothing. A forked child does."""
-        self._times: dict[tuple[str, str, str], list[float]] = {}
-        """Maps kind, group and outcome to the buckets and the sum. Holds have no outcome."""
-        # An alert on the increase of a counter needs a 0 before the first one.
+    def reset(self) -> None:
+        """Start counting from zero, as a forked child must."""
+        self._since = now_seconds()
+        self._histograms: dict[tuple[_Labels, str], _Histogram] = {}
+        """By labels and outcome. The outcome is empty for the durations of holds."""
+        # A counter starts at 0, because an alert on its increase needs an earlier value.
         self._counts = {
             (name, group): 0
             for name, (kind, _) in METRICS.items()
             if kind == "counter"
-            for group in (*self.groups, "other")
+            for group in (*self.groups, _DEFAULT_GROUP)
         }
         self._events: SimpleQueue[tuple[contextvars.Context, Event]] = SimpleQueue()
-        self._worker = Worker(self._tell_observers, "fencedlock-observers")
+        self._worker = Worker(self._call_observers, "fencedlock-observers")
+
+    # --- recording
+
+    def count(self, metric: str, name: str) -> None:
+        """Increment a counter for the group of the lock with this name."""
+        key = (metric, self._group_of(name))
+        with STATE_MUTEX:
+            self._counts[key] += 1
+
+    def acquired(self, hold: Hold) -> None:
+        """Record a successful acquisition."""
+        claim = hold.claim
+        if not claim.began_at:  # it began before statistics were enabled
+            return
+        labels = self._labels(claim)
+        seconds = hold.granted_at - claim.began_at
+        self._histogram(labels, "acquired").add(seconds)
+        self._histogram(labels, "")  # exports the durations of holds before the first one ends
+        if hold.abandoned:
+            self.count("abandoned", claim.bound.name)
+        if self._observers and claim.wakeup is not None:
+            self._post(claim, "acquired", seconds)
+
+    def failed(self, claim: Claim, error: BaseException | None) -> None:
+        """Record an acquisition that has raised an error, or has timed out if that is None."""
+        if not claim.began_at:
+            return
+        if error is None:
+            outcome = "busy"
+        elif "Cancelled" in type(error).__name__:  # ours, and those of asyncio and its relatives
+            outcome = "cancelled"
+        else:
+            outcome = "error"
+        seconds = now_seconds() - claim.began_at
+        self._histogram(self._labels(claim), outcome).add(seconds)
+        if claim.blocking:
+            self._post(claim, outcome, seconds)
+
+    def released(self, hold: Hold) -> None:
+        """Record the end of a hold."""
+        if self._has_counted(hold):
+            self._histogram(self._labels(hold.claim), "").add(now_seconds() - hold.granted_at)
+
+    def lost(self, hold: Hold) -> None:
+        """Record that a hold was lost."""
+        self.count("lost", hold.bound.name)
+        seconds = now_seconds() - hold.granted_at if self._has_counted(hold) else 0.0
+        self._post(hold.claim, "lost", seconds)
+
+    def _has_counted(self, hold: Hold) -> bool:
+        """Return False if the hold began before statistics were enabled, or before a fork."""
+        return bool(hold.claim.began_at) and hold.granted_at >= self._since
+
+    def _labels(self, claim: Claim) -> _Labels:
+        if claim.owner.is_candidate:
+            kind = "election"
+        elif claim.permit_request is not None:
+            kind = claim.permit_request.kind
+        else:
+            kind = "lock"
+        return (kind, self._group_of(claim.bound.name))
+
+    def _histogram(self, labels: _Labels, outcome: str) -> _Histogram:
+        key = (labels, outcome)
+        return self._histograms.get(key) or self._histograms.setdefault(key, _Histogram())
+
+    # --- reading
 
     def samples(self) -> list[Sample]:
-        """Return the present values of all metrics."""
-        with Hold.changing:
-            times = {key: row.copy() for key, row in self._times.copy().items()}
-        found = [
+        """Return the current values of all metrics."""
+        samples = [
             Sample(name, {"group": group}, count)
             for (name, group), count in self._counts.copy().items()
         ]
-        for (kind, group, outcome), row in times.items():
-            labels = {"kind": kind, "group": group} | ({"outcome": outcome} if outcome else {})
+        histograms = self._histograms.copy()
+        for ((kind, group), outcome), histogram in histograms.items():
+            labels = {"kind": kind, "group": group}
+            if outcome:
+                labels["outcome"] = outcome
             name = "acquire_duration_seconds" if outcome else "hold_duration_seconds"
-            found.append(
-                Sample(name, labels, row[-1], tuple(itertools.accumulate(map(int, row[:-1]))))
-            )
-        state, now = self._state(), now_seconds()
-        entries = filter(None, [each() for each in state.entries.valuerefs()] if state else [])
-        holds = [hold for each in entries for hold in list(each.holds.values())]
-        held = [self._labels(hold.claim) for hold in holds if hold.is_active()]
-        waits = [
-            (self._labels(each), now - (each.began_at or now))
-            for each in (list(state.claims.values()) if state else [])
-        ]
-        for key in {("lock", "other"), *held, *dict(waits), *[each[:2] for each in times]}:
-            labels, ages = (
-                {"kind": key[0], "group": key[1]},
-                [age for of, age in waits if of == key],
-            )
-            found += [Sample("held", labels, held.count(key)), Sample("waiting", labels, len(ages))]
-            found.append(Sample("oldest_wait_seconds", labels, max(ages, default=0.0)))
-        return found
+            samples.append(histogram.sample(name, labels))
+        return samples + self._gauges({labels for labels, _ in histograms})
+
+    def _gauges(self, seen: set[_Labels]) -> list[Sample]:
+        """Return the gauges. Labels that were ``seen`` earlier get a sample even if it is 0."""
+        held: Counter[_Labels] = Counter()
+        wait_ages: defaultdict[_Labels, list[float]] = defaultdict(list)
+        client = self._client()
+        if client is not None:
+            now = now_seconds()
+            held.update([self._labels(hold.claim) for hold in client.active_holds()])
+            for claim in client.registered_claims():
+                wait_ages[self._labels(claim)].append(now - (claim.began_at or now))
+        samples = []
+        for kind, group in {("lock", _DEFAULT_GROUP), *seen, *held, *wait_ages}:
+            labels = {"kind": kind, "group": group}
+            ages = wait_ages[kind, group]
+            samples.append(Sample("held", labels, held[kind, group]))
+            samples.append(Sample("waiting", labels, len(ages)))
+            samples.append(Sample("oldest_wait_seconds", labels, max(ages, default=0.0)))
+        return samples
+
+    # --- observers
 
     def observe(self, observer: Callable[[Event], object]) -> None:
-        """Have a function called for each loss, and each wait of a millisecond or more.
-
-        It runs later, on another thread, with the context variables of the waiter. If it raises or
-        falls 1,000 events behind, that is counted as ``observer_errors``.
-        """
+        """Add an observer."""
         self._observers.append(observer)
 
-    # --- called by the library
-
-    def _group(self, name: str) -> str:
-        return [*[each for each in self.groups if fnmatchcase(name, each)], "other"][0]
-
-    def _labels(self, claim: Claim) -> tuple[str, str]:
-        if claim.owner.is_candidate:
-            return "election", self._group(claim.bound.name)
-        return claim.permit_request.kind if claim.permit_request else "lock", self._group(
-            claim.bound.name
-        )
-
-    def _row(self, claim: Claim, outcome: str) -> list[float]:
-        return self._times.setdefault((*self._labels(claim), outcome), [0.0] * (len(BOUNDS) + 2))
-
-    def _count(self, metric: str, name: str) -> None:
-        key = metric, self._group(name)
-        with Hold.changing:
-            self._counts[key] += 1
-
-    def _entered(self, settings: HandleSettings, hold: Hold, now: float) -> None:
-        claim, rows = hold.claim, settings.entry.rows
-        if rows is None or rows[0] is not self._times or rows[1] is not claim.permit_request:
-            rows = settings.entry.rows = (
-                self._times,
-                claim.permit_request,
-                self._row(claim, "acquired"),
-                self._row(claim, ""),
-            )
-        hold.timed = rows[3], now
-        add_time(rows[2], now - claim.began_at)
-        if hold.abandoned:
-            self._count("abandoned", claim.bound.name)
-        if self._observers and claim.wakeup is not None:
-            self._tell(claim, "acquired", now - claim.began_at)
-
-    def _failed(self, claim: Claim, error: BaseException | None) -> None:
-        is_cancelled = "Cancelled" in type(error).__name__
-        outcome = "busy" if error is None else "cancelled" if is_cancelled else "error"
-        seconds = now_seconds() - claim.began_at
-        add_time(self._row(claim, outcome), seconds)
-        if claim.blocking:
-            self._tell(claim, outcome, seconds)
-
-    def _lost(self, hold: Hold) -> None:
-        self._count("lost", hold.bound.name)
-        self._tell(hold.claim, "lost", now_seconds() - hold.timed[1] if hold.timed else 0.0)
-
-    def _tell(self, claim: Claim, outcome: str, seconds: float) -> None:
-        if (
-            not self._observers
-            or self._worker.is_current()
-            or (seconds < MIN_WAIT_SECONDS and outcome != "lost")
-        ):
+    def _post(self, claim: Claim, outcome: str, seconds: float) -> None:
+        """Queue an event for the observers."""
+        # An observer that uses a lock must not be called for that use, or it would never finish.
+        if not self._observers or self._worker.is_current():
+            return
+        if seconds < MIN_WAIT_SECONDS and outcome != "lost":
             return
         if self._events.qsize() >= MAX_EVENTS:
-            self._count("observer_errors", claim.bound.name)
+            self.count("observer_errors", claim.bound.name)
             return
-        event = Event(claim.bound.name, self._labels(claim)[0], outcome, seconds, time.time())
+        kind, _ = self._labels(claim)
+        event = Event(claim.bound.name, kind, outcome, seconds, time.time())
         self._events.put((contextvars.copy_context(), event))
-        with suppress(RuntimeError):  # no thread can be started
+        with suppress(RuntimeError):  # the system cannot start another thread
             self._worker.start()
 
-    def _tell_observers(self) -> None:
-        while not (getattr(self._state(), "closed", True) and self._events.empty()):
-            with suppress(Empty):
+    def _call_observers(self) -> None:
+        while not (self._is_client_gone() and self._events.empty()):
+            try:
                 context, event = self._events.get(timeout=1)
-                for observer in self._observers:
-                    try:
-                        context.run(observer, event)
-                    except BaseException:
-                        logger.exception("an observer failed")
-                        self._count("observer_errors", event.lock)
+            except Empty:
+                continue
+            for observer in self._observers:
+                try:
+                    context.run(observer, event)
+                except BaseException:
+                    logger.exception("an observer failed")
+                    self.count("observer_errors", event.lock)
+
+    def _is_client_gone(self) -> bool:
+        client = self._client()
+        return client is None or client.closed
 
 
-def add_time(row: list[float], seconds: float) -> None:
-    """Count a time in a histogram."""
-    with Hold.changing:
-        row[bisect_left(BOUNDS, seconds)] += 1
-        row[-1] += seconds
+def _first_match(patterns: tuple[str, ...], name: str) -> str:
+    for pattern in patterns:
+        if fnmatchcase(name, pattern):
+            return pattern
+    return _DEFAULT_GROUP

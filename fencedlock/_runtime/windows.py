@@ -1,9 +1,12 @@
-"""Keeps the surplus waiters of a name in their process, so that a crowd costs the server little.
+"""Limits how many claims of a process wait at the server, so that a crowd costs the server little.
 
-A *window* has the claims of one client's threads, or of one loop's tasks, that ask for the same
-thing. Only its *members* talk to the server. The other claims wait in its *line*, and the first one
-moves up when a member gets the lock or gives up. The server still decides every grant, so a mistake
-here can delay a claim, but never let it in. Decision 26 has the reasons.
+A *window* contains the claims of one client's threads, or of one event loop's tasks, that request
+the same thing. Only its *members* talk to the server. The other claims wait in its *backlog*, and
+the first of them becomes a member when another member gets the lock or gives up. The server still
+decides every grant, so a mistake here can delay a claim, but can never grant it wrongly.
+
+All state is changed in this module. The members and the backlog are changed under ``STATE_MUTEX``.
+The remaining fields are hints, which are assigned without a mutex. Decision 26 has the reasons.
 """
 
 from __future__ import annotations
@@ -14,137 +17,147 @@ from collections import OrderedDict
 from collections.abc import Generator
 from typing import NamedTuple
 
-from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.claims import Claim
 from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.shared_locks import READ
 from fencedlock._core.waiting import Sleep, Stalled
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.state_mutex import STATE_MUTEX
 
-LOOK_SECONDS = 5.0
-"""The time after which a claim in a line looks whether the line still moves."""
+CHECK_SECONDS = 5.0
+"""The interval at which a claim in the backlog checks whether the backlog still moves."""
 
 SECONDS_PER_PLACE = 0.01
-"""How much later it looks for each claim before it, so that all looks together stay cheap."""
+"""Each claim further ahead lengthens the interval, so that a crowd does not keep the CPU busy."""
 
 MOVING_SECONDS = 1.0
-"""How long the line waits for a thread that has moved up to reach the server. It may be blocked."""
+"""How long the backlog waits for a new member to reach the server. Its thread may be blocked."""
 
 
-class Wish(NamedTuple):
-    """What a claim asks for. A claim never waits behind one that the server might serve later."""
+class WindowKey(NamedTuple):
+    """What the claims of one window have in common.
+
+    The server treats claims with the same key alike, so no claim waits in a backlog behind a claim
+    that the server would serve later.
+    """
 
     name: str
     is_fair: bool
     permits: int = 0
     limit: int = 0
-    """The limit of a semaphore, unless that was changed."""
+    """The limit of a semaphore, or 0 if the limit has been changed."""
     parents: tuple[str, ...] = ()
     changed_limit_id: int = 0
-    """Identifies a limit that was changed, so that its claims keep their line at later changes."""
+    """Identifies a changed limit, so that its claims keep their window when it changes again."""
 
     @classmethod
-    def of(cls, claim: Claim) -> Wish:
-        """Return the present wish of a claim. The limit of a semaphore can change."""
-        permit_request = claim.permit_request
-        if permit_request is None:
-            return cls(claim.bound.name, claim.fair)
-        if permit_request.limit.was_changed:
-            return cls(
-                claim.bound.name,
-                True,
-                permit_request.permits,
-                0,
-                permit_request.parents,
-                id(permit_request.limit),
-            )
-        return cls(
-            claim.bound.name,
-            True,
-            permit_request.permits,
-            permit_request.limit.value,
-            permit_request.parents,
-        )
+    def of(cls, claim: Claim) -> WindowKey:
+        """Return the current key of a claim. It changes if the limit of a semaphore does."""
+        name = claim.bound.name
+        request = claim.permit_request
+        if request is None:
+            return cls(name, claim.fair)
+        key = cls(name, is_fair=True, permits=request.permits, parents=request.parents)
+        if request.limit.was_changed:
+            return key._replace(changed_limit_id=id(request.limit))
+        return key._replace(limit=request.limit.value)
 
 
 class Windows:
-    """The windows that are in use. All of them are changed under ``Hold.changing``."""
+    """The windows that are in use."""
 
     def __init__(self) -> None:
-        self._by_wish: dict[Wish, Window] = {}
+        self._by_key: dict[WindowKey, Window] = {}
 
-    def admits(self, claim: Claim, size: int, *, has_waited: bool) -> bool:
-        """Return True if the claim may ask the server now. Otherwise it is in a line.
+    def add(self, claim: Claim, size: int, *, had_place: bool) -> Window | None:
+        """Add a claim to its window.
 
-        A claim that ``has_waited`` replaces a member whose place was lost, and keeps its turn.
+        Args:
+            claim: A claim that has not sent a request yet.
+            size: The number of members if a new window is needed.
+            had_place: True if the claim replaces a member that lost its place at the server. Such a
+                claim becomes a member at once.
+
+        Returns:
+            The window if the claim has to wait in its backlog, or None if it may send a request.
         """
-        if claim.permit_request is not None and claim.permit_request.sponsor:
-            return True  # the members may be waiting for its sponsor
-        wish = Wish.of(claim)
-        with Hold.changing:
-            window = self._by_wish.get(wish)
+        if _is_sponsored(claim):
+            return None  # the members may be waiting for its sponsor, which waits for this claim
+        key = WindowKey.of(claim)
+        with STATE_MUTEX:
+            window = self._by_key.get(key)
             if window is None:
-                window = Window(self._by_wish, wish, size)
-                self._by_wish[wish] = window
-            claim.window = window
-            return window.admits(claim, has_waited=has_waited)
+                window = Window(self._by_key, key, size)
+                self._by_key[key] = window
+            claim.join_window(window)
+            is_member = window.add(claim, had_place=had_place)
+            return None if is_member else window
 
-    def waiting_for(self, name: str) -> list[Claim]:
-        """Return the claims on this name of which the server does not know."""
-        with Hold.changing:
-            windows = [each for wish, each in self._by_wish.copy().items() if wish.name == name]
-            return [claim for window in windows for claim in window.line()]
+    def backlog_of(self, name: str) -> list[Claim]:
+        """Return the claims on this name that wait in any backlog."""
+        with STATE_MUTEX:
+            windows = [each for key, each in self._by_key.copy().items() if key.name == name]
+            return [claim for window in windows for claim in window.backlog()]
 
 
 class Window:
-    """The members and the line of one wish."""
+    """The members and the backlog for one key. It implements ``ClaimWindow``."""
 
-    def __init__(self, windows: dict[Wish, Window], wish: Wish, size: int) -> None:
+    def __init__(self, windows: dict[WindowKey, Window], key: WindowKey, size: int) -> None:
         self._windows = windows
-        self._wish = wish
+        """The table from which the window removes itself when it is empty."""
+        self._key = key
         self._size = size
-        self._members: set[Claim] = set()
-        self._line: OrderedDict[Claim, None] = OrderedDict()
+        self._members: dict[Claim, float] = {}
+        """The members, each with the result of :meth:`waiting_since`."""
+        self._backlog: OrderedDict[Claim, None] = OrderedDict()
+        self._queued_at: dict[Claim, float] = {}
+        """When each claim joined the backlog. The entry stays while the claim is a member."""
         self._moving: Claim | None = None
-        """The thread that has moved up last, until the server has answered it."""
+        """The claim of the thread that became a member last, until the server responds to it."""
         self._moved_at = 0.0
-        self._entered_at = 0.0
-        """The local time at which a member has last got the lock while others were in the line."""
+        self._progress_at = 0.0
+        """When a member last got the lock while other claims were in the backlog."""
         self._has_service = True
+        """False while the servers cannot grant the lock to anybody."""
         self._error: BackendUnavailableError | None = None
-        """The error of the members' last request, if that had no answer."""
+        """The error of the members' last request, if that request got no response."""
         self._failing_since = 0.0
 
-    def admits(self, claim: Claim, *, has_waited: bool) -> bool:
-        """See :meth:`Windows.admits`."""
-        if has_waited or (len(self._members) < self._size and not self._line):
-            self._members.add(claim)
+    def add(self, claim: Claim, *, had_place: bool) -> bool:
+        """Add a claim, and return True if it is a member. The caller holds ``STATE_MUTEX``."""
+        if had_place or (len(self._members) < self._size and not self._backlog):
+            self._members[claim] = 0.0
             return True
-        claim.lined_at = now_seconds()
-        self._line[claim] = None
+        self._queued_at[claim] = now_seconds()
+        self._backlog[claim] = None
         return False
 
-    def line(self) -> list[Claim]:
-        """Return the claims of the line, in their order."""
-        with Hold.changing:
-            return list(self._line)
+    def backlog(self) -> list[Claim]:
+        """Return the claims in the backlog, in order of arrival."""
+        with STATE_MUTEX:
+            return list(self._backlog)
+
+    def waiting_since(self, claim: Claim) -> float:
+        return self._members.get(claim, 0.0)
 
     def leave(self, claim: Claim) -> None:
-        """Note that a claim has got the lock, or has given up. May be repeated."""
-        with Hold.changing:
-            self._members.discard(claim)
-            self._line.pop(claim, None)
+        with STATE_MUTEX:
+            self._members.pop(claim, None)
+            self._backlog.pop(claim, None)
+            self._queued_at.pop(claim, None)
             if self._moving is claim:
                 self._moving = None
-            if not (self._members or self._line) and self._windows.get(self._wish) is self:
-                self._windows.pop(self._wish, None)
-        if self._line:
+            is_empty = not (self._members or self._backlog)
+            if is_empty and self._windows.get(self._key) is self:
+                self._windows.pop(self._key, None)
+        if self._backlog:
             if claim.has_entered:
-                self._entered_at = now_seconds()
+                self._progress_at = now_seconds()
             self._fill()
 
     def answered(self, claim: Claim, response: ClaimResponse) -> None:
-        """Note that the server has answered a member."""
         self._error = None
         self._has_service = not (isinstance(response, Waiting) and response.no_service)
         if self._moving is claim:
@@ -152,97 +165,107 @@ class Window:
             self._fill()
 
     def failed(self, claim: Claim, error: BackendUnavailableError) -> None:
-        """Note that a member had no answer. The line shares the outage without asking."""
         is_first = self._error is None
+        queued_at = self._queued_at.get(claim)
         if is_first:
             self._failing_since = error.asked_at or now_seconds()
-        elif claim.lined_at and error.asked_at:
-            # Otherwise the outage timeouts of the claims that move up would run one after another.
-            error.asked_at = min(error.asked_at, max(claim.lined_at, self._failing_since))
-        self._error = copy.copy(error)  # without its frames
-        for each in self.line() if is_first else ():
-            each.wake()
+        elif queued_at is not None:
+            # Without this, each claim from the backlog would start its outage timeout anew.
+            error.backdate(max(queued_at, self._failing_since))
+        self._error = copy.copy(error)  # a copy has no traceback, which would keep frames alive
+        if is_first:
+            for waiter in self.backlog():
+                waiter.wake()
+
+    def wait(
+        self, claim: Claim, deadline: float, outage_timeout: float
+    ) -> Generator[Sleep | Stalled, None, None]:
+        """Yield the steps of a claim in the backlog, until it is a member or is closed.
+
+        The claim is closed if it times out, or if it has to be replaced because its key has
+        changed.
+
+        Raises:
+            BackendUnavailableError: The members have had no response for too long.
+        """
+        queued_at = self._queued_at.get(claim, 0.0)  # closing the client may have removed it
+        interval = min(CHECK_SECONDS, claim.stall_seconds) + len(self._backlog) * SECONDS_PER_PLACE
+        check_at = queued_at + interval
+        while claim in self._backlog and not claim.closed and not _is_sponsored(claim):
+            claim.take_poll_request()  # whatever has changed is checked below
+            if claim.spent or claim.is_paused or WindowKey.of(claim) != self._key:
+                claim.close()
+                break
+            now = now_seconds()
+            error = self._error
+            give_up_at = deadline
+            if error is not None and deadline == math.inf:
+                give_up_at = max(queued_at, self._failing_since) + outage_timeout
+            if now >= give_up_at:
+                self._time_out(claim, error)
+                break
+            if now < check_at:
+                yield Sleep(min(give_up_at, check_at))
+                continue
+            check_at = now + interval
+            self._fill()  # a signal may have interrupted the thread that should have done this
+            if self._may_be_awaited(claim, now):
+                yield Stalled(queued_at, is_endless=deadline == math.inf)
+        with STATE_MUTEX:
+            if claim in self._backlog and not claim.closed:
+                self._members[claim] = 0.0
+                self._backlog.pop(claim, None)
+
+    def _time_out(self, claim: Claim, error: BackendUnavailableError | None) -> None:
+        """Close a claim whose time is over, unless it has to find out whether the lock is free."""
+        if error is not None:
+            raise _copy_for(claim, error)
+        # This is a list because Python ignores a signal handler's exception in generator cleanup.
+        queued_members = [each for each in list(self._members) if each.issued is not None]
+        if self._has_service and queued_members:
+            claim.close()
 
     def _fill(self) -> None:
-        """Move claims up while there is room."""
+        """Turn claims from the backlog into members while there is room."""
         while (claim := self._move_up()) is not None:
             claim.wake()
 
     def _move_up(self) -> Claim | None:
-        with Hold.changing:
-            claim = next(iter(self._line), None)
+        with STATE_MUTEX:
+            claim = next(iter(self._backlog), None)
             if claim is None or len(self._members) >= self._room():
                 return None
-            self._members.add(claim)
-            self._line.pop(claim, None)
-            claim.stalled_since = max(claim.lined_at, self._entered_at)
+            self._members[claim] = max(self._queued_at.get(claim, 0.0), self._progress_at)
+            self._backlog.pop(claim, None)
             self._moving = claim if claim.loop is None and claim.fair else None
             self._moved_at = now_seconds()
             return claim
 
     def _room(self) -> int:
-        """Return up to how many members claims move up now.
+        """Return the number of members below which the next claim may leave the backlog.
 
-        Threads that move up together could reach the server in either order. A pool takes that risk
-        when half of its members are gone, because it may grant faster than one round trip each.
+        Threads that leave the backlog together could reach the server in any order, so they leave
+        one at a time. A shared lock accepts that risk once half of its members are gone, because it
+        can grant more than one claim for each round trip.
         """
         if self._moving is None or now_seconds() >= self._moved_at + MOVING_SECONDS:
             return self._size
         return 0 if self._moving.permit_request is None else self._size // 2
 
-    def wait(
-        self, claim: Claim, deadline: float, outage_timeout: float
-    ) -> Generator[Sleep | Stalled, None, None]:
-        """Yield the steps of a claim in the line, until it has to ask the server, or is closed.
-
-        It is closed if its time is over, or if it has to be replaced by a claim with another wish.
-        Raises BackendUnavailableError if the members have had no answer for too long.
-        """
-        interval = min(LOOK_SECONDS, claim.stall_seconds) + len(self._line) * SECONDS_PER_PLACE
-        look_at = claim.lined_at + interval
-        while claim in self._line and not claim.closed:
-            now = now_seconds()
-            if claim.permit_request is not None and claim.permit_request.sponsor:
-                break
-            claim.must_poll = False  # it was told of a change that is looked at here
-            if claim.spent or claim.is_paused or Wish.of(claim) != self._wish:
-                claim.closed = True
-                break
-            error, until = self._error, deadline
-            if error is not None and deadline == math.inf:
-                until = max(claim.lined_at, self._failing_since) + outage_timeout
-            if now >= until:
-                if error is not None:
-                    raise _for_claim(error, claim)
-                claim.closed = self._is_busy()
-                break
-            if now < look_at:
-                yield Sleep(min(until, look_at))
-                continue
-            look_at = now + interval
-            self._fill()  # in case an interrupt has come before that
-            if self._may_be_awaited(claim, now):
-                yield Stalled(claim.lined_at, is_endless=deadline == math.inf)
-        with Hold.changing:
-            if claim in self._line and not claim.closed:
-                self._members.add(claim)
-                self._line.pop(claim, None)
-
-    def _is_busy(self) -> bool:
-        """Return True if the server has told a member to wait. Otherwise the lock may be free."""
-        # No generator, because Python ignores a signal handler's exception while it closes one.
-        waiting = [each for each in list(self._members) if each.issued is not None]
-        return self._has_service and bool(waiting)
-
     def _may_be_awaited(self, claim: Claim, now: float) -> bool:
-        """Return True if a holder may be waiting for this claim: see ``nesting.py``."""
-        if claim.permit_request is None:
+        """Return True if a holder may be waiting for this claim. See ``nesting.py``."""
+        request = claim.permit_request
+        if request is None:
             return False
-        return claim.permit_request.permits == READ or now - self._entered_at >= claim.stall_seconds
+        return request.permits == READ or now - self._progress_at >= claim.stall_seconds
 
 
-def _for_claim(error: BackendUnavailableError, claim: Claim) -> BackendUnavailableError:
-    """Return a copy of a member's error that a claim in the line can raise as its own."""
+def _is_sponsored(claim: Claim) -> bool:
+    return claim.permit_request is not None and bool(claim.permit_request.sponsor)
+
+
+def _copy_for(claim: Claim, error: BackendUnavailableError) -> BackendUnavailableError:
+    """Return a copy of a member's error that a claim in the backlog can raise as its own."""
     own = copy.copy(error)
-    own.owner = claim.id
+    own.add_context(owner=claim.id)
     return own

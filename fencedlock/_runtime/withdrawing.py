@@ -1,78 +1,75 @@
-"""How a claim ends without a hold."""
+"""How a claim ends without becoming a hold: it is closed here, and withdrawn from the server."""
 
 from __future__ import annotations
 
 from functools import partial
 
 from fencedlock._core.claims import Claim
-from fencedlock._errors import (
-    FencedLockError,
-)
-from fencedlock._runtime.client_state import (
-    ClientState,
-)
+from fencedlock._errors import FencedLockError
+from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import release_unused
-from fencedlock._runtime.reporting import log_end_of_wait
 
 WITHDRAW_SECONDS = 0.25
-"""How long a caller that gives up waits for the withdrawal. It goes on in the background then."""
+"""How long a caller that gives up waits for the withdrawal. The heartbeat takes over after that."""
 
 
 def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool:
-    """Remove a claim that nobody waits for any more from the server. False if that had no answer.
+    """End a claim that nobody waits for any more, and remove it from the server.
 
-    Without ``reachable``, or if the server does not answer at once, the background does it.
+    Args:
+        state: The client.
+        claim: The claim. Giving it up twice does no harm.
+        reachable: False leaves the withdrawal to the heartbeat without trying it first.
+
+    Returns:
+        False if the server should be treated as unreachable from now on.
     """
-    seconds = state.request_seconds(claim.lease_seconds)
+    seconds = min(WITHDRAW_SECONDS, state.request_seconds(claim.lease_seconds))
     try:
         stop_waiting(state, claim)
         if not claim.may_exist:
             return reachable
         if reachable:
-            claim.bound.withdraw(claim, min(WITHDRAW_SECONDS, seconds))
+            claim.bound.withdraw(claim, seconds)
             return True
         withdraw_later(state, claim)
     except FencedLockError:
         withdraw_later(state, claim)
-    except BaseException:
-        claim.closed = True
-        state.claims.pop(claim.id, None)
-        leave_line(state, claim)
+    except BaseException:  # a signal handler has raised, and any of the steps above may be missing
+        claim.close()
+        state.unregister(claim)
+        _leave_local_queues(state, claim)
         withdraw_later(state, claim)
         raise
     finally:
-        state.leaving.discard(claim)
+        state.end_withdrawal(claim)
     return False
 
 
 def stop_waiting(state: ClientState, claim: Claim) -> None:
-    """End a claim here. The caller withdraws it, and then removes it from ``state.leaving``."""
-    with state.mutex:
-        claim.closed = True
-        state.leaving.add(claim)
-        state.claims.pop(claim.id, None)
-    state.heartbeat.discard(claim)
-    leave_line(state, claim)
-    log_end_of_wait(claim, "has stopped waiting for")
-
-
-def leave_line(state: ClientState, claim: Claim) -> None:
-    """Take a claim that was given up out of its line, and release what was passed to it."""
-    if claim.window is not None:
-        claim.window.leave(claim)
-    if claim.lines is not None:
-        claim.lines.leave(claim)
-        before = claim.predecessor
-        if before is not None and before.passed_to == claim.id:
-            release_unused(state, before)
+    """End a claim in this process. The caller withdraws it, then calls ``state.end_withdrawal``."""
+    state.begin_withdrawal(claim)
+    state.scheduler.discard(claim)
+    _leave_local_queues(state, claim)
+    state.long_waits.ended(claim, "has stopped waiting for")
 
 
 def withdraw_later(state: ClientState, claim: Claim) -> None:
-    """Have the background remove the claim from the server."""
-    action = partial(claim.bound.withdraw, claim)
-    state.heartbeat.clean_up(
+    """Have the heartbeat remove the claim from the server."""
+    state.scheduler.clean_up(
         f"the withdrawal of a claim on lock {claim.bound.name!r}",
-        action,
+        partial(claim.bound.withdraw, claim),
         state.expires_at(claim),
         claim.bound,
     )
+
+
+def _leave_local_queues(state: ClientState, claim: Claim) -> None:
+    """Remove a claim from its window and its cohort, and release a hold that was passed to it."""
+    if claim.window is not None:
+        claim.window.leave(claim)
+    if claim.cohort is not None:
+        claim.cohort.leave(claim)
+        received = claim.cohort.received_hold(claim)
+        if received is not None:
+            release_unused(state, received)

@@ -23,14 +23,15 @@ from fencedlock._core.checks import checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.info import LockInfo
 from fencedlock._core.leases import LeaseState
+from fencedlock._core.owners import Owner
 from fencedlock._errors import ConfigurationError, FencedLockError, LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import acquire_nested, renew, unless_checked
-from fencedlock._runtime.loss import lost_error, lost_event
-from fencedlock._runtime.owners import Owner, acting_for, current_owner
+from fencedlock._runtime.loss import lost_error
+from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._operations import (
     Release,
@@ -213,7 +214,7 @@ class TaskLock(Handle):
         Each outermost hold has a new one.
         """
         hold = self._hold_around() or self._settings.latest
-        return LostEvent(None if hold is None else lost_event(hold))
+        return LostEvent(None if hold is None else hold.lost_event())
 
     def locked(self) -> Answer[bool]:
         """Return whether anybody holds the lock. Asks the server, unless this process holds it.
@@ -565,7 +566,7 @@ class Cancelling:
         assert task is not None
         self._task, self._cancellations = task, task.cancelling()
         self._hold = self._lock._owned()
-        self._event = lost_event(self._hold)
+        self._event = self._hold.lost_event()
         self._call = _Call(asyncio.get_running_loop(), self._cancel)
         self._event.call(self._call)
         return token
@@ -624,7 +625,7 @@ class MultiLock(_MultiLockBase[TaskLock]):
         deadline = now_seconds() + seconds_to_wait(blocking, timeout)
         return self._acquire(current_owner(), deadline)
 
-    async def _acquire(self, caller: Owner, deadline: float) -> bool:
+    async def _acquire(self, caller: Caller, deadline: float) -> bool:
         for lock in self.locks if caller.kind != "task" else ():
             lock._raise_if_whole_task(self._acquire)
         if caller.kind != "task" or caller is current_owner():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
 from functools import partial
@@ -16,19 +17,20 @@ from fencedlock._api.pools import (
     hold_of,
 )
 from fencedlock._core.claims import Hold
+from fencedlock._core.owners import Owner
 from fencedlock._errors import (
     FencedLockError,
 )
-from fencedlock._runtime.loss import lost_event
 from fencedlock._runtime.nesting import enclose
-from fencedlock._runtime.owners import Owner, acting_for, current_owner
-from fencedlock._runtime.reporting import logger
+from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._locks import Answer, FairLock, Lock
 from fencedlock.asyncio._operations import Release
 
 if TYPE_CHECKING:
     from fencedlock._api.client import Client, LockOptions
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 
 class Permit(PermitBase, Lock):
@@ -93,7 +95,7 @@ class Semaphore(SemaphoreBase[Permit]):
     async def _take(self, permit: Permit, n: int, caller: Owner) -> bool:
         if not await Lock.acquire(permit, True, permit._timeout):
             return False
-        hold_of(permit).acquirer = caller  # wait_for() of Python 3.11 has a task of its own
+        hold_of(permit).acquired_by(caller)  # wait_for() of Python 3.11 has a task of its own
         self._taken.add(caller, permit, n)
         return True
 
@@ -199,11 +201,11 @@ class RWLock(Pool[ReadLock]):
         self.write._raise_unless_single()
         return self._downgrade(current_owner())
 
-    async def _downgrade(self, caller: Owner) -> FencingToken:
+    async def _downgrade(self, caller: Caller) -> FencingToken:
         with acting_for(caller):
             async with self.read:
                 await self.write.renew()
-                self.read._owned().lost_signal = lost_event(self.write._owned())
+                self.read._owned().inherit_lost_event(self.write._owned())
                 await self.write.release()
                 await self.read.acquire()
             return self.write._became(self.read)

@@ -1,4 +1,4 @@
-"""What the tasks of one event loop share of one client."""
+"""The connections, timers and threads that the tasks of one event loop share for one client."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import asyncio
 import itertools
 import math
 import weakref
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any
+from typing import Any, TypeVar, TypeVarTuple, cast
 
 from fencedlock._core.backend import LoopCalls
 from fencedlock._core.claims import BoundLock, Claim
@@ -16,58 +16,76 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.cohort import ENTRY_SECONDS, FIRST_LOOK_SECONDS, LOOK_SECONDS, Cohorts
-from fencedlock._runtime.owners import this_thread
+from fencedlock._runtime.cohort import (
+    CHECK_SECONDS,
+    FIRST_CHECK_SECONDS,
+    SECONDS_PER_FOLLOWER,
+    Cohorts,
+)
+from fencedlock._runtime.owners import running_loop, this_thread
 from fencedlock._runtime.schedules import Schedules
 from fencedlock._runtime.windows import Windows
 from fencedlock._runtime.withdrawing import give_up
 
 MAX_THREADS = 8
-"""The number of threads of one event loop that make the calls that block."""
+"""The number of threads that make blocking calls for one event loop."""
 
 DRAIN_SECONDS = 0.25
-"""How long the end of an event loop waits for the answers to releases and withdrawals."""
+"""How long the shutdown of an event loop waits for pending releases and withdrawals."""
+
+_T = TypeVar("_T")
+_Arguments = TypeVarTuple("_Arguments")
 
 _numbers = itertools.count(1)
 
+_shut_down: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
+"""The loops whose shutdown has closed a session. They accept no more asynchronous generators."""
+
 
 class Session:
-    """The calls, the beats of waiting claims and the threads of one event loop.
+    """One client's presence in one event loop. It implements ``LoopSession``.
 
-    The loop sends the beats of its waiting claims itself. So while it is blocked, they lose their
-    turn to waiters that can use it. The holds of its tasks are renewed by the heartbeat's thread,
-    whatever the loop does.
+    The loop itself sends the keepalives of its waiting claims. If the loop is blocked, those claims
+    therefore lose their turn to waiters that can use it. Holds are different: the heartbeat thread
+    renews them, whatever the loop is doing.
+
+    Only the thread of the loop changes the fields, or any thread once the loop has stopped. The
+    schedule of keepalives is changed under the mutex of the client. Methods that other threads may
+    call say so.
     """
 
     def __init__(self, state: ClientState, loop: asyncio.AbstractEventLoop) -> None:
         self.state: ClientState = state
         self.loop: asyncio.AbstractEventLoop = loop
-        self.loop_reference: weakref.ref[Any] = weakref.ref(loop)
+        self.loop_reference: weakref.ref[asyncio.AbstractEventLoop] = weakref.ref(loop)
         self.client_id: str = f"{state.client_id}-{next(_numbers)}"
-        """The ids of the claims of the loop's tasks begin with it."""
+        """The prefix of the ids of all claims that are made in this loop."""
         self.closed: bool = False
-        self.lines: Cohorts = Cohorts(has_batches=state.backend.has_batches)
+        self.cohorts: Cohorts = Cohorts(has_batches=state.backend.has_batches)
         self.windows: Windows = Windows()
-        self._look_timer: asyncio.TimerHandle | None = None
+        self._cohort_timer: asyncio.TimerHandle | None = None
         self._thread = this_thread.owner
-        self._was_tried = False
-        """True once it was tried to open the connection on which notifications arrive."""
-        self._gate = asyncio.Lock()
-        self._coming = 0
-        """How many tasks are in :meth:`listen`."""
-        self._opening: asyncio.Task[None] | None = None
+        self._has_subscribed = False
+        """True once the first attempt to subscribe to notifications has ended, in whatever way."""
+        self._subscription: asyncio.Task[None] | None = None
+        self._subscription_gate = asyncio.Lock()
+        self._subscribers = 0
+        """The number of tasks that are inside :meth:`listen`."""
         self._threads = ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="fencedlock-asyncio")
         self.calls: LoopCalls = state.backend.calls_of_loop(loop, self.client_id, self._threads)
-        self._schedules = Schedules()
-        self._beat_timer: asyncio.TimerHandle | None = None
-        self._beat_at = float("inf")
+        self._keepalives: Schedules[Claim] = Schedules()
+        self._keepalive_timer: asyncio.TimerHandle | None = None
+        self._keepalive_at = math.inf
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._end = self._until_shutdown() if loop not in _shut_down else None
-        # The loop knows of the generator from its first step on, and ends it when it shuts down.
-        if self._end is not None:
-            _step(self._end.__anext__())
+        # asyncio has no shutdown hook, but a loop that shuts down closes every asynchronous
+        # generator that was started in it.
+        self._shutdown_hook = None if loop in _shut_down else self._close_at_shutdown()
+        if self._shutdown_hook is not None:
+            _step(self._shutdown_hook.__anext__())
 
-    async def _until_shutdown(self) -> AsyncGenerator[None]:
+    # --- closing
+
+    async def _close_at_shutdown(self) -> AsyncGenerator[None]:
         try:
             yield
         finally:
@@ -77,24 +95,23 @@ class Session:
                 self.close()
 
     def close(self) -> None:
-        """Close the connections. Called in the thread of the loop, or when the loop is closed."""
+        """Close the connections. Call it in the loop's thread, or once the loop has stopped."""
         if self.closed:
             return
         self.closed = True
-        if self._beat_timer is not None:
-            self._beat_timer.cancel()
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
         self.calls.close()
         self._threads.shutdown(wait=False)
-        if self.loop.is_closed():  # the tasks that waited in it never go on
+        if self.loop.is_closed():  # its waiting tasks will never run again
             for claim in self._claims():
                 give_up(self.state, claim, reachable=False)
-        if self.state.sessions.get(self.loop) is self:
-            self.state.sessions.pop(self.loop, None)
-        if self._end is not None:
-            _step(self._end.aclose())  # otherwise its destructor would ask the loop to do that
+        self.state.remove_session(self.loop, self)
+        if self._shutdown_hook is not None:
+            _step(self._shutdown_hook.aclose())  # otherwise its destructor would use the loop
 
     def close_from_outside(self, timeout_seconds: float) -> None:
-        """Close the connections from any thread, and wait for that until the timeout."""
+        """Close the session from any thread, and wait for that until the timeout."""
         if self.loop.is_running() and not self.is_here():
             done = Event()
             if self.close_soon(done.set):
@@ -103,7 +120,7 @@ class Session:
         self.close()
 
     def close_soon(self, then: Callable[[], object] | None = None) -> bool:
-        """Have the loop close the connections. Return False if it is closed. Waits for nothing."""
+        """Ask the loop, from any thread, to close the session. False if the loop is closed."""
 
         def close() -> None:
             self.close()
@@ -112,196 +129,220 @@ class Session:
 
         return call_soon(self.loop, close)
 
-    def is_here(self) -> bool:
-        """Return True if the loop runs in the calling thread."""
-        return asyncio._get_running_loop() is self.loop
-
     def close_if_ended(self) -> None:
-        """Close the connections, from any thread, if the loop was closed without a shutdown."""
+        """Close the session, from any thread, if its loop was closed without being shut down."""
         if self.loop.is_closed():
             self.close()
 
+    def is_here(self) -> bool:
+        """Return True if the loop is running in the calling thread."""
+        return running_loop() is self.loop
+
     def seems_dropped(self) -> bool:
-        """Return True if no task waits in the loop, and its thread has ended or runs another."""
+        """Return True if the loop is idle, and its thread has ended or is running another loop."""
         has_left = self._thread is this_thread.owner or not self._thread.alive()
-        return has_left and not (self.loop.is_running() or self._coming or self._claims())
+        return has_left and not (self.loop.is_running() or self._subscribers or self._claims())
 
-    # --- work in the background
+    # --- background work
 
-    def start(self, coroutine: Any) -> asyncio.Task[Any]:
-        """Run a coroutine as a task that is kept until it ends."""
+    def start(self, coroutine: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Run a coroutine as a task, and keep a reference to the task until it ends."""
         task = self.loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     async def in_thread(
-        self, bound: BoundLock, function: Callable[..., Any], *arguments: Any
-    ) -> Any:
-        """Make a blocking call about this lock in another thread, and return its result."""
+        self, bound: BoundLock, function: Callable[[*_Arguments], _T], *arguments: *_Arguments
+    ) -> _T:
+        """Make a blocking call to the server of this lock in another thread."""
         return await asyncio.wrap_future(self.submit(bound, function, *arguments))
 
     def submit(
-        self, bound: BoundLock, function: Callable[..., Any], *arguments: Any
-    ) -> Future[Any]:
-        """Begin such a call. It goes on if the loop ends."""
+        self, bound: BoundLock, function: Callable[[*_Arguments], _T], *arguments: *_Arguments
+    ) -> Future[_T]:
+        """Begin such a call. It continues even if the loop ends."""
         try:
             return self.calls.threads_of(bound).submit(function, *arguments)
-        except RuntimeError:  # pools refuse calls once the main thread has ended
-            done: Future[Any] = Future()
+        except RuntimeError:  # executors refuse new work once the main thread has ended
+            done: Future[_T] = Future()
             done.set_result(function(*arguments))
             return done
 
     def finish(self, future: asyncio.Future[None]) -> None:
-        """Wake whoever awaits this future. Called in any thread."""
+        """Wake whoever awaits this future. Any thread may call it."""
         if self.is_here():
             finish(future)
         else:
             call_soon(self.loop, finish, future)
 
-    def watch_lines(self) -> None:
-        """Have the first task of each line look at its leader soon. One timer serves all."""
-        if self._look_timer is None and self.lines.waiting:
-            seconds = FIRST_LOOK_SECONDS + len(self.lines.waiting) / 1000
-            self._look_timer = self.loop.call_later(seconds, self._look)
-            self.state.maintain_by(now_seconds() + LOOK_SECONDS)
+    # --- cohorts
+
+    def watch_cohorts(self) -> None:
+        """Have the first follower of each cohort check on its head soon. One timer serves all."""
+        if self._cohort_timer is not None:
+            return
+        count = len(self.cohorts.names_with_followers())
+        if count:
+            seconds = FIRST_CHECK_SECONDS + count * SECONDS_PER_FOLLOWER
+            self._cohort_timer = self.loop.call_later(seconds, self._wake_first_followers)
+            self.state.maintain_by(now_seconds() + CHECK_SECONDS)
+
+    def _wake_first_followers(self) -> None:
+        self._cohort_timer = None
+        for name in self.cohorts.names_with_followers():
+            followers = self.cohorts.followers(name)
+            if followers:
+                followers[0].wake()
+        self.watch_cohorts()
 
     def take_back(self, now: float) -> bool:
-        """Release what was passed to a task that does not run. Return True to be called again."""
-        leaders = list(self.lines.leaders.values())
-        handed = [each for each in leaders if each.predecessor and not each.has_entered]
-        for claim in handed:
-            # A task that enters from now on reads a later time, so it refuses the hold.
-            if now > claim.batch_until + ENTRY_SECONDS:
+        """Release holds that were passed to tasks that don't run. The heartbeat thread calls it.
+
+        Return True if it should be called again later.
+        """
+        heads = self.cohorts.heads_with_unused_holds()
+        for claim in heads:
+            assert claim.cohort is not None
+            # A task that enters from now on reads a later time, so it refuses the hold as well.
+            if claim.cohort.is_stale(now):
                 give_up(self.state, claim, reachable=False)
-        return bool(handed or self.lines.waiting)
+        return bool(heads or self.cohorts.names_with_followers())
 
-    def _look(self) -> None:
-        self._look_timer = None
-        for name in list(self.lines.waiting):
-            for first in self.lines.of(name)[:1]:
-                first.wake()
-        self.watch_lines()
+    # --- keepalives
 
-    # --- beats of waiting claims
-
-    def keep(self, claim: Claim) -> None:
-        """Send a beat for a waiting claim now, and then regularly until it is discarded."""
-        with self.state.mutex:  # whoever closes the client discards claims, too
-            self._schedules.plan(claim, claim.keepalive_interval_seconds, 0.0)
-        self._beat_by(0.0)
+    def keep_alive(self, claim: Claim) -> None:
+        """Send a keepalive for a waiting claim now, and regularly until it is discarded."""
+        with self.state.mutex:
+            self._keepalives.plan(claim, claim.keepalive_interval_seconds, 0.0)
+        self._set_keepalive_timer(0.0)
 
     def discard(self, claim: Claim) -> None:
-        """Send no more beats for the claim."""
-        if self._schedules.newcomers.pop(claim, None) is None and claim.schedule is not None:
+        """Stop the keepalives of a claim."""
+        if not self._keepalives.retract(claim):
             with self.state.mutex:
-                self._schedules.drop(claim)
+                self._keepalives.drop(claim)
 
-    def _beat_by(self, at: float) -> None:
-        if at < self._beat_at:
-            if self._beat_timer is not None:
-                self._beat_timer.cancel()
-            self._beat_at = at
-            self._beat_timer = self.loop.call_later(max(0.0, at - now_seconds()), self._beat_due)
+    def _set_keepalive_timer(self, at: float) -> None:
+        if at >= self._keepalive_at:
+            return
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
+        self._keepalive_at = at
+        seconds = max(0.0, at - now_seconds())
+        self._keepalive_timer = self.loop.call_later(seconds, self._on_keepalive_timer)
 
-    def _beat_due(self) -> None:
-        self._beat_timer, self._beat_at = None, float("inf")
+    def _on_keepalive_timer(self) -> None:
+        self._keepalive_timer = None
+        self._keepalive_at = math.inf
         with self.state.mutex:
-            due: list[Claim] = self._schedules.take_due(now_seconds())
-            next_due = self._schedules.next_due()
-        if due:
-            self.start(self._beat(due))
-        if next_due < float("inf"):
-            self._beat_by(next_due)
+            due = self._keepalives.take_due(now_seconds())
+            next_due = self._keepalives.next_due()
+        # A thread that closes the client ends claims without removing them from this schedule.
+        active = [claim for claim in due if claim.is_active()]
+        if active:
+            self.start(self._send_keepalives(active))
+        self._set_keepalive_timer(next_due)
 
-    async def _beat(self, claims: list[Claim]) -> None:
+    async def _send_keepalives(self, claims: list[Claim]) -> None:
         lease_seconds = min(claim.lease_seconds for claim in claims)
         responses = await self.calls.beat(claims, self.state.request_seconds(lease_seconds))
         for claim, response in zip(claims, responses, strict=True):
-            if not self.state.beat_answered(claim, response):
+            if not self.state.keepalive_answered(claim, response):
                 self.discard(claim)
 
-    # --- messages
+    # --- notifications
 
     @property
     def listening(self) -> bool:
-        """True once notifications can arrive, and no task that waited for that is about to ask."""
-        return self._was_tried and not self._coming
+        """True once the subscription is set up, and all tasks that waited for it have gone on."""
+        return self._has_subscribed and not self._subscribers
 
     async def listen(self, timeout_seconds: float) -> None:
-        """Open the connection on which notifications arrive, and wait for it until the timeout.
+        """Subscribe to notifications, and wait for that until the timeout.
 
-        The tasks that wait for it go on in the order in which they came.
+        Tasks leave this method in the order in which they entered it. A failure is not an error,
+        because waiters without notifications simply poll more often.
         """
-        self._coming += 1
+        self._subscribers += 1
         try:
-            async with asyncio.timeout(timeout_seconds), self._gate:
-                if self._opening is None:
-                    self._opening = self.start(self.calls.listen(self.state, timeout_seconds))
-                if not self._was_tried:
-                    await asyncio.wait((self._opening,))
+            async with asyncio.timeout(timeout_seconds), self._subscription_gate:
+                if self._subscription is None:
+                    self._subscription = self.start(self.calls.listen(self.state, timeout_seconds))
+                if not self._has_subscribed:
+                    await asyncio.wait((self._subscription,))
         except TimeoutError:
-            pass  # without notifications, waiters ask more often
+            pass
         finally:
-            self._coming -= 1
-        self._was_tried = True
-        if self._opening is not None and self._opening.done() and not self._opening.cancelled():
-            self._opening.exception()  # the same
+            self._subscribers -= 1
+        self._has_subscribed = True
+        task = self._subscription
+        if task is not None and task.done() and not task.cancelled():
+            task.exception()  # keeps asyncio from logging it
 
     def reconnected(self) -> None:
-        """Send a beat for every waiting claim of the loop now. Called in any thread."""
-        call_soon(self.loop, self._beat_all)
+        """Send a keepalive for every waiting claim of the loop now. Any thread may call it."""
+        call_soon(self.loop, self._keep_all_alive)
 
-    def _beat_all(self) -> None:
+    def _keep_all_alive(self) -> None:
         for claim in self._claims():
             if claim.issued is not None:
-                self.keep(claim)
+                self.keep_alive(claim)
 
     def _claims(self) -> list[Claim]:
-        """Return the claims of the tasks of this loop."""
-        claims = list(self.state.claims.values())
-        return [claim for claim in claims if claim.id.startswith(f"{self.client_id}/")]
+        """Return the registered claims of this loop's tasks."""
+        prefix = f"{self.client_id}/"
+        return [claim for claim in self.state.registered_claims() if claim.id.startswith(prefix)]
 
 
-_shut_down: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The loops whose shutdown has closed a session. They take no more generators."""
-
-
-def _step(generator: Any) -> None:
-    """Run a step of an asynchronous generator, which does not wait for anything."""
+def _step(awaitable: Awaitable[None]) -> None:
+    """Run one step of an asynchronous generator, where that step awaits nothing."""
     try:
-        generator.send(None)
+        cast("Coroutine[None, None, None]", awaitable).send(None)
     except (StopIteration, StopAsyncIteration, RuntimeError):
-        pass  # it is done, or it is this generator that runs
+        pass  # the generator has finished, or it is the caller
 
 
 def session_of(state: ClientState) -> Session:
-    """Return the session of the running loop.
+    """Return the session of the running event loop, creating it if needed.
 
-    Raises RuntimeError if no loop runs, and ConfigurationError if the client is closed.
+    Raises:
+        RuntimeError: No event loop is running.
+        ConfigurationError: The client is closed.
     """
     loop = asyncio.get_running_loop()
     if not initialized[0]:
         reset_if_forked()
-    session = state.sessions.get(loop)
-    if session is not None:
-        assert isinstance(session, Session)
-        return session
+    known = state.sessions.get(loop)
+    if known is not None:
+        assert isinstance(known, Session)
+        return known
     state.raise_if_closed()
     state.close_ended_sessions()
-    # A session keeps its loop alive, so nothing tells that the program has dropped the loop. If it
-    # runs again, it gets a new session. The latest one stays, for two loops that take turns.
-    for other in [each for each in list(state.sessions.values()) if each.seems_dropped()][:-1]:
-        if state.sessions.pop(other.loop, None) is other:
-            other.close()
-    session = state.sessions[loop] = Session(state, loop)
+    _close_dropped_sessions(state)
+    session = Session(state, loop)
+    state.add_session(loop, session)
     return session
+
+
+def _close_dropped_sessions(state: ClientState) -> None:
+    """Close the sessions of loops that the program seems to have abandoned without closing them.
+
+    A session keeps its loop alive, so garbage collection does not reveal that. If such a loop does
+    run again, it gets a new session. The newest one is spared, in case two loops take turns.
+    """
+    sessions = cast("list[Session]", state.all_sessions())
+    dropped = [session for session in sessions if session.seems_dropped()]
+    for session in dropped[:-1]:
+        if state.remove_session(session.loop, session):
+            session.close()
 
 
 class TaskWakeup:
     """Wakes one sleeping task, from any thread.
 
-    A wake-up before the sleep is not lost, and several count as one.
+    A wake-up that comes before the sleep is not lost, and several wake-ups count as one. Only the
+    thread of the loop changes the fields.
     """
 
     __slots__ = ("_session", "_sleep", "_timer", "_woken")
@@ -313,10 +354,10 @@ class TaskWakeup:
         self._timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
-        """Wake the task. If it does not sleep now, its next sleep ends at once."""
+        """Wake the task. If it is not sleeping now, its next sleep ends at once."""
         if self._session.is_here():
             self._wake()
-        else:  # a loop that was closed has no task to wake
+        else:
             call_soon(self._session.loop, self._wake)
 
     def _wake(self) -> None:
@@ -330,28 +371,34 @@ class TaskWakeup:
             self._woken = False
             return
         sleep = self._session.loop.create_future()
-        self.end(sleep, timeout_seconds)
+        self.watch(sleep, timeout_seconds)
         try:
             await sleep
         finally:
-            self.forget()
+            self.reset()
 
-    def end(self, sleep: asyncio.Future[Any], timeout_seconds: float) -> None:
-        """End a future, which a task awaits, by a wake-up or at the timeout."""
+    def watch(self, sleep: asyncio.Future[None], timeout_seconds: float) -> None:
+        """Complete this future at the next wake-up or at the timeout, whichever comes first."""
         if self._timer is not None:
             self._timer.cancel()
         if timeout_seconds != math.inf:
             self._timer = self._session.loop.call_later(timeout_seconds, finish, sleep)
         self._sleep = sleep
 
-    def forget(self) -> None:
-        """Forget the future, which is done, and the wake-up."""
+    def reset(self) -> None:
+        """Forget the future, its timer, and any wake-up."""
         if self._timer is not None:
             self._timer.cancel()
-        self._sleep, self._woken, self._timer = None, False, None
+        self._sleep = None
+        self._woken = False
+        self._timer = None
 
 
-def call_soon(loop: Any, function: Callable[..., object], *arguments: object) -> bool:
+def call_soon(
+    loop: asyncio.AbstractEventLoop,
+    function: Callable[[*_Arguments], object],
+    *arguments: *_Arguments,
+) -> bool:
     """Have the loop call a function, from any thread. Return False if the loop is closed."""
     try:
         loop.call_soon_threadsafe(function, *arguments)
@@ -361,6 +408,6 @@ def call_soon(loop: Any, function: Callable[..., object], *arguments: object) ->
 
 
 def finish(future: asyncio.Future[None]) -> None:
-    """Wake whoever awaits this future, in the thread of its loop."""
+    """Complete a future unless it is already done. Call it in the thread of the future's loop."""
     if not future.done() and not future.get_loop().is_closed():
         future.set_result(None)

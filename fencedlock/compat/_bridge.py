@@ -246,7 +246,7 @@ class Bridge:
     def _end_later(self, end: Callable[[float], object], seconds_left: float) -> None:
         expires_at = now_seconds() + seconds_left
         what = f"the release of lock {self._name!r}"
-        self._client._state.heartbeat.clean_up(what, end, lambda: expires_at, self._bound())
+        self._client._state.scheduler.clean_up(what, end, lambda: expires_at, self._bound())
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this class

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import weakref
 from collections.abc import Callable
@@ -13,9 +14,10 @@ from typing import Any
 
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
-from fencedlock._runtime.reporting import logger
 from fencedlock._token import FencingToken
 from fencedlock.compat._steps import result_of, shielded
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 TOKEN_KEY = "fencedlock:last-token"  # noqa: S105 - a name
 """The key that remembers the last token of all drop-in locks on a server."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 import weakref
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from fencedlock._runtime.reporting import logger
 from fencedlock.compat._keys import is_redis_error
 from fencedlock.compat._steps import finish, start_task
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 RENEWALS_PER_TIMEOUT = 4
 """So the lock survives two failed requests in a row."""

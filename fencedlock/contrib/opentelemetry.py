@@ -10,7 +10,7 @@ from opentelemetry import metrics, trace
 
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import default_client
-from fencedlock._runtime.statistics import METRICS, Event
+from fencedlock.statistics import METRICS, Event
 
 
 def instrument(

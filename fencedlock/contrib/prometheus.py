@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import multiprocessing.util
 import os
 from collections import defaultdict
@@ -17,8 +18,9 @@ from fencedlock._api.connecting import default_client
 from fencedlock._platform import interrupts
 from fencedlock._platform.process import in_child, reset_if_forked
 from fencedlock._platform.threads import Worker
-from fencedlock._runtime.reporting import logger
-from fencedlock._runtime.statistics import BOUNDS, METRICS, Event, Sample, Statistics
+from fencedlock.statistics import BOUNDS, METRICS, Event, Sample, Statistics
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 WRITE_SECONDS = 1.0
 """The interval at which a process writes its counts in multiprocess mode."""

@@ -134,7 +134,7 @@ def count_refusal(token: FencingToken) -> None:
     """Count a stale token in the statistics of this process."""
     for state in all_states:
         if state.statistics is not None:
-            state.statistics._count("stale_tokens", split_slot(token.lock).name)
+            state.statistics.count("stale_tokens", split_slot(token.lock).name)
 
 
 def accepted(token: FencingToken) -> None:

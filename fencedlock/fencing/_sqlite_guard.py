@@ -8,6 +8,7 @@ statement has ended it. Decision 22 explains why there are two guards.
 from __future__ import annotations
 
 import gc
+import logging
 import re
 import sqlite3
 import threading
@@ -23,8 +24,9 @@ from fencedlock._errors import ConfigurationError
 from fencedlock._platform.threads import START_SECONDS, Worker
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._runtime.nesting import enclosing_holds
-from fencedlock._runtime.reporting import logger
 from fencedlock._token import FencingToken, split_slot
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 _STATEMENT = re.compile(
     r"""(?: [\s;\ufeff] | --[^\n]* | /\*.*?\*/ )*+

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from fencedlock._core.owners import Owner
 from fencedlock._errors import WouldDeadlockError
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._runtime.owners import Owner, current_owner
+from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
 

@@ -19,7 +19,7 @@ from fencedlock._core.responses import Renewed
 from fencedlock._errors import ConfigurationError, NotOwnedError
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.client_state import ClientState, holds_named
-from fencedlock._runtime.loss import beat_answered, renewal_failed, report_lost
+from fencedlock._runtime.loss import renewal_failed, renewal_succeeded, report_lost
 from fencedlock._token import FencingToken
 
 __all__ = ["at_risk", "hold_elsewhere", "lose", "one_of", "shared_fixture"]
@@ -50,16 +50,15 @@ def at_risk(lock: Any) -> Iterator[None]:
     """
     holds = _holds(lock)
     for state, hold in holds:
-        hold.is_muted = True
+        state.scheduler.pause(hold)
         renewal_failed(state, hold)
         _wait_for_callbacks(state, hold)
     try:
         yield
     finally:
         for state, hold in holds:
-            hold.is_muted = False
-            beat_answered(state, hold, Renewed(hold.deadline), hold.operation)
-            state.heartbeat.add(hold, 0.0)
+            renewal_succeeded(state, hold, Renewed(hold.deadline), hold.operation)
+            state.scheduler.resume(hold)
             _wait_for_callbacks(state, hold)
 
 
@@ -102,7 +101,7 @@ def _holds(lock: Any) -> list[tuple[ClientState, Hold]]:
 
 def _wait_for_callbacks(state: ClientState, hold: Hold) -> None:
     if hold.claim.loop is None:
-        state.calls.wait(Deadline(WAIT_SECONDS))
+        state.callback_threads.wait(Deadline(WAIT_SECONDS))
 
 
 def shared_fixture(

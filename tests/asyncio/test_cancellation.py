@@ -175,7 +175,7 @@ def test_nothing_is_left(
 
     asyncio.run(main())
     assert client._state.claims == {}
-    assert client._state.heartbeat.holds() == []
+    assert client._state.scheduler.holds() == []
     print(
         f"{server_kind} {cls.__name__} {case.__name__}: {TIMES} times, the next waiter waited "
         f"{1000 * sorted(waits)[len(waits) // 2]:.2f} ms, at most {1000 * max(waits):.1f} ms"

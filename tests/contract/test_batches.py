@@ -13,9 +13,7 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, FencingToken
-from fencedlock._runtime import acquiring, blocking
-from fencedlock._runtime import cohort as lines
-from fencedlock.asyncio import _operations as operations
+from fencedlock._runtime import cohort
 from tests.support.contenders import Contender, visit
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.interrupts import Interrupt, TimeLimit
@@ -32,9 +30,8 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(autouse=True)
 def _long_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acquiring, "BATCH_SECONDS", 600)
-    for module in (blocking, operations, lines):
-        monkeypatch.setattr(module, "BATCH_REQUEST_SECONDS", 600)
+    monkeypatch.setattr(cohort, "BATCH_SECONDS", 600)
+    monkeypatch.setattr(cohort, "BATCH_REQUEST_SECONDS", 600)
 
 
 @pytest.fixture
@@ -62,8 +59,8 @@ def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
     tokens = sorted(int(each.result()) - int(first) for each in here)
     assert tokens[:15] == list(range(1, 16))
     assert 16 <= int(lone.result()) - int(first) <= tokens[15] - 16
-    assert not client._state.lines.leaders
-    assert not client._state.lines.waiting
+    assert not client._state.cohorts._heads
+    assert not client._state.cohorts._followers
 
 
 @pytest.mark.parametrize("why", ["time", "ttl", "renewed", "depth"])
@@ -71,7 +68,7 @@ def test_anything_unusual_goes_by_the_server(
     why: str, client: Client, name: str, line_up: LineUp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if why == "time":
-        monkeypatch.setattr(acquiring, "BATCH_SECONDS", 0)
+        monkeypatch.setattr(cohort, "BATCH_SECONDS", 0)
     lock = client.RLock(name)
     with lock as first:
         following = line_up(ttl=9) if why == "ttl" else line_up()
@@ -114,7 +111,7 @@ def test_all_holders_of_a_lost_batch_are_told(
     lock = client.RLock(name, on_lost=lambda *_: told.set())
     with lock as first:
         following = line_up()
-        client._state.heartbeat.discard(lock._owned())  # no beat falls into a real batch
+        client._state.scheduler.discard(lock._owned())  # no beat falls into a real batch
         client.force_release(name)
     assert following.answer()
     assert int(visit(client.FairLock(name))) >= int(first) + 16
@@ -129,8 +126,8 @@ def test_force_release_serves_the_line_behind_a_thread_that_hangs(
     lock = client.RLock(name)
     with pytest.raises(fencedlock.LockLostError), lock:
         following = line_up()
-        lock._owned().claim.batch_until = 0
-        client._state.heartbeat.discard(lock._owned())
+        cohort._membership(lock._owned().claim).batch_until = 0
+        client._state.scheduler.discard(lock._owned())
         client.force_release(name)
         assert following.answer()
 
@@ -138,7 +135,7 @@ def test_force_release_serves_the_line_behind_a_thread_that_hangs(
 def test_no_token_is_below_a_raised_floor(
     connect: Connect, own_server: NewRedis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blocking, "BATCH_REQUEST_SECONDS", 1.0)
+    monkeypatch.setattr(cohort, "BATCH_REQUEST_SECONDS", 1.0)
     url = own_server().url
     lock = connect(url).RLock("x")
     with ThreadPoolExecutor() as pool, lock as first:
@@ -172,7 +169,7 @@ def test_a_release_may_be_interrupted_anywhere(
         if lock.owned():
             lock.release()
         assert following.answer()
-        eventually(lambda: not client._state.heartbeat._cleanups)
+        eventually(lambda: not client._state.scheduler.cleanups)
         following.ask("renew", name)  # nobody has released it behind its back
         assert not following.ask("abandoned", name)
         following.ask("release", name)
@@ -224,11 +221,11 @@ def test_what_was_passed_to_a_stopped_loop_is_released(
         async with lock:
             following = asyncio.create_task(turn())
             await asyncio.sleep(0)
-            client._state.heartbeat.discard(lock._owned())
+            client._state.scheduler.discard(lock._owned())
             if is_lost:
                 client.force_release(name)
         (claim,) = client._state.claims.values()
-        claim.batch_until = 0
+        cohort._membership(claim).batch_until = 0
         eventually(lambda: claim.closed and (told.is_set() or not is_lost))  # the loop stands still
         meanwhile = visit(client.FairLock(name))
         assert await following > meanwhile

@@ -43,7 +43,7 @@ def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> N
     client = connect(backend.url)
     if "Semaphore" in cls and "quorum" in backend.url:
         pytest.skip("a quorum has no semaphores")
-    client._state.heartbeat.start()
+    client._state.scheduler.start()
     _start_threads(client)
     make = lambda *a, **k: getattr(client, cls)(f"cpython/{next(_numbers)}", *a, **k)  # noqa: E731
     hole = (

@@ -199,7 +199,8 @@ def test_the_line_of_an_rlock_does_not_flood_the_server_after_an_outage(
 
     def have_settled() -> bool:
         claims = list(state.claims.values())
-        return all(each.issued is not None or each.lined_at for each in claims)
+        backlog = state.waiting_here(lock.name)
+        return all(each.issued is not None or each in backlog for each in claims)
 
     async def main() -> None:
         server.freeze()

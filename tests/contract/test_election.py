@@ -510,7 +510,7 @@ def test_the_notice_of_a_single_term_reaches_all_who_watch_it_once(
         term.ensure_held()
     eventually(lambda: not term._owned().is_active())
     server.thaw()
-    client._state.calls.wait(Deadline(60))
+    client._state.callback_threads.wait(Deadline(60))
     assert left.empty()
     with pytest.raises(LockLostError):
         ours.call("resign")

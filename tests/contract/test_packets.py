@@ -466,10 +466,10 @@ class TestBeatsGoOn:
             raise BackendError("WRONGTYPE")
 
         done = threading.Event()
-        remote._state.heartbeat.clean_up(
+        remote._state.scheduler.clean_up(
             "one that is refused", refuse, lambda: time.monotonic() + 5
         )
-        remote._state.heartbeat.clean_up(
+        remote._state.scheduler.clean_up(
             "one that works", lambda timeout_seconds: done.set(), lambda: time.monotonic() + 5
         )
         assert done.wait(10)

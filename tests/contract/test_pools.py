@@ -353,7 +353,7 @@ def test_a_statement_that_ends_after_the_exit_does_not_raise_the_limit(
     """A daemon thread may do that."""
     semaphore = client.Semaphore(name, 2)
     with suppress(fencedlock.NotOwnedError), semaphore:
-        lifecycle._release([client._state])
+        lifecycle.release_at_exit([client._state])
     assert semaphore.limit == 2
 
 

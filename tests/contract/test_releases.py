@@ -34,7 +34,7 @@ def test_many_releases_in_an_outage(
     for lock in locks:
         lock.release()
     wire.rule = lambda request: None
-    eventually(lambda: not remote._state.heartbeat._cleanups)
+    eventually(lambda: not remote._state.scheduler.cleanups)
     eventually(lambda: not list(client.locks(name)))
 
 

@@ -8,14 +8,14 @@ from typing import Any, cast
 import pytest
 
 from fencedlock._core.claims import BoundLock, Claim
-from fencedlock._runtime.owners import Owner
+from fencedlock._core.owners import Owner
 from tests.support.claims import LEASE_SECONDS
 
 
 @pytest.fixture(autouse=True)
 def _perfect_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let clients count on the whole of a lease, so that the times in the tests are round."""
-    monkeypatch.setattr("fencedlock._core.leases.TRUSTED_FRACTION", 1.0)
+    monkeypatch.setattr("fencedlock._core.claims.TRUSTED_FRACTION", 1.0)
 
 
 @pytest.fixture

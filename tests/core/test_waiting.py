@@ -8,17 +8,16 @@ from fencedlock._core.claims import Claim
 from fencedlock._core.responses import Busy, Gone, Grant, Waiting
 from fencedlock._core.waiting import (
     SLOW_SECONDS,
-    Ask,
     KeepPlace,
     LogHolder,
     Outcome,
     Pause,
+    SendRequest,
     Sleep,
     Step,
     wait_for_grant,
 )
 from fencedlock._errors import BackendError, BackendUnavailableError
-from fencedlock._runtime.schedules import Schedule
 from tests.support.claims import LEASE_SECONDS
 
 FOR_EVER = float("inf")
@@ -55,9 +54,9 @@ def waiting(at: float, *, recheck_at: float = 100.0, issued: int = 5) -> Waiting
 
 
 @pytest.fixture
-def kept(claim: Claim) -> Claim:
-    """A claim that the heartbeat knows already."""
-    claim.schedule = Schedule(BEAT_SECONDS)
+def kept(claim: Claim, monkeypatch: pytest.MonkeyPatch) -> Claim:
+    """A claim whose keepalives never become due, so that they add no steps."""
+    monkeypatch.setattr(Claim, "first_keepalive_at", FOR_EVER)
     return claim
 
 
@@ -68,17 +67,19 @@ def test_a_grant_is_the_end(claim: Claim) -> None:
 
 
 def test_a_busy_lock_is_the_end_for_a_claim_that_may_not_wait(claim: Claim) -> None:
-    claim.blocking, claim.may_exist = False, True
+    vars(claim)["blocking"] = False
+    claim.sending()
     assert Driver(claim, Busy()).end(0) is None
     assert not claim.may_exist
 
 
 def test_a_claim_that_may_wait_asks_for_a_place(claim: Claim) -> None:
-    assert Driver(claim, Busy(), 8.0).step(0) == Ask(join=True, give_up_at=8.0)
+    assert Driver(claim, Busy(), 8.0).step(0) == SendRequest(join=True, give_up_at=8.0)
 
 
 def test_a_busy_lock_does_not_unmake_a_packet_without_an_answer(claim: Claim) -> None:
-    claim.blocking, claim.backend_state.unanswered = False, True
+    vars(claim)["blocking"] = False
+    claim.backend_state.unanswered = True
     assert Driver(claim, Busy()).end(0) is None
     assert claim.may_exist
 
@@ -94,7 +95,7 @@ def test_a_claim_with_a_place_sleeps_until_its_deadline(kept: Claim) -> None:
 def test_it_asks_again_when_the_lease_of_the_holder_may_have_ended(kept: Claim) -> None:
     driver = Driver(kept, waiting(0, recheck_at=3.0))
     assert driver.step(0) == Sleep(3.0)
-    assert driver.step(3.0) == Ask(join=False, give_up_at=FOR_EVER)
+    assert driver.step(3.0) == SendRequest(join=False, give_up_at=FOR_EVER)
     assert driver.step(3.0, waiting(3.0)) == Sleep(SLOW_SECONDS)
 
 
@@ -102,7 +103,7 @@ def test_it_asks_again_when_it_is_told_to(kept: Claim) -> None:
     driver = Driver(kept, waiting(0))
     driver.step(0)
     kept.must_poll = True
-    assert isinstance(driver.step(1), Ask)
+    assert isinstance(driver.step(1), SendRequest)
     assert not kept.must_poll
 
 
@@ -117,7 +118,6 @@ def test_the_heartbeat_learns_of_a_claim_when_its_first_beat_is_due(claim: Claim
     driver = Driver(claim, waiting(0))
     assert driver.step(0) == Sleep(BEAT_SECONDS)
     assert driver.step(BEAT_SECONDS) == KeepPlace()
-    claim.schedule = Schedule(BEAT_SECONDS)
     assert driver.step(BEAT_SECONDS) == Sleep(SLOW_SECONDS)
 
 
@@ -152,7 +152,7 @@ def test_a_server_that_does_not_answer_is_asked_until_the_deadline(claim: Claim)
     first = driver.step(0)
     assert isinstance(first, Pause)
     assert 0 <= first.until < 1
-    assert driver.step(0.5) == Ask(join=False, give_up_at=1.0)
+    assert driver.step(0.5) == SendRequest(join=False, give_up_at=1.0)
     assert isinstance(driver.step(1.0, error), Pause)
     with pytest.raises(BackendUnavailableError) as caught:
         driver.step(1.0)
@@ -163,7 +163,7 @@ def test_without_a_deadline_it_is_asked_until_the_outage_timeout(claim: Claim) -
     error = BackendUnavailableError("gone")
     driver = Driver(claim, error)
     driver.step(0)
-    assert driver.step(1) == Ask(join=False, give_up_at=OUTAGE_SECONDS)
+    assert driver.step(1) == SendRequest(join=False, give_up_at=OUTAGE_SECONDS)
     assert driver.step(OUTAGE_SECONDS, error) == Pause(OUTAGE_SECONDS)
     with pytest.raises(BackendUnavailableError):
         driver.step(OUTAGE_SECONDS)
@@ -174,13 +174,13 @@ def test_an_answer_ends_the_outage(claim: Claim) -> None:
     driver = Driver(claim, error)
     driver.step(0)
     driver.step(4)
-    assert driver.step(4, Busy()) == Ask(join=True, give_up_at=FOR_EVER)
+    assert driver.step(4, Busy()) == SendRequest(join=True, give_up_at=FOR_EVER)
     driver.step(4.5, error)
-    assert driver.step(4.5) == Ask(join=True, give_up_at=4.5 + OUTAGE_SECONDS)
+    assert driver.step(4.5) == SendRequest(join=True, give_up_at=4.5 + OUTAGE_SECONDS)
 
 
 def test_a_claim_that_may_not_wait_raises_at_once(claim: Claim) -> None:
-    claim.blocking = False
+    vars(claim)["blocking"] = False
     driver = Driver(claim, BackendUnavailableError("gone"))
     assert driver.step(2) == Pause(2)
     with pytest.raises(BackendUnavailableError):
@@ -191,9 +191,9 @@ def test_the_error_is_that_of_the_last_question_that_had_time(claim: Claim) -> N
     told, later, late = (BackendUnavailableError(text) for text in ("refused", "loading", "late"))
     driver = Driver(claim, told, deadline=1.0)
     assert isinstance(driver.step(0), Pause)
-    assert isinstance(driver.step(0.3), Ask)
+    assert isinstance(driver.step(0.3), SendRequest)
     assert isinstance(driver.step(0.5, later), Pause)
-    assert isinstance(driver.step(0.9), Ask)
+    assert isinstance(driver.step(0.9), SendRequest)
     assert isinstance(driver.step(1.0, late), Pause)
     with pytest.raises(BackendUnavailableError, match="loading"):
         driver.step(1.0)

@@ -18,7 +18,8 @@ pytestmark = pytest.mark.skipif(
 def glossary() -> list[str]:
     text = (ROOT / "docs" / "concepts.rst").read_text(encoding="utf-8")
     _, _, words = text.partition("\nWords\n")
-    return re.findall(r"^   \* - (\w+)$", words, re.MULTILINE)
+    terms = re.findall(r"^   \* - ([\w ]+)$", words, re.MULTILINE)
+    return [word.lower() for term in terms for word in term.split()]
 
 
 def words_of(name: str) -> set[str]:
@@ -76,12 +77,14 @@ def test_each_thing_of_the_core_is_a_word() -> None:
         "loop",
         "calls",
         "signal",
-        "ask",
-        "schedules",
+        "send",
         "sleep",
         "pause",
         "keep",
-        "tell",
+        "log",
+        "membership",
+        "sponsorship",
+        "update",
         "stalled",
     }
     """Said of answers, steps and helpers, and meant as everybody means them."""

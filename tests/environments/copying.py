@@ -168,7 +168,7 @@ def used(url: str, name: str, counter: str) -> None:
     lock, path = client.FairLock(name), Path(counter)
     path.write_text("0")
     with lock:
-        eventually(lambda: client._state.heartbeat._worker.running)
+        eventually(lambda: client._state.scheduler._worker.running)
 
     def work(copy: Copy) -> None:
         own = client.RLock(f"{name}/{os.getpid()}")
@@ -738,7 +738,7 @@ def _original(url: str, name: str) -> None:
     if holds:
         lock.acquire()
         # After unshare() no thread can be started.
-        eventually(lambda: client._state.heartbeat._worker.running)
+        eventually(lambda: client._state.scheduler._worker.running)
     id_before = client.id
     _in_new_namespace(lambda _: _copy(client, lock, id_before, holds=holds))
     if holds:

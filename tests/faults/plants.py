@@ -18,9 +18,8 @@ from fencedlock._backends.redis.scripts import Script, scripts_of
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import Renewed
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import acquiring
-from fencedlock._runtime import cohort as lines
-from fencedlock._runtime.lifecycle import LockTable
+from fencedlock._runtime import cohort, lifecycle
+from fencedlock._runtime.client_state import ClientState
 from tests.faults.registers import PostgreSQLRegister
 
 SCRIPTS = scripts_of()
@@ -144,43 +143,44 @@ def floor_as_a_number() -> None:
 
 def child_keeps_holds() -> None:
     """A forked child goes on with what its parent holds."""
-    become_child = LockTable.become_child
+    become_child = lifecycle.become_child
 
-    def wrong(self: LockTable) -> None:
-        kept = [(resource, resource.holds) for resource in list(self.entries.values())]
-        become_child(self)
-        for resource, holds in kept:
-            resource.holds = holds
+    def wrong(state: ClientState) -> None:
+        kept = [(entry, entry.holds) for entry in list(state.entries.values())]
+        become_child(state)
+        for entry, holds in kept:
+            entry.holds = holds
             for hold in holds.values():
-                hold.state, hold.claim.bound = LeaseState.HELD, resource.bound
-                self.heartbeat.begin(hold, 0.0, now_seconds())
+                hold.state = LeaseState.HELD
+                vars(hold.claim)["bound"] = entry.bound
+                state.scheduler.begin(hold, 0.0, now_seconds())
 
-    LockTable.become_child = wrong  # type: ignore[method-assign]
+    lifecycle.become_child = wrong
 
 
 def token_twice() -> None:
     """A hold is passed on with the same token."""
-    right = lines.inherited
-    lines.inherited = lambda claim: (grant := right(claim)) and (grant[0] - 1, *grant[1:])
+    right = cohort.inherited_grant
+    cohort.inherited_grant = lambda claim: (grant := right(claim)) and (grant[0] - 1, *grant[1:])
 
 
 def batch_without_end() -> None:
     """A hold is passed on for as long as anybody waits in the line."""
-    vars(acquiring)["BATCH_SECONDS"] = lines.BATCH_TOKENS = 10**6
+    cohort.BATCH_SECONDS = cohort.BATCH_TOKENS = 10**6
 
 
 def past_the_deadline() -> None:
     """A hold that is passed on has a new lease, also if its deadline has passed."""
-    right = lines.inherited
-    lines.inherited = lambda claim: (
+    right = cohort.inherited_grant
+    cohort.inherited_grant = lambda claim: (
         (grant := right(claim)) and (grant[0], now_seconds() + claim.lease_seconds, *grant[2:])
     )
 
 
 def asks_from_the_line() -> None:
     """A claim stays in the line while it asks the server."""
-    lines.Cohorts.stays = lambda self, claim, now, deadline: False  # type: ignore[method-assign]
-    lines.Cohorts.step_out = lambda self, claim, now, deadline: None  # type: ignore[method-assign]
+    cohort.Cohorts.should_wait = lambda self, claim, now, deadline: False  # type: ignore[method-assign]
+    cohort.Cohorts.stop_following = lambda self, claim, now, deadline: None  # type: ignore[method-assign]
 
 
 def no_quarantine() -> None:

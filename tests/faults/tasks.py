@@ -16,6 +16,7 @@ from typing import Any
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._runtime.cancellation import subscribe, unsubscribe
 
 unanswered: Counter[str] = Counter()
 """How many releases of each lock had no answer, by the words of the log."""
@@ -121,11 +122,11 @@ class LockOfTask:
             cancel.raise_if_cancelled(self.name)
             inner = asyncio.create_task(acquiring)
             wakeup: Any = _CancelTask(inner)
-            cancel._attach(wakeup)
+            subscribe(cancel, wakeup)
             try:
                 return await inner
             finally:
-                cancel._detach(wakeup)
+                unsubscribe(cancel, wakeup)
 
         granted: bool = self._task.do(acquire)
         return granted

@@ -71,7 +71,7 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
     for step in range(steps):
         claim = Claim(f"{client.id}/{step}/0", bound, current_owner(), 60, True, True)
         limit = rng.choice([3, 3, 5, 8]) if kind == "semaphore" else 0
-        claim.ask_for(PermitRequest(rng.choice(PERMITS[kind]), Limit(limit)))
+        claim.request_permits(PermitRequest(rng.choice(PERMITS[kind]), Limit(limit)))
         what = rng.choice(["ask"] * 4 + ["release"] * 2 + ["force", "withdraw"])
         if what == "ask" and len(queue) < 4:
             queue.append(claim)
@@ -92,7 +92,7 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
             if isinstance(answer, tuple):
                 queue.remove(each)
                 free = sorted(set(range(9)) - {slot for hold in holds for slot in hold.slots})
-                new = Hold(each, *answer[:3], weakref.ref(client), {})
+                new = Hold(each, answer[0], answer[1], answer[2], weakref.ref(client), {})
                 assert list(new.slots) == free[: max(0, new.permits)]
                 shared = int(holds[0].fencing_token) if holds and kind == "rwlock" else new.token
                 assert {token.value for token in new.fencing_tokens} == {shared}

@@ -332,7 +332,7 @@ class Worker:
 
 def look_for_inheritance(recorder: Recorder, process: str, client: fencedlock.Client) -> None:
     """Write it down if a forked child holds anything."""
-    inherited = [hold.bound.name for hold in client._state.heartbeat.holds()]
+    inherited = [hold.bound.name for hold in client._state.scheduler.holds()]
     if inherited:
         text = f"the child holds what its parent holds: {inherited}"
         recorder.write(process, NOTE, "unexpected", text=text)
@@ -596,12 +596,13 @@ class Contender:
             self.write(OK, what, lock, answered=False, depth=hold.depth, token=hold.token)
         else:
             answered = _local.answered and not hold.reason  # after a check, a loss is only logged
+            passed_to = hold.claim.cohort.passed_to if hold.claim.cohort else ""
             self.write(
                 OK,
                 what,
                 lock,
-                answered=answered and not hold.passed_to,
-                passed_to=hold.passed_to,
+                answered=answered and not passed_to,
+                passed_to=passed_to,
                 depth=hold.depth,
                 token=hold.token,
             )

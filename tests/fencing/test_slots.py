@@ -112,7 +112,7 @@ def test_several_tokens_are_checked_one_by_one() -> None:
 def test_a_refusal_counts_for_the_semaphore(client: Client) -> None:
     statistics = client.statistics(["gpus"])
     assert_fences_each_slot(MonotonicFence().check)
-    assert statistics._counts["stale_tokens", "gpus"] == 1
+    assert statistics._recorder._counts["stale_tokens", "gpus"] == 1
 
 
 def test_a_slot_raises_the_floor_of_its_semaphore(client: Client, name: str) -> None:

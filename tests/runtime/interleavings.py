@@ -18,8 +18,8 @@ from fencedlock._backends.redis.lock import Floors
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.wakeup import Wakeup
-from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.heartbeat import Heartbeat
+from fencedlock._runtime.cancellation import Cancellation, subscribe
+from fencedlock._runtime.scheduler import Scheduler
 
 
 class Race(NamedTuple):
@@ -33,7 +33,6 @@ class Race(NamedTuple):
 class Target:
     """Something that gets beats."""
 
-    schedule = None
     deadline = 0.0
 
     def is_active(self) -> bool:
@@ -44,27 +43,25 @@ class Beats:
     """A heartbeat whose thread is one of those that race."""
 
     def __init__(self) -> None:
-        state: Any = SimpleNamespace(
-            mutex=make_mutex(), backend=SimpleNamespace(leases_expire=True)
-        )
-        self.heartbeat = Heartbeat(state, lambda: None, lambda _deadline: None)
-        self.heartbeat._worker.running = True
-        self.heartbeat._wake_at = 0.0  # the thread has just woken
+        backend: Any = SimpleNamespace(leases_expire=True)
+        self.scheduler = Scheduler(backend, make_mutex(), lambda _: None, lambda: None)
+        self.scheduler._worker.running = True
+        self.scheduler._wake_at = 0.0  # the thread has just woken
         self.target: Any = Target()
         self.due = now_seconds() + 1000
 
     def begin(self) -> None:
-        self.heartbeat.begin(self.target, 1.0, self.due)
+        self.scheduler.begin(self.target, 1.0, self.due)
 
     def discard(self) -> None:
-        self.heartbeat.discard(self.target)
+        self.scheduler.discard(self.target)
 
     def settle(self) -> None:
-        self.heartbeat._plan_to_wake(None)
+        self.scheduler.plan_wakeup(float("inf"))
 
     def is_awake_in_time(self) -> bool:
         """Return True if the thread has mail, or sleeps no longer than until the beat."""
-        beats = self.heartbeat
+        beats = self.scheduler
         return not beats._mailbox.empty() or beats._wake_at <= self.due
 
 
@@ -76,7 +73,7 @@ class Waiter:
         self.looked = False
 
     def wait(self) -> None:
-        self.cancellation._attach(self.wakeup)
+        subscribe(self.cancellation, self.wakeup)
         self.looked = self.cancellation.cancelled
 
 
@@ -124,7 +121,9 @@ RACES = {
         Beats, (Beats.begin, Beats.settle), Beats.is_awake_in_time
     ),
     "a hold ends while the heartbeat plans its beat": Race(
-        _begun, (Beats.discard, Beats.settle), lambda beats: not beats.heartbeat.holds()
+        _begun,
+        (Beats.discard, Beats.settle),
+        lambda beats: not beats.scheduler._schedules.targets(),
     ),
     "a wait begins while it is cancelled": Race(
         Waiter,

@@ -16,7 +16,7 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._core.leases import CLOSED_REASON, LeaseEvent, LeaseState
-from fencedlock._runtime.callbacks import Calls
+from fencedlock._runtime.callbacks import CallbackThreads
 from fencedlock._runtime.loss import report_lost
 from tests.support.fixture_types import Connect, NewRedis
 from tests.support.servers import RedisServer
@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 
 
 def test_a_slow_callback_delays_only_those_of_its_own_lock() -> None:
-    calls, go, told = Calls(), threading.Event(), list[str]()
+    calls, go, told = CallbackThreads(), threading.Event(), list[str]()
 
     def fail_slowly() -> None:
         go.wait(100)
@@ -45,7 +45,7 @@ def test_a_loss_is_logged_where_no_thread_can_be_started(
     caplog: pytest.LogCaptureFixture,
     name: str,
 ) -> None:
-    calls, told = Calls(), threading.Event()
+    calls, told = CallbackThreads(), threading.Event()
 
     def start_no_thread(*_: Any) -> int:
         raise RuntimeError("can't start new thread")

@@ -15,15 +15,16 @@ import pytest
 
 import fencedlock.asyncio
 from fencedlock import Client, FencedLockError
-from fencedlock._runtime import acquiring, blocking, holding, withdrawing
-from fencedlock._runtime import cohort as lines
+from fencedlock._core import claims
+from fencedlock._runtime import acquiring, blocking, cohort, holding, withdrawing
 from fencedlock.asyncio import _operations as operations
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
 FILES = {
-    module.__file__ for module in (acquiring, blocking, withdrawing, holding, lines, operations)
+    module.__file__
+    for module in (acquiring, blocking, withdrawing, holding, cohort, claims, operations)
 }
 
 
@@ -86,7 +87,7 @@ def in_tasks(client: Client, name: str, users: int, timeout: float, closer: Clos
 def test_closing_at_each_line_leaves_nothing(
     run: Any, backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acquiring, "BATCH_SECONDS", 1.0)
+    monkeypatch.setattr(cohort, "BATCH_SECONDS", 1.0)
     other, left, numbers = connect(backend.url, ttl=20), [], itertools.count()
     for story, users, timeout in (("gives up", 1, 0.03), ("takes turns", 2, 60)):
         tried: set[str] = set()

@@ -264,16 +264,16 @@ def test_at_each_place_of_a_wait_in_a_window(size: int, stage: _Stage, name: str
         for count in (1, 2):  # the first one needs no window
             pool.submit(visit)
             eventually(lambda: len(stage.other.inspect(name).waiters) == count)  # noqa: B023
-        (window,) = state.windows._by_wish.values()
+        (window,) = state.windows._by_key.values()
         for number in range(1, MAX_PLACES):
             interrupt = Interrupt(number, TimeLimit)
             with suppress(TimeLimit):
                 interrupt.run(lambda: lock.acquire(timeout=0.005))
-            assert (len(window._members), window.line()) == (1, []), interrupt.where
+            assert (len(window._members), window.backlog()) == (1, []), interrupt.where
             if not interrupt.came:
                 break
     assert number > 10
-    assert not state.windows._by_wish
+    assert not state.windows._by_key
 
 
 class LostByHandlerError(errors.LockLostError):

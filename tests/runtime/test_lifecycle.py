@@ -23,8 +23,8 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import Deadline
-from fencedlock._runtime.heartbeat import Heartbeat
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
+from fencedlock._runtime.scheduler import Scheduler
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
@@ -294,7 +294,7 @@ def test_close_releases_holds_and_ends_waiting(
 
 
 def _threads_of(client: fencedlock.Client) -> list[threading.Thread | None]:
-    return [client._state.heartbeat._worker._thread]
+    return [client._state.scheduler._worker._thread]
 
 
 @pytest.mark.parametrize("when", ["acquire", "begin"])
@@ -311,7 +311,7 @@ def test_closing_ends_an_acquisition_whose_grant_is_on_its_way(
     leaving._state.listen(5)
     lock = leaving.RLock(name)
     bound = type(leaving._state.entry(name).bound)
-    where = bound if when == "acquire" else Heartbeat
+    where = bound if when == "acquire" else Scheduler
     original, withdraw, believed = getattr(where, when), bound.withdraw, list[Any]()
 
     def overtaken(*arguments: Any, **options: Any) -> object:
@@ -320,7 +320,7 @@ def test_closing_ends_an_acquisition_whose_grant_is_on_its_way(
         return answer
 
     def withdrawing(*arguments: Any) -> None:
-        believed.extend(each for each in leaving._state.heartbeat.holds() if each.is_active())
+        believed.extend(each for each in leaving._state.scheduler.holds() if each.is_active())
         withdraw(*arguments)
 
     with monkeypatch.context() as patch:
@@ -352,12 +352,12 @@ def test_ctrl_c_in_a_renewal_leaves_no_hold_without_its_beats(
 ) -> None:
     """A renewal also plans the beats of earlier holds, of this thread and of others."""
     locks = [client.RLock(f"{name}/{number}") for number in range(2)]
-    heartbeat = client._state.heartbeat
+    heartbeat = client._state.scheduler
     with heartbeat._mutex:  # so that the heartbeat's thread has moved none of them yet
         for lock in locks:
             lock.acquire()
-        newcomers = _InterruptedOnce(heartbeat._schedules.newcomers)
-        heartbeat._schedules.newcomers = newcomers
+        newcomers = _InterruptedOnce(heartbeat._schedules._newcomers)
+        heartbeat._schedules._newcomers = newcomers
         with pytest.raises(KeyboardInterrupt):
             locks[0].renew()
         assert {hold.bound.name for hold in heartbeat.holds()} == {lock.name for lock in locks}
@@ -412,7 +412,7 @@ def _interrupt(*_: object, **__: object) -> None:
 def test_a_client_that_is_dropped_ends_its_threads(server: LockServer, name: str) -> None:
     dropped = fencedlock.connect(server.url)
     with dropped.RLock(name):
-        heartbeat = dropped._state.heartbeat
+        heartbeat = dropped._state.scheduler
         assert heartbeat.started
     del dropped
     gc.collect()
@@ -454,7 +454,7 @@ def test_a_destructor_that_locks_may_run_in_the_middle_of_anything(
 ) -> None:
     lock = client.RLock(f"{name}/destructor")
     table = client._state
-    with table.mutex, table.heartbeat._mutex:
+    with table.mutex, table.scheduler._mutex:
         doomed = _LocksWhenCollected(lock)
         del doomed
     assert not lock._is_owned()
@@ -464,7 +464,7 @@ def test_closing_while_a_grant_becomes_a_hold_leaves_nothing(
     server: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = connect(server.url)
-    monkeypatch.setattr(client._state.heartbeat, "begin", lambda *_: client.close())
+    monkeypatch.setattr(client._state.scheduler, "begin", lambda *_: client.close())
     with pytest.raises(fencedlock.AcquireCancelledError):
         client.RLock(name).acquire()
     assert not connect(server.url).inspect(name).locked

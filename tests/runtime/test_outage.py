@@ -173,7 +173,7 @@ class TestDownWhileHolding:
         eventually(
             lambda: (
                 calls
-                == [("x", "its lease ended before a beat was answered", "fencedlock-callbacks")]
+                == [("x", "its lease ended before a renewal succeeded", "fencedlock-callbacks")]
             )
         )
 

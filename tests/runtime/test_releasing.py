@@ -11,10 +11,10 @@ import pytest
 
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.leases import LeaseEvent, LeaseState
+from fencedlock._core.owners import Owner
 from fencedlock._core.responses import RELEASED
 from fencedlock._runtime import holding
-from fencedlock._runtime.client_state import HandleSettings
-from fencedlock._runtime.owners import Owner
+from fencedlock._runtime.handle_settings import HandleSettings
 
 STATES = (LeaseState.HELD, LeaseState.UNKNOWN)
 """A release of a lost or released hold raises before it comes to the twins."""
@@ -47,7 +47,7 @@ def test_a_release_leaves_what_unwinding_leaves(
     nothing: Any = SimpleNamespace(
         lease_seconds=30.0,
         request_seconds=1.0,
-        state=SimpleNamespace(heartbeat=SimpleNamespace(discard=lambda _: None)),
+        state=SimpleNamespace(statistics=None, scheduler=SimpleNamespace(discard=lambda _: None)),
     )
     released, unwound = a_hold(state, siblings), a_hold(state, siblings)
     released.depth = unwound.depth = depth

@@ -9,13 +9,13 @@ from typing import Any, cast
 import pytest
 
 from fencedlock._core.claims import BoundLock, Claim
+from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Grant, Waiting
 from fencedlock._core.waiting import Sleep, Step, wait_for_grant
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._runtime import blocking
 from fencedlock._runtime.blocking import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
 from fencedlock._runtime.client_state import LockEntry
-from fencedlock._runtime.owners import Owner
 
 NOW = 100.0
 ASKED_AT = NOW - 0.01
@@ -28,7 +28,10 @@ def a_claim(notification: tuple[int, bool] | None, must_poll: bool) -> Claim:
     bound = SimpleNamespace(name="x", begin=lambda: SimpleNamespace(unanswered=False))
     owner = cast("Owner", SimpleNamespace(id=1, thread=None))
     claim = Claim("c/1/1", cast("BoundLock", bound), owner, LEASE_SECONDS, fair=True, blocking=True)
-    claim.notification, claim.must_poll = notification, must_poll
+    if notification is not None:
+        claim.notified(*notification, NOW)
+    if must_poll:
+        claim.request_poll()
     return claim
 
 
@@ -86,7 +89,7 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
         closed=False,
         at_exit=False,
         client_id="c",
-        claims={},
+        register=lambda _claim: None,
     )
     wait = ThreadWait(cast("LockEntry", SimpleNamespace(state=state)), claim, deadline, None)
     grant = wait._sleep_once(answer)
@@ -116,7 +119,7 @@ def test_a_sleep_without_a_grant_goes_on_by_the_steps(monkeypatch: pytest.Monkey
         closed=False,
         at_exit=False,
         client_id="c",
-        claims={},
+        register=lambda _claim: None,
         listening=True,
         outage_timeout=5.0,
     )

@@ -11,6 +11,7 @@ from fencedlock._backends.redis.lock import Floors
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.claims import Hold
 from fencedlock._runtime.client_state import _take_variable
+from fencedlock._runtime.lifecycle import become_child
 from tests.simulation.nemeses import nothing
 
 
@@ -37,8 +38,8 @@ def client_of_child(parent: Client, make_backend: BackendFactory) -> tuple[Clien
         # Otherwise both copies would return one variable for reuse, and two locks would share it.
         resource.entered = _take_variable()
         resource.holds = {owner: copy.copy(hold) for owner, hold in resource.holds.items()}
-    table.heartbeat = _Heartbeat([hold for each in resources for hold in each.holds.values()])
-    table.become_child()
+    table.scheduler = _Scheduler([hold for each in resources for hold in each.holds.values()])
+    become_child(table)
     return child, resources
 
 
@@ -52,8 +53,8 @@ def _memory_of(backend: Any) -> Any:
     return copied
 
 
-class _Heartbeat:
-    """What is left of the parent's heartbeat in a child, without its thread."""
+class _Scheduler:
+    """What is left of the parent's scheduler in a child, without its thread."""
 
     def __init__(self, holds: list[Hold]) -> None:
         self._holds = holds

@@ -226,7 +226,7 @@ class Local:
             thread.own[name] = value
 
 
-class Owner(owners.Owner):
+class Owner(owners.Caller):
     """A simulated thread as the owner of locks."""
 
     __slots__ = ("_thread",)
@@ -246,9 +246,9 @@ class Owner(owners.Owner):
         return f"thread {self._thread.name!r}"
 
 
-def current_owner() -> owners.Owner:
+def current_owner() -> owners.Caller:
     thread = _thread()
-    owner: owners.Owner | None = thread.own.get("owner")
+    owner: owners.Caller | None = thread.own.get("owner")
     if owner is None:
         owner = thread.own["owner"] = Owner(thread)
     return owner

@@ -20,8 +20,8 @@ import fencedlock
 from fencedlock._api.client import Client
 from fencedlock._core.backend import BackendFactory
 from fencedlock._platform.clock import Deadline
-from fencedlock._runtime import lifecycle
 from fencedlock._runtime.callbacks import Callbacks
+from fencedlock._runtime.client_state import all_states
 from fencedlock.fencing._checks import stale_token
 from tests.faults import plants, pools, registers, worker
 from tests.faults.history import NOTE, Event, History, Violation
@@ -256,10 +256,10 @@ class Run:
                 self._end()
             finally:
                 for client in self.clients:  # a heartbeat goes on after any error
-                    client._state.heartbeat._stop_by = Deadline(0.0)
+                    client._state.scheduler.stop_by = Deadline(0.0)
                 world.close(self._processes)
                 for client in self.clients:
-                    lifecycle.tables.discard(client._state)
+                    all_states.discard(client._state)
                     del client._state
         return self._judge()
 

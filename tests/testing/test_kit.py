@@ -26,7 +26,7 @@ def test_memory_needs_no_thread_and_no_heavy_import() -> None:
         lock = fencedlock.connect("memory://").RLock("x")
         with lock, lock:
             pass
-        assert not lock._client._state.heartbeat.started and threading.active_count() == 1
+        assert not lock._client._state.scheduler.started and threading.active_count() == 1
         assert not {"redis", "asyncio", "pytest"} & set(sys.modules)
     """
     assert subprocess.run([sys.executable, "-c", program]).returncode == 0

@@ -168,7 +168,7 @@ class EtcdLock:
                 state.floors,
                 abandoned=abandoned,
             )
-        claim.holder_id = "" if state.holder is None else claim_of_holder(state.holder.value)
+        claim.saw_holder("" if state.holder is None else claim_of_holder(state.holder.value))
         if not join:
             return Busy(claim.holder_id)
         line, joined = answer.responses[1].response_range, answer.responses[2].response_txn
@@ -403,7 +403,11 @@ class EtcdLock:
 
         Return False if the hold is not ours any more. Raises BackendError.
         """
-        known, backend_state, (operation, depth, _) = messages(), claim_state_of(hold), hold.tell()
+        known, backend_state, (operation, depth, _) = (
+            messages(),
+            claim_state_of(hold),
+            hold.next_update(),
+        )
         key, value = self._key(backend_state), _value_of(hold, operation, hold.claim_id, depth)
         returned = backend_state.marks[hold.permits :] if hold.returned else []
         request = known.TxnRequest(

@@ -430,7 +430,7 @@ def _meet_holders(lock: EtcdLock, claim: Claim, view: View) -> None:
     assert claim.permit_request is not None
     if view.kind is not None and view.kind != claim.permit_request.kind:
         raise refusal(lock.name, claim.permit_request, view.kind)
-    claim.holder_id = ",".join(sorted({client_id_of(each.owner) for each in view.holders}))
+    claim.saw_holder(",".join(sorted({client_id_of(each.owner) for each in view.holders})))
     if view.holders:
         claim.saw_limit(view.holders[-1].limit)
 

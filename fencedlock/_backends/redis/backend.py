@@ -21,10 +21,11 @@ from fencedlock._backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.backend import Backend, Listener
-from fencedlock._core.claims import Claim, Hold, ThreadWaker
+from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import RELEASED, ClaimResponse, ReleaseResponse, RenewResponse
 from fencedlock._errors import BackendError, FencedLockError
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.wakeup import Wakeup
 
 _SCAN_COUNT = "1000"
 
@@ -210,7 +211,7 @@ class RedisBackend(RedisServer, Backend):
     ) -> None:
         self._tell_switch = on_switch
 
-    def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:  # noqa: ARG002
+    def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:  # noqa: ARG002
         self._inbox.wait(wakeup, timeout_seconds)
 
     def was_disconnected(self) -> bool:

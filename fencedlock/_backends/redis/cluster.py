@@ -17,7 +17,7 @@ from fencedlock._backends.redis.loop_calls import InboxLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack, scripts_of
 from fencedlock._backends.redis.wire import Connector, Wire
 from fencedlock._core.backend import Backend, BackendSettings, Listener
-from fencedlock._core.claims import BoundLock, Claim, Hold, ThreadWaker, client_id_of
+from fencedlock._core.claims import BoundLock, Claim, Hold, client_id_of
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import (
     Busy,
@@ -31,6 +31,7 @@ from fencedlock._errors import BackendError, BackendUnavailableError, FencedLock
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.threads import ThreadPool
+from fencedlock._platform.wakeup import Wakeup
 
 Place = tuple[str, int]
 """The host and the port of a node."""
@@ -631,7 +632,7 @@ class ClusterBackend(Backend):
     ) -> None:
         self._on_switch, self._wake_by = on_switch, wake_by
 
-    def wait(self, claim: Claim, wakeup: ThreadWaker, timeout_seconds: float) -> None:
+    def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:
         node: RedisBackend | None = claim.backend_state.node
         if node is None:
             wakeup.wait(timeout_seconds)

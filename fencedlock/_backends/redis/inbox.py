@@ -12,7 +12,6 @@ from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import NOT_NOW, Wire, limit_waiting, make_poll
 from fencedlock._core.backend import Listener
-from fencedlock._core.claims import ThreadWaker
 from fencedlock._core.shared_locks import Allocation
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
@@ -92,10 +91,10 @@ class Inbox:
         # while its thread has the mutex.
         self._turn = make_mutex(released_in_waits=False)
         """The thread that has this mutex reads."""
-        self._reader: ThreadWaker | None = None
+        self._reader: Wakeup | None = None
         self._loop: Any = None
         """The event loop that reads, None if threads do."""
-        self._sleepers: dict[ThreadWaker, None] = {}
+        self._sleepers: dict[Wakeup, None] = {}
         """The wakeups of the threads that sleep, including the reader."""
 
     @property
@@ -177,7 +176,7 @@ class Inbox:
         if self._stream is not None:
             self._stream.close()
 
-    def wait(self, wakeup: ThreadWaker, timeout_seconds: float) -> None:
+    def wait(self, wakeup: Wakeup, timeout_seconds: float) -> None:
         """Sleep until the wakeup is set or until the timeout.
 
         Meanwhile, read for all sleeping threads if no other thread does.
@@ -369,7 +368,7 @@ class _Stream:
         self._poll: Any = None
         limit_waiting(sock, SILENCE_SECONDS)
 
-    def read_until(self, wakeup: ThreadWaker, until: float, *, to_the_end: bool = False) -> None:
+    def read_until(self, wakeup: Wakeup, until: float, *, to_the_end: bool = False) -> None:
         """Read until the wakeup is set or until this local time. Look at least once.
 
         With ``to_the_end``, go on while there is more. What nobody reads stays in the memory of the

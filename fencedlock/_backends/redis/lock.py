@@ -147,7 +147,7 @@ class RedisLock:
 
     def pack_renew(self, hold: Hold, not_after_us: int) -> bytes:
         """Return the packed call of renew.lua."""
-        operation, depth, lease_seconds = hold.tell()
+        operation, depth, lease_seconds = hold.next_update()
         script, keys, last = self._scripts.renew, self._keys[: self._key_length], [str(depth)]
         if hold.claim.permit_request is not None:
             pool, last = self._scripts.pool, [str(hold.permits), self._server.channels]

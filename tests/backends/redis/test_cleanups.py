@@ -22,7 +22,7 @@ def _never() -> float:
 def test_what_has_expired_is_not_sent(client: fencedlock.Client) -> None:
     sent: list[float] = []
     done = threading.Event()
-    heartbeat = client._state.heartbeat
+    heartbeat = client._state.scheduler
     for _ in range(100):
         heartbeat.clean_up("a test", sent.append, lambda: 0.0)
     heartbeat.clean_up("a test", lambda _: done.set(), _never)
@@ -50,15 +50,15 @@ def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) 
     lock = client.RLock(name, ttl=0.6)
     lock.acquire()
     for _ in range(1000):
-        client._state.heartbeat.clean_up("a test", cleanup, _never)
+        client._state.scheduler.clean_up("a test", cleanup, _never)
     until = time.monotonic() + 2.5
     while time.monotonic() < until:
         lock.ensure_held()
         time.sleep(0.005)
     assert undone >= (5 if server_is == "away" else 30), "cleanups starve"
-    assert client._state.heartbeat._cleanups
+    assert client._state.scheduler.cleanups
     lock.release()
-    client._state.heartbeat._cleanups.take_all()
+    client._state.scheduler.cleanups.take_all()
 
 
 def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
@@ -77,7 +77,7 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
         thread.start()
     for thread in threads:
         thread.join()
-    cleanups = len(client._state.heartbeat._cleanups)
+    cleanups = len(client._state.scheduler.cleanups)
     assert cleanups >= 8
     wire.rule = lambda request: None
     with client.RLock(name) as token:
@@ -86,7 +86,7 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
         while time.monotonic() < until:
             lock.ensure_held()
             time.sleep(0.01)
-        eventually(lambda: not client._state.heartbeat._cleanups)
+        eventually(lambda: not client._state.scheduler.cleanups)
         assert lock.token == token
     for each in names:
         assert server.leftovers(each) <= {":withdrawn"}
@@ -115,5 +115,5 @@ def test_a_cleanup_frees_no_newer_hold(
         wire.wait_for(
             lambda: any(wire.is_call(request, "release") for request in wire.requests[before:])
         )
-        eventually(lambda: not lock._client._state.heartbeat._cleanups)
+        eventually(lambda: not lock._client._state.scheduler.cleanups)
         assert client.inspect(name).token == int(token)

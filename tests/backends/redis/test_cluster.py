@@ -378,7 +378,7 @@ def test_a_frozen_master_holds_up_nothing_at_the_others(
     leaving.close()
     assert f"and {len(silent) - 1} more" in caplog.text
 
-    heartbeat, waits = coming._state.heartbeat, threading.Event()
+    heartbeat, waits = coming._state.scheduler, threading.Event()
     coming.inspect(living[0])
     bound = coming._state.backend.bind_lock(silent[0])
 

@@ -104,7 +104,7 @@ def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
             pass
     elif asks_first == "a beat":
         beats = len(wire.requests)
-        stays._state.heartbeat.add(held._owned(), 0.0)
+        stays._state.scheduler.add(held._owned(), 0.0)
         wire.wait_for(
             lambda: any(wire.is_call(request, "renew") for request in wire.requests[beats:])
         )

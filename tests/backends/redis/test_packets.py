@@ -96,12 +96,12 @@ def test_an_old_answer_does_not_lengthen_a_shorter_lease(
         wire.reply_rule = lambda reply: (
             HOLD if b"renewed" in reply and not wire.held_replies else None
         )
-        remote._state.heartbeat.add(lock._owned(), 0.0)  # a beat whose answer is held back
+        remote._state.scheduler.add(lock._owned(), 0.0)  # a beat whose answer is held back
         wire.wait_for(lambda: bool(wire.held_replies))
         lock.renew(ttl=5)
         wire.reply_rule = lambda reply: HOLD if b"renewed" in reply else None
         wire.deliver_replies()
-        remote._state.heartbeat.add(lock._owned(), 0.0)
+        remote._state.scheduler.add(lock._owned(), 0.0)
         # The next beat has been sent, so the old answer has been read.
         wire.wait_for(lambda: bool(wire.held_replies))
         assert lock.remaining() <= 5

@@ -89,7 +89,7 @@ def test_they_are_enough(
                 assert [info.name for info in client.locks()] == ["x"]
                 lock.renew(20)
             client.raise_floor(FencingToken("x", int(token) + 10**6))
-            client._state.heartbeat.add(lock._owned(), 0.0)
+            client._state.scheduler.add(lock._owned(), 0.0)
             assert client.ping() > 0
             eventually(lambda: limited.hears(client.id, other.id))
             begun = time.monotonic()
@@ -107,7 +107,7 @@ def test_they_are_enough(
         with pytest.raises(fencedlock.LockLostError):
             while True:
                 lock.release()
-                client._state.heartbeat.add(lock._owned(), 0.0)
+                client._state.scheduler.add(lock._owned(), 0.0)
         assert client._state.backend.check_settings(4) == []
         client.close()
     assert not re.search("(?i)permission|refuse|NOPERM", caplog.text)

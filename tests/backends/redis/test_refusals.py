@@ -173,7 +173,7 @@ def test_what_passes_is_waited_out(
         lock.release()
         eventually(lambda: client.inspect(name).count == 1)
         saying = _Says(wire, words, 3)
-        lock._client._state.heartbeat.add(lock._owned(), 0.0)
+        lock._client._state.scheduler.add(lock._owned(), 0.0)
         eventually(lambda saying=saying: not saying.left and lock.remaining() > 2.5)  # type: ignore[misc]
         _Says(wire, words, 1)
         lock.release()

@@ -84,7 +84,7 @@ def test_a_beat_whose_answer_is_read_after_a_renewal(
     remote = connect(wire.url, ttl=before)
     lock = remote.RLock(name)
     with lock:
-        remote._state.heartbeat.add(lock._owned(), 0.0)
+        remote._state.scheduler.add(lock._owned(), 0.0)
         assert gate.reached.wait(20)
         lock.renew(after)
         gate.opened.set()
@@ -115,7 +115,7 @@ def test_a_beat_that_is_packed_while_a_renewal_changes_the_lease(
     lock = remote.RLock(name)
     answered = _renewals(wire)
     with lock:
-        remote._state.heartbeat.add(lock._owned(), 0.0)
+        remote._state.scheduler.add(lock._owned(), 0.0)
         assert gate.reached.wait(20)
         lock.renew(after)
         answers = answered()

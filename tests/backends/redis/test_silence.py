@@ -101,7 +101,7 @@ def test_a_beat_survives_that_its_idle_connection_was_forgotten(
         for _ in range(3):
             before = len(wire.requests)
             wire.forget()
-            remote._state.heartbeat.add(lock._owned(), 0.0)
+            remote._state.scheduler.add(lock._owned(), 0.0)
             wire.wait_for(
                 lambda before=before: any(  # type: ignore[misc]
                     wire.is_call(request, "renew") for request in wire.requests[before:]
@@ -156,14 +156,14 @@ def test_one_half_open_connection_costs_no_other_lock_its_short_lease(
     with patient, hasty:
         wire.rule = rule
         for number in range(1, 6):
-            remote._state.heartbeat.add(patient._owned(), 0.0)
+            remote._state.scheduler.add(patient._owned(), 0.0)
             wire.wait_for(lambda number=number: lost >= number)  # type: ignore[misc]
             before = hasty._owned().deadline
             eventually(lambda before=before: hasty._owned().deadline > before)  # type: ignore[misc]
             hasty.ensure_held()
         patient.ensure_held()
         wire.rule = lambda request: None
-        remote._state.heartbeat.add(patient._owned(), 0.0)
+        remote._state.scheduler.add(patient._owned(), 0.0)
         eventually(lambda: patient.remaining() > 29)
 
 

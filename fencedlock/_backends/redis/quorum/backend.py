@@ -74,8 +74,11 @@ class QuorumBackend(Backend):
                 return
             now, ballot = now_seconds(), vote.ballot()
             vote.claim.notified(token, abandoned, now)
-            decides = vote.claim.must_poll or ballot is None or ballot.standing(now) is Standing.WON
-            vote.claim.must_poll = False
+            decides = (
+                vote.claim.take_poll_request()
+                or ballot is None
+                or ballot.standing(now) is Standing.WON
+            )
             if not decides:  # the other servers are about to say the same
                 self._looks[vote.whole_id] = now + SPLIT_SECONDS
         if decides:
@@ -154,7 +157,7 @@ class QuorumBackend(Backend):
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
     ) -> list[RenewResponse | Exception]:
         for hold in holds:
-            hold.tell()
+            hold.next_update()
         answers: Answers = {hold: [] for hold in holds}
 
         def renew(place: int, node: Node) -> None:

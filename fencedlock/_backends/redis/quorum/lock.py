@@ -129,10 +129,7 @@ class QuorumLock:
         """Return a hold as the server of this vote knows it."""
         claim, grant = vote.claim, vote.claim.grant
         assert grant is not None
-        found = Hold(claim, grant[0], grant[1], False, hold.handle, {})
-        found.operation, found.depth = hold.operation, hold.depth
-        found.lease_seconds = hold.lease_seconds
-        return found
+        return hold.copy_for(claim, grant[0], grant[1])
 
     def ask_at(
         self, place: int, vote: Vote, join: bool, timeout_seconds: float
@@ -151,7 +148,8 @@ class QuorumLock:
             if vote.is_asking or vote.ended:
                 raise StillAskingError("the question before this one has no answer yet")
             vote.is_asking, vote.run_id, asked = True, node.run_id, vote.claim
-            asked.may_exist, known = True, asked.grant
+            asked.sending()
+            known = asked.grant
             if join:
                 self._votes[asked.id] = vote
         try:
@@ -345,7 +343,7 @@ class QuorumLock:
             if vote.claim is claim:
                 vote.lifts_to = 0
                 if lifted:
-                    claim.grant = token, *grant[1:]
+                    claim.granted((token, *grant[1:]))
                 else:
                     vote.begin_anew()
         return lifted
@@ -363,7 +361,8 @@ class QuorumLock:
         ballot = self.ballot_of(claim)
         with self._mutex:
             for vote in ballot.votes:
-                vote.ended = vote.claim.closed = True
+                vote.claim.close()
+                vote.ended = True
 
         def end(place: int) -> Steps[ReleaseResponse | None]:
             lock, vote = self._locks[place], ballot.votes[place]
@@ -408,7 +407,10 @@ class QuorumLock:
             answer = yield from lock.end(self.hold_at(hold, vote), timeout_seconds, attempts)
             if isinstance(answer, NotOurs) and answer.replayed and answer.ended >= token:
                 answer = RELEASED  # by an earlier copy
-            claim.may_exist = answer is not RELEASED or was_asking
+            if answer is RELEASED and not was_asking:
+                claim.released()
+            else:
+                claim.sending()
             if isinstance(answer, NotOurs) and was_lifted:
                 # It was not lost, but has another token by now, and has to be withdrawn.
                 answer = None
@@ -416,7 +418,7 @@ class QuorumLock:
             if vote.claim.may_exist:
                 vote.begin_anew()
             else:
-                vote.claim.grant = None
+                vote.claim.forget_grant()
         return answer
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:

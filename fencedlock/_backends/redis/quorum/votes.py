@@ -102,7 +102,7 @@ class Vote:
         elif isinstance(answer, Waiting):
             claim.waiting(answer)  # which may find a grant by a message that came before
         elif not claim.backend_state.unanswered:
-            claim.may_exist = False
+            claim.released()
         if isinstance(answer, (Waiting, Busy)) and claim.grant is None:
             self.holder_id = answer.owner
             self.holder_known_until = now + BUSY_SECONDS
@@ -121,7 +121,7 @@ class Vote:
         if self.claim is not hold.claim or grant is None:
             return
         if isinstance(answer, Renewed):
-            self.claim.grant = grant[0], answer.deadline, False, False
+            self.claim.granted((grant[0], answer.deadline, False, False))
             self.run_id = run_id
         elif self.lifts_to or grant[0] != hold.token:
             pass  # the server knows the hold by another token, and the next renewal names that

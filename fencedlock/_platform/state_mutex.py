@@ -1,0 +1,21 @@
+"""The one mutex that all clients of a process share."""
+
+from __future__ import annotations
+
+from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.process import in_child
+
+STATE_MUTEX = make_mutex()
+"""Guards the small state changes that have no client at hand, or that span several objects:
+
+- the lease, the depth and the state of every hold;
+- the queues of cohorts and windows;
+- the queue of callbacks, so that callbacks run in the order of the state changes;
+- the counters of statistics;
+- the permits that a semaphore has handed out, and the binding of a lock to the default client.
+
+Never wait, take another mutex or call user code while holding it. It is reentrant, because the
+garbage collector may run a destructor that uses a lock while the mutex is held.
+"""
+
+in_child("mutexes", STATE_MUTEX._at_fork_reinit)

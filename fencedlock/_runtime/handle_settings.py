@@ -1,0 +1,93 @@
+"""What the runtime needs to know about a lock object in order to acquire and release for it."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from fencedlock._core.claims import Hold
+from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
+from fencedlock._core.owners import Owner
+from fencedlock._core.shared_locks import PermitRequest
+from fencedlock._runtime.client_state import ClientState, LockEntry
+from fencedlock._runtime.loss import report_lost
+
+
+class HandleSettings:
+    """The settings of one lock object (a *handle*), and the holds that it has acquired.
+
+    They are kept in a separate object because handles have several classes, and CPython slows down
+    when the same code meets objects of different classes in turn.
+
+    The settings never change. :attr:`latest` and :attr:`superseded` are changed by whichever thread
+    acquires or releases through the handle, in single operations without a mutex.
+    """
+
+    __slots__ = (
+        "entry",
+        "fair",
+        "handle",
+        "latest",
+        "lease_seconds",
+        "max_hold_seconds",
+        "permit_request",
+        "request_seconds",
+        "state",
+        "superseded",
+    )
+
+    def __init__(
+        self,
+        handle: object,
+        entry: LockEntry,
+        lease_seconds: float,
+        max_hold_seconds: float | None,
+        fair: bool,
+        permit_request: PermitRequest | None = None,
+    ) -> None:
+        self.handle: weakref.ref[Any] = weakref.ref(handle)
+        self.state: ClientState = entry.state
+        self.entry: LockEntry = entry
+        self.lease_seconds: float = lease_seconds
+        self.max_hold_seconds: float | None = max_hold_seconds
+        self.request_seconds: float = entry.state.request_seconds(lease_seconds)
+        """The timeout of a request, calculated in advance."""
+        self.fair: bool = fair
+        self.permit_request: PermitRequest | None = permit_request
+        self.latest: Hold | None = None
+        """The most recent hold that was acquired through this handle."""
+        self.superseded: dict[int, Hold] = {}
+        """Lost holds that a newer hold of this handle has replaced, by the id of their acquirer.
+
+        The thread or task that acquired such a hold still has to release it.
+        """
+
+    def acquired(self, hold: Hold) -> None:
+        """Record a new hold."""
+        self.latest = hold
+
+    def supersede(self, previous: Hold | None, acquirer: Owner) -> None:
+        """Record that ``acquirer`` has got the lock for a handle that owns its holds.
+
+        If the handle still has a ``previous`` hold, that hold must have been lost. It is kept, so
+        that whoever acquired it gets an error instead of releasing the new hold.
+        """
+        if (
+            previous is not None
+            and previous.acquirer is not None
+            and previous.state is not LeaseState.RELEASED
+        ):
+            report_lost(self.state, previous, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+            for acquirer_id, hold in self.superseded.copy().items():
+                if hold.acquirer is None or not hold.acquirer.alive():
+                    self.superseded.pop(acquirer_id, None)
+            self.superseded[previous.acquirer.id] = previous
+        self.superseded.pop(acquirer.id, None)
+
+    def forget_superseded(self, hold: Hold) -> bool:
+        """Record that a hold is being released. Return True if it had been superseded."""
+        acquirer = hold.acquirer
+        if acquirer is None or self.superseded.get(acquirer.id) is not hold:
+            return False
+        self.superseded.pop(acquirer.id, None)
+        return True

@@ -1,0 +1,360 @@
+"""Records what the heartbeat thread of a client has to do, and when it has to wake up.
+
+Any thread adds work to the :class:`Scheduler`. The thread in ``heartbeat.py`` takes the work and
+does it. This module sends no requests, except for the last cleanups when a client is closed.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import TypeAlias
+
+from fencedlock._core.backend import Backend
+from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.threads import Worker, interpreter_ends
+from fencedlock._runtime.cleanups import Cleanup, Cleanups
+from fencedlock._runtime.owners import Dropped
+from fencedlock._runtime.schedules import Schedules
+
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+MAX_SLEEP_SECONDS = 3600.0
+"""The longest sleep of the heartbeat thread when it has nothing to do."""
+
+STANDSTILL_SECONDS = 1.0
+"""If the heartbeat thread wakes this much too late, the log says that the process stood still."""
+
+CONNECTION_CHECK_SECONDS = 0.2
+"""The interval at which a client that holds locks checks whether a connection has broken."""
+
+SYNC_SECONDS = 0.03
+"""The delay before a new depth is sent. A nested acquisition that ends sooner costs no request."""
+
+LIVENESS_CHECK_SECONDS = 0.05
+"""The interval at which waiters check whether the processes ahead of them on this host live."""
+
+Mail: TypeAlias = Dropped | list[Hold] | Deadline
+"""A message for the heartbeat thread:
+
+- a ``with`` statement whose ``__exit__`` was interrupted before it began;
+- holds whose last handle was garbage-collected;
+- the order to close the client by this deadline.
+"""
+
+
+class Scheduler:
+    """The renewals, keepalives, cleanups and mail that wait for the heartbeat thread.
+
+    The schedules are changed under the mutex of the client. Everything else is changed by single
+    assignments and container operations without a mutex, because it is on the path of every
+    acquisition or is called from destructors. Where the order of those operations matters, a
+    comment says why.
+
+    Args:
+        backend: The backend of the client.
+        mutex: The mutex of the client.
+        run: The body of the heartbeat thread, which starts when it is first needed.
+        before_start: Called once, before the thread starts.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        mutex: AbstractContextManager[bool],
+        run: Callable[[Scheduler], object],
+        before_start: Callable[[], object],
+    ) -> None:
+        self._backend = backend
+        self._mutex = mutex
+        self._before_start: Callable[[], object] | None = before_start
+        self._worker = Worker(partial(run, self), "fencedlock-heartbeat")
+        self._schedules: Schedules[Hold | Claim] = Schedules()
+        self._unsynced: dict[Hold, float] = {}
+        """The holds whose depth has changed, each with the time at which to send it."""
+        self._paused: set[Hold] = set()
+        self.cleanups: Cleanups = Cleanups()
+        self._mailbox: SimpleQueue[Mail | None] = SimpleQueue()
+        """None only wakes the thread."""
+        self.dropped: Callable[[Dropped | list[Hold]], None] = (
+            self._mailbox.put if backend.leases_expire else self._post_and_start
+        )
+        """Has the thread release holds that their owner can no longer release.
+
+        It takes no mutex, so destructors may call it. It is implemented in C wherever the thread
+        runs anyway, so that a signal handler cannot interrupt it.
+        """
+        self._wake_at = math.inf
+        """When the thread plans to wake. Whoever needs it earlier must also send it mail."""
+        self._sleeps_until = math.inf
+        self._connection_check_at: float | None = None
+        """None while no lease is held."""
+        self._liveness_check_at = math.inf
+        self._is_exiting = False
+        self.stop_by: Deadline | None = None
+        """The deadline for the end of the thread. None until :meth:`stop` is called."""
+
+    # --- adding work: called by any thread
+
+    def begin(self, hold: Hold, interval_seconds: float, due: float) -> None:
+        """Schedule the renewals of a new hold. Every acquisition calls this, so it must be fast."""
+        self._schedules.announce(hold, interval_seconds, due)
+        check_at = self._connection_check_at
+        must_wake = due < self._wake_at or check_at is None or not self._worker.running
+        if must_wake and hold.deadline != math.inf:
+            check_at = check_at or now_seconds() + CONNECTION_CHECK_SECONDS
+            self._expect(min(due, check_at))
+            # This comes last, so that the next hold wakes the thread if this call is interrupted.
+            self._connection_check_at = check_at
+
+    def add(self, target: Hold | Claim, interval_seconds: float) -> None:
+        """Schedule a renewal or keepalive after this interval, replacing any earlier plan."""
+        due = now_seconds() + interval_seconds
+        with self._mutex:
+            if not target.is_active():
+                self.discard(target)
+                return
+            self._schedules.plan(target, interval_seconds, due)
+            self._expect(due)
+
+    def repeat(self, target: Hold | Claim, interval_seconds: float) -> None:
+        """Like :meth:`add`, but do nothing if the target already repeats at this interval."""
+        if self._schedules.interval_of(target) != interval_seconds:
+            self.add(target, interval_seconds)
+
+    def discard(self, target: Hold | Claim) -> None:
+        """Stop the renewals or keepalives of the target."""
+        if not self._schedules.retract(target):
+            with self._mutex:
+                self._schedules.drop(target)
+
+    def holds(self) -> list[Hold]:
+        """Return all scheduled holds. The caller holds the mutex, or is the only thread at work."""
+        return [target for target in self._schedules.targets() if isinstance(target, Hold)]
+
+    def pause(self, hold: Hold) -> None:
+        """Skip the renewals of a hold until :meth:`resume`. ``fencedlock.testing`` uses this."""
+        self._paused.add(hold)
+
+    def resume(self, hold: Hold) -> None:
+        """Renew a paused hold now, and regularly from then on."""
+        self._paused.discard(hold)
+        self.add(hold, 0.0)
+
+    def is_paused(self, hold: Hold) -> bool:
+        """Return True between :meth:`pause` and :meth:`resume`."""
+        return hold in self._paused
+
+    def sync_soon(self, hold: Hold) -> None:
+        """Send the depth of the hold soon, unless it has returned to its old value by then."""
+        if hold not in self._unsynced and hold.deadline != math.inf:
+            due = now_seconds() + SYNC_SECONDS
+            self._unsynced[hold] = due
+            self._expect(due)
+
+    def check_liveness_soon(self) -> None:
+        """Start checking whether the processes ahead of the waiting claims are still alive."""
+        if self._liveness_check_at == math.inf:
+            due = now_seconds() + LIVENESS_CHECK_SECONDS
+            self._liveness_check_at = due
+            self.wake_by(due)
+
+    def wake_by(self, at: float) -> None:
+        """Make the thread wake no later than this time, if it can be started."""
+        if at >= self._wake_at:
+            return
+        with self._mutex:
+            is_earlier = at < self._wake_at
+            if is_earlier:
+                self._wake_at = at
+        if is_earlier:
+            self.wake()
+        if not self._worker.running:
+            with suppress(RuntimeError):  # the system cannot start another thread
+                self.start()
+
+    def wake(self) -> None:
+        """Wake the thread now."""
+        self._mailbox.put(None)
+
+    def clean_up(
+        self,
+        what: str,
+        action: Callable[[float], object],
+        expires_at: Callable[[], float],
+        bound: BoundLock | None = None,
+    ) -> None:
+        """Retry an action in the background until it succeeds or expires.
+
+        ``bound`` is the lock whose server gets the request. For the other arguments, see
+        :class:`Cleanup`.
+        """
+        server = None if bound is None else self._backend.server_of(bound)
+        self.cleanups.add(Cleanup(what, action, expires_at), server)
+        if not self._worker.running:
+            self.start()
+        self._mailbox.put(None)
+
+    def close_client(self, deadline: Deadline) -> None:
+        """Have the thread release everything and end. Destructors may call this."""
+        self._mailbox.put(deadline)
+
+    def _post_and_start(self, mail: Dropped | list[Hold]) -> None:
+        """Post mail for a backend whose leases never end, so that the thread may not run yet."""
+        self._mailbox.put(mail)
+        has_holds = bool(mail) if isinstance(mail, list) else mail.hold is not None
+        if has_holds and not self._is_exiting:
+            self.start()
+
+    def _expect(self, due: float) -> None:
+        """Make sure that the thread runs and wakes no later than this time."""
+        if due < self._wake_at:
+            self._wake_at = due
+            self._mailbox.put(None)
+        if not self._worker.running:
+            self.start()
+
+    # --- starting and stopping the thread
+
+    @property
+    def started(self) -> bool:
+        """True once the thread runs or is about to run."""
+        return self._worker.started
+
+    def start(self) -> None:
+        """Start the thread, unless it runs or has been stopped.
+
+        Raises:
+            RuntimeError: No thread can be started. In an exit handler that is not an error: a lock
+                acquired there is simply held until its first lease ends.
+        """
+        if self.stop_by is not None:
+            return
+        before_start = self._before_start
+        if before_start is not None:
+            self._before_start = None
+            before_start()
+        try:
+            self._worker.start()
+        except RuntimeError:
+            if not interpreter_ends():
+                raise
+
+    def interpreter_exits(self) -> None:
+        """Record that the interpreter is exiting, so destructors no longer start the thread."""
+        self._is_exiting = True
+
+    def stop(self, deadline: Deadline) -> None:
+        """End the thread, after a last attempt at each cleanup.
+
+        The caller makes these attempts itself if it is the heartbeat thread, or if that thread was
+        never started.
+        """
+        self.stop_by = deadline
+        if self._worker.started and not self._worker.is_current():
+            self._mailbox.put(None)
+            self.wait(deadline)
+        else:
+            self.cleanups.finish(deadline, self._backend.request_timeout_seconds)
+
+    def wait(self, deadline: Deadline) -> None:
+        """Wait until the thread has ended or the deadline has passed."""
+        while not self._worker.wait(deadline.left()) and deadline.left():
+            pass  # the deadline has moved, because the thread is making progress
+
+    # --- taking work: called by the heartbeat thread
+
+    def plan_wakeup(self, at_the_latest: float) -> None:
+        """Decide when the thread wakes next."""
+        with self._mutex:
+            # A hold that begins during this calculation may be missed by it. The infinite time
+            # makes that hold send mail.
+            planned_at = self._wake_at
+            self._wake_at = math.inf
+            due = min(
+                at_the_latest,
+                self._schedules.next_due(),
+                self.cleanups.due,
+                min(list(self._unsynced.values()), default=math.inf),
+                self._liveness_check_at,
+                self._connection_check_at or math.inf,
+            )
+            # An earlier plan is kept even if its hold is gone. Otherwise a lock that is acquired
+            # and released in a loop would wake the thread every time.
+            if planned_at > now_seconds():
+                due = min(due, planned_at)
+            self._wake_at = due
+
+    def sleep(self, receive: Callable[[Mail], object]) -> None:
+        """Sleep until the planned time or until mail arrives, and pass all mail to ``receive``."""
+        seconds = min(MAX_SLEEP_SECONDS, max(0.0, self._wake_at - now_seconds()))
+        self._sleeps_until = now_seconds() + seconds
+        with suppress(Empty):
+            try:
+                mail = self._mailbox.get(timeout=seconds)
+            finally:
+                self.log_standstill()
+            while True:
+                if mail is not None:
+                    receive(mail)
+                mail = self._mailbox.get_nowait()
+
+    def log_standstill(self) -> None:
+        """Log once if the thread should have woken long ago. Any thread may call this."""
+        planned_at = self._sleeps_until
+        self._sleeps_until = math.inf
+        seconds = now_seconds() - planned_at
+        if seconds > STANDSTILL_SECONDS:
+            logger.warning(
+                "this process stood still for %.0f s or more, and renewed no lease meanwhile. "
+                "Likely causes: SIGSTOP, a suspended or overloaded host, C code that kept the GIL",
+                seconds,
+            )
+
+    def take_due(self, now: float) -> list[Hold | Claim]:
+        """Return the holds to renew and the claims to keep alive now."""
+        with self._mutex:
+            due = self._schedules.take_due(now)
+        for hold, sync_at in self._unsynced.copy().items():
+            if sync_at <= now:
+                # The hold is removed before it is checked, because its depth may change just now.
+                self._unsynced.pop(hold, None)
+                if not hold.is_synced and hold not in due:
+                    due.append(hold)
+        return due
+
+    def take_connection_check(self, now: float) -> bool:
+        """Return True if it is time to check for broken connections, and plan the next check."""
+        check_at = self._connection_check_at
+        if check_at is not None and now < check_at:
+            return False
+        self._connection_check_at = None  # first, so that a hold that begins now sets it again
+        with self._mutex:
+            if not self._schedules.has_expiring_hold():
+                return False
+        self._connection_check_at = now + CONNECTION_CHECK_SECONDS
+        return True
+
+    def run_liveness_check(self, now: float, check: Callable[[], float]) -> None:
+        """Call ``check`` if it is due. It returns the time of the next check, or infinity."""
+        if now >= self._liveness_check_at:
+            self._liveness_check_at = math.inf  # first, because a claim may begin to wait now
+            next_check_at = check()
+            self._liveness_check_at = min(next_check_at, self._liveness_check_at)
+
+    def next_due(self) -> float:
+        """Return when the next renewal or keepalive is due, or infinity if none is scheduled."""
+        with self._mutex:
+            return self._schedules.next_due()
+
+    def next_expiry(self, now: float) -> float:
+        """Return when the first of the targets that are next in line would expire."""
+        with self._mutex:
+            targets = self._schedules.next_targets()
+        ends = [each.deadline if isinstance(each, Hold) else each.alive_until for each in targets]
+        return min([end for end in ends if end > now], default=math.inf)
