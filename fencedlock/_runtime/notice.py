@@ -1,4 +1,4 @@
-"""Tells a leader to stop while a third of its lease is left, if the lease can't be renewed."""
+"""Asks a leader to stop while a third of its lease is left, if the lease cannot be renewed."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) 
     assert undone >= (5 if server_is == "away" else 30), "cleanups starve"
     assert client._state.scheduler.cleanups
     lock.release()
-    client._state.scheduler.cleanups.take_all()
+    client._state.scheduler.cleanups._by_server.clear()
 
 
 def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
