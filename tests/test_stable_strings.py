@@ -8,7 +8,7 @@ from __future__ import annotations
 import redis
 
 import fencedlock
-from fencedlock._backends.etcd.messages import locks_prefix
+from fencedlock._backends.etcd.keys import locks_prefix
 from fencedlock.fencing import http
 from tests.support.fixture_types import NewContender
 from tests.support.waiting import eventually, queue_up

@@ -22,7 +22,8 @@ from fencedlock._backends.etcd.connections import (
     WATCH,
     Method,
 )
-from fencedlock._backends.etcd.messages import CREATE, DELETE, EQUAL, after, messages
+from fencedlock._backends.etcd.keys import after
+from fencedlock._backends.etcd.messages import CREATE, DELETE, EQUAL, messages
 
 M = messages()
 _NEWEST_FIRST = {"sort_order": 2, "sort_target": 2, "limit": 1}

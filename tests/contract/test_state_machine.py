@@ -31,7 +31,8 @@ from fencedlock import (
     NotOwnedError,
 )
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.messages import locks_prefix, messages
+from fencedlock._backends.etcd.keys import locks_prefix
+from fencedlock._backends.etcd.messages import messages
 from tests.support import servers
 from tests.support.etcd_servers import EtcdServer
 from tests.support.everyday import examples

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fencedlock._backends.etcd import inbox
+from fencedlock._backends.etcd import watcher
 from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._core.backend import Backend
 
@@ -13,4 +13,4 @@ VARIABLE = "FENCEDLOCK_FAULTS_CROWDED"
 def lower_thresholds() -> None:
     """Let one claim fill a window, and two clients make the third one watch a marker on etcd."""
     Backend.window_size = EtcdBackend.window_size = 1
-    inbox.FAR_CLIENTS = 2
+    watcher.FAR_CLIENTS = 2

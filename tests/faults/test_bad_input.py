@@ -20,7 +20,8 @@ from hypothesis import strategies as st
 import fencedlock
 from fencedlock import BackendError, ConfigurationError, FencedLockError
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.messages import locks_prefix, messages
+from fencedlock._backends.etcd.keys import locks_prefix
+from fencedlock._backends.etcd.messages import messages
 from fencedlock._core.checks import MAX_NAME_BYTES
 from tests.support.etcd_servers import EtcdServer
 from tests.support.everyday import examples

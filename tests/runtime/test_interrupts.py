@@ -22,7 +22,7 @@ import redis
 
 import fencedlock
 from fencedlock import _errors as errors
-from fencedlock._backends.etcd.messages import FloorHistory
+from fencedlock._backends.etcd.keys import FloorHistory
 from fencedlock._backends.redis import cluster
 from fencedlock._backends.redis.wire import BoundedSocket
 from fencedlock._platform.clock import now_seconds

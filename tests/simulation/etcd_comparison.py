@@ -8,17 +8,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
-from fencedlock._backends.etcd.messages import (
-    CREATE,
-    GREATER,
-    MOD,
-    VALUE,
+from fencedlock._backends.etcd.keys import (
     LockKeys,
     lock_keys,
     locks_prefix,
     read_holder,
     read_place,
 )
+from fencedlock._backends.etcd.messages import CREATE, GREATER, MOD, VALUE
 from tests.models import etcd_lock as model
 from tests.models.etcd_lock import Answer, Lock, Place
 from tests.simulation.comparison import Comparison

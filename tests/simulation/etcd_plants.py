@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.connections import Connections, Renewal
-from fencedlock._backends.etcd.leases import claim_state_of
 from fencedlock._backends.etcd.lock import EtcdLock
-from fencedlock._backends.etcd.messages import GREATER, VERSION, LockTransactions, messages
+from fencedlock._backends.etcd.messages import GREATER, VERSION, messages
+from fencedlock._backends.etcd.transactions import LockTransactions
 from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import now_seconds
 from tests.faults.plants import Plant, child_keeps_holds

@@ -14,7 +14,8 @@ from urllib.parse import quote
 import pytest
 
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.messages import after, locks_prefix, messages, put
+from fencedlock._backends.etcd.keys import after, locks_prefix
+from fencedlock._backends.etcd.messages import messages, put
 from fencedlock._backends.urls import Settings
 from fencedlock._core.info import Waiter
 from fencedlock._errors import BackendError

@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from typing import Any, TypeVar
 
+from fencedlock._backends.etcd.claim_state import EtcdClaimState, Places, claim_state_of
 from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
-from fencedlock._backends.etcd.inbox import Inbox
-from fencedlock._backends.etcd.leases import EtcdClaimState, Lease, Leases, Places, claim_state_of
+from fencedlock._backends.etcd.keys import after, lock_keys, locks_prefix, name_of
+from fencedlock._backends.etcd.leases import Lease, Leases
 from fencedlock._backends.etcd.lock import EtcdLock, release_answer
-from fencedlock._backends.etcd.messages import after, lock_keys, locks_prefix, messages, name_of
+from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.etcd.watcher import Watcher
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.checks import checked_namespace
@@ -51,7 +53,7 @@ class EtcdBackend(Backend):
         self.connections: Connections = connections
         self.leases: Leases = Leases(connections, self._namespace, self.lock_delay_seconds)
         self.places: Places = Places()
-        self.inbox: Inbox = Inbox(connections, self.request_timeout_seconds)
+        self.watcher: Watcher = Watcher(connections, self.request_timeout_seconds)
         self.disconnected_at: float = 0.0
         """The local time at which a broken connection was last noticed. A lease that was renewed
         before that time may be gone.
@@ -202,7 +204,7 @@ class EtcdBackend(Backend):
 
     # The inbox opens in the background, so the timeout is not used.
     def listen(self, listener: Listener, timeout_seconds: float) -> None:  # noqa: ARG002
-        self.inbox.open(listener)
+        self.watcher.open(listener)
 
     def was_disconnected(self) -> bool:
         if not self.connections.was_disconnected():
@@ -214,7 +216,7 @@ class EtcdBackend(Backend):
         times = [
             at
             for at in (
-                self.inbox.maintain(now),
+                self.watcher.maintain(now),
                 self.leases.maintain(now),
                 self.connections.maintain(now),
             )
@@ -228,7 +230,7 @@ class EtcdBackend(Backend):
                 min(self.request_timeout_seconds, CLOSING_SECONDS, timeout_seconds)
             )
         self.connections.close()
-        self.inbox.close(timeout_seconds)
+        self.watcher.close(timeout_seconds)
 
     def forget_connections(self) -> None:
         self.connections.forget()

@@ -7,15 +7,21 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
-from fencedlock._backends.etcd import pool
+from fencedlock._backends.etcd import shared_lock
+from fencedlock._backends.etcd.claim_state import EtcdClaimState, claim_state_of
 from fencedlock._backends.etcd.connections import RANGE, TXN, LeaseGoneError
-from fencedlock._backends.etcd.leases import (
-    MARK_SECONDS,
-    TOMBSTONE_SECONDS,
-    EtcdClaimState,
-    Lease,
-    claim_state_of,
+from fencedlock._backends.etcd.keys import (
+    FloorHistory,
+    LockKeys,
+    LockState,
+    claim_of_holder,
+    first_values_of,
+    holder_value,
+    place_value,
+    read_holder,
+    read_place,
 )
+from fencedlock._backends.etcd.leases import MARK_SECONDS, TOMBSTONE_SECONDS, Lease
 from fencedlock._backends.etcd.messages import (
     EQUAL,
     GREATER,
@@ -23,25 +29,17 @@ from fencedlock._backends.etcd.messages import (
     OLDEST_FIRST,
     VALUE,
     VERSION,
-    FloorHistory,
-    LockKeys,
-    LockState,
-    LockTransactions,
-    claim_of_holder,
     created_at,
     delete,
-    first_values_of,
     get,
-    holder_value,
     messages,
     modified_at,
-    place_value,
     put,
-    read_holder,
-    read_place,
     rewrite,
 )
-from fencedlock._backends.etcd.pool import GRACE_SECONDS
+from fencedlock._backends.etcd.transactions import LockTransactions
+from fencedlock._backends.etcd.turns import GRACE_SECONDS
+from fencedlock._backends.etcd.view import View
 from fencedlock._core.claims import KEPT, Claim, Hold
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (
@@ -121,16 +119,16 @@ class EtcdLock:
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         give_up_at = now_seconds() + timeout_seconds
-        inbox = self.cluster.inbox
-        if claim.issued is not None and inbox.begin_poll(self.keys, claim):
-            inbox.polled(self.keys, self.holders(timeout_seconds))
+        watcher = self.cluster.watcher
+        if claim.issued is not None and watcher.begin_poll(self.keys, claim):
+            watcher.polled(self.keys, self.holders(timeout_seconds))
             return self.waiting(claim.recheck_at)
         for _ in range(_MAX_LEASES):
             try:
                 if claim.detached:
                     return self._attach(claim, give_up_at)
                 if claim.permit_request is not None:
-                    answer = pool.acquire(self, claim, join=join, give_up_at=give_up_at)
+                    answer = shared_lock.acquire(self, claim, join=join, give_up_at=give_up_at)
                     return answer or self.waiting(now_seconds() + RECHECK_SECONDS)
                 return self._acquire(claim, join=join, give_up_at=give_up_at)
             except _GivenUpError:
@@ -186,7 +184,7 @@ class EtcdLock:
                 )
                 raise LeaseGoneError("the claim's place was tied to a lease that is over")
             backend_state.place = place[0].create_revision
-        cluster.inbox.wait(
+        cluster.watcher.wait(
             self.keys,
             claim.id,
             answer.header.revision,
@@ -194,7 +192,7 @@ class EtcdLock:
             are_all=not line.more,
             held_since=getattr(state.holder, "create_revision", 0),
         )
-        if not (joined.succeeded or cluster.inbox.follows(self.keys)):
+        if not (joined.succeeded or cluster.watcher.follows(self.keys)):
             # No event tells whose turn it is, so this claim looks as a single try does.
             answer = self._try_again_if_free(claim, backend_state, shared_id, answer)
         return self._granted_or_waiting(answer, claim, backend_state)
@@ -206,8 +204,8 @@ class EtcdLock:
 
         It rewrites their places. That wakes whoever watches them, and tells others not to wait.
         """
-        inbox = self.cluster.inbox
-        passed = inbox.places_to_pass(self.keys, claim.id) if backend_state.place else None
+        watcher = self.cluster.watcher
+        passed = watcher.places_to_pass(self.keys, claim.id) if backend_state.place else None
         pass_over = passed is not None
         request = self._acquire_request(
             claim, backend_state, shared_id, join=join, pass_over=pass_over
@@ -215,7 +213,7 @@ class EtcdLock:
         if passed is not None:
             request.success.extend([rewrite(kv, kv.value) for kv in passed])
         elif join and backend_state.place:
-            suspected = inbox.suspected_places(self.keys, claim.id)
+            suspected = watcher.suspected_places(self.keys, claim.id)
             request.failure.extend([rewrite(kv, kv.value) for kv in suspected])
         return request
 
@@ -231,7 +229,7 @@ class EtcdLock:
         has_joined = len(answer.responses) > 1
         if has_joined:
             kvs += answer.responses[1].response_range.kvs[:1]
-        kind = pool.View(self.keys, kvs, answer.header.revision).kind
+        kind = View(self.keys, kvs, answer.header.revision).kind
         if kind not in (None, "lock"):
             raise refusal(self.name, claim.permit_request, kind)
 
@@ -287,7 +285,7 @@ class EtcdLock:
         The time is ``recheck_at``, or sooner while no events of the queue arrive.
         """
         now = now_seconds()
-        if not self.cluster.inbox.follows(self.keys):
+        if not self.cluster.watcher.follows(self.keys):
             recheck_at = min(recheck_at, now + BLIND_RECHECK_SECONDS)
         return Waiting(now, 0, recheck_at)
 
@@ -385,7 +383,7 @@ class EtcdLock:
     ) -> Grant:
         backend_state.revision, backend_state.since = revision, now_seconds()
         self.last_grant = max(self.last_grant, revision)
-        self.cluster.inbox.give_up(self.keys, claim.id)
+        self.cluster.watcher.give_up(self.keys, claim.id)
         if not (backend_state.unanswered or backend_state.permit):
             self.cluster.places.give_back(backend_state, 0)
         lease = backend_state.lease
@@ -412,7 +410,7 @@ class EtcdLock:
         returned = backend_state.marks[hold.permits :] if hold.returned else []
         request = known.TxnRequest(
             compare=self._may_write(backend_state, value),
-            success=[put(key, value, lease.id), *pool.unmark(hold.claim, returned)],
+            success=[put(key, value, lease.id), *shared_lock.unmark(hold.claim, returned)],
             failure=[get(key)],
         )
         answer = self.cluster.connections.call(TXN, request, timeout_seconds)
@@ -447,7 +445,7 @@ class EtcdLock:
         if backend_state.permit:
             request.compare[0].key = backend_state.permit
             request.success[0].CopyFrom(delete(backend_state.permit))
-            request.success.extend(pool.unmark(hold.claim, backend_state.marks))
+            request.success.extend(shared_lock.unmark(hold.claim, backend_state.marks))
             if backend_state.marks:
                 request.failure[0].CopyFrom(get(backend_state.marks[0]))
         return request
@@ -552,7 +550,7 @@ class EtcdLock:
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
         known, keys = messages(), self.keys
-        self.cluster.inbox.give_up(keys, claim.id)
+        self.cluster.watcher.give_up(keys, claim.id)
         backend_state = claim_state_of(claim)
         if backend_state.maybe_lease is None:
             return  # nothing was ever sent
@@ -567,7 +565,7 @@ class EtcdLock:
             success=[delete(keys.grant)],
         )
         unmark = (
-            pool.unmark(claim, backend_state.marks, is_unused=True)
+            shared_lock.unmark(claim, backend_state.marks, is_unused=True)
             if backend_state.permit
             else [known.RequestOp(request_txn=clean)]
         )
@@ -658,7 +656,7 @@ class EtcdLock:
         else:
             answer = connections.call(RANGE, look, timeout_seconds)
             left = dict.fromkeys(leases_of(answer), 0.0)
-        view = pool.View(keys, answer.kvs, answer.header.revision, left)
+        view = View(keys, answer.kvs, answer.header.revision, left)
         if view.kind not in (None, "lock"):
             return view.info(self.name)
         state = view.state
@@ -717,11 +715,11 @@ class EtcdLock:
             if call(TXN, request, give_up_at - now_seconds()).succeeded:
                 return
 
-    def holders(self, timeout_seconds: float) -> pool.View:
+    def holders(self, timeout_seconds: float) -> View:
         """Read the holder of the lock, or the holders of the pool, without the queue."""
         look = messages().RangeRequest(key=self.keys.floor, range_end=self.keys.queue)
         answer = self.cluster.connections.call(RANGE, look, timeout_seconds)
-        return pool.View(self.keys, answer.kvs, answer.header.revision)
+        return View(self.keys, answer.kvs, answer.header.revision)
 
 
 def _value_of(hold: Hold, operation: int, owner: str, depth: int) -> bytes:

@@ -16,12 +16,14 @@ from typing import Any
 import pytest
 
 import fencedlock.asyncio
-from fencedlock._backends.etcd import inbox, pool
+from fencedlock._backends.etcd import queues, shared_lock, turns, watcher
 from fencedlock._backends.etcd.connections import TXN
-from fencedlock._backends.etcd.inbox import LockQueue
+from fencedlock._backends.etcd.keys import place_value
 from fencedlock._backends.etcd.lock import EtcdLock
-from fencedlock._backends.etcd.messages import messages, place_value, rewrite
-from fencedlock._backends.etcd.pool import GRACE_SECONDS, Turns
+from fencedlock._backends.etcd.messages import messages, rewrite
+from fencedlock._backends.etcd.queues import LockQueue
+from fencedlock._backends.etcd.turns import GRACE_SECONDS, Turns
+from fencedlock._backends.etcd.view import PASSED_OVER, Place, View
 from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._platform.clock import now_seconds
 from tests.support.etcd_servers import EtcdServer
@@ -92,14 +94,14 @@ def bound(etcd_server: EtcdServer, connect: Connect, name: str) -> EtcdLock:
 def woken(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Gets an entry whenever a waiting client hears of a holder."""
     responses: list[object] = []
-    follow = inbox.Inbox._follow
+    follow = watcher.Watcher._follow
 
     def count(self: Any, watch: Any, response: Any) -> None:
         if watch.queue.is_awaited:
             responses.append(response)
         follow(self, watch, response)
 
-    monkeypatch.setattr(inbox.Inbox, "_follow", count)
+    monkeypatch.setattr(watcher.Watcher, "_follow", count)
     return responses
 
 
@@ -108,7 +110,7 @@ def woken(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 def test_a_release_wakes_few_clients(
     dead: tuple[int, ...], crowd: Crowd, woken: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inbox, "POLL_SECONDS", 600)  # these cases must not need a poll
+    monkeypatch.setattr(watcher, "POLL_SECONDS", 600)  # these cases must not need a poll
     with crowd.waiting(dead):
         woken.clear()
     assert sorted(crowd.served) == [number for number in range(CLIENTS) if number not in dead]
@@ -119,18 +121,18 @@ def test_a_release_wakes_few_clients(
 def test_far_clients_do_not_follow_a_long_hold(
     crowd: Crowd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    polls: Counter[inbox.Inbox] = Counter()
-    begin_poll = inbox.Inbox.begin_poll
+    polls: Counter[watcher.Watcher] = Counter()
+    begin_poll = watcher.Watcher.begin_poll
 
-    def count(self: inbox.Inbox, *arguments: Any) -> bool:
+    def count(self: watcher.Watcher, *arguments: Any) -> bool:
         is_poll = begin_poll(self, *arguments)
         polls[self] += is_poll
         return is_poll
 
-    monkeypatch.setattr(inbox.Inbox, "begin_poll", count)
+    monkeypatch.setattr(watcher.Watcher, "begin_poll", count)
     with crowd.waiting():
         # A client that follows the holder does not poll.
-        far = CLIENTS - inbox.FAR_CLIENTS
+        far = CLIENTS - watcher.FAR_CLIENTS
         eventually(lambda: sum(times >= 2 for times in list(polls.values())) == far)
 
 
@@ -148,12 +150,12 @@ def test_a_later_client_wakes_those_behind_dead_ones_and_does_not_overtake_them(
     crowd: Crowd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def only_the_last_polls(number: int) -> None:
-        monkeypatch.setattr(inbox, "POLL_SECONDS", 0.1 if number == CLIENTS - 1 else 600)
+        monkeypatch.setattr(watcher, "POLL_SECONDS", 0.1 if number == CLIENTS - 1 else 600)
         work(number)
 
     work = crowd._work
     monkeypatch.setattr(crowd, "_work", only_the_last_polls)
-    monkeypatch.setattr(inbox, "GRACE_SECONDS", 2)  # a living client may be slow here
+    monkeypatch.setattr(queues, "GRACE_SECONDS", 2)  # a living client may be slow here
     dead = (11, 12, 13)
     with crowd.waiting(dead):
         pass
@@ -195,8 +197,8 @@ def test_only_one_client_of_a_pool_waits_for_a_dead_one(
 def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
     bound: EtcdLock, etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
-    def places() -> list[pool.Place]:
-        return pool.read(bound, now_seconds() + 60).places
+    def places() -> list[Place]:
+        return shared_lock.read(bound, now_seconds() + 60).places
 
     def write() -> None:
         with connect(etcd_server.url).RWLock(name).write:
@@ -205,8 +207,8 @@ def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
     with ThreadPoolExecutor() as threads, connect(etcd_server.url).RWLock(name).read:
         threads.submit(write)
         (place,) = eventually(places)
-        kv = pool.read(bound, now_seconds() + 60).kvs[place.key]
-        request = messages().TxnRequest(success=[rewrite(kv, kv.value + pool._PASSED)])
+        kv = shared_lock.read(bound, now_seconds() + 60).kvs[place.key]
+        request = messages().TxnRequest(success=[rewrite(kv, kv.value + PASSED_OVER)])
         bound.cluster.connections.call(TXN, request, 60)
         eventually(lambda: not places()[0].is_passed)
         assert places()[0].version > place.version
@@ -217,13 +219,13 @@ def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
 def test_a_poll_looks_for_room_for_each_claim_of_its_client(
     bound: EtcdLock, etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
-    queue = inbox.PoolQueue(bound.keys, Turns())
+    queue = queues.SharedLockQueue(bound.keys, Turns())
     with connect(etcd_server.url).Semaphore(name, 2):
         holders = bound.holders(60)
     for claim_id, permits, has_room in (("ours/1", 2, False), ("ours/2", 1, True)):
         value = place_value(claim_id, f"{PermitRequest(permits, Limit(2))} somebody")
         place = messages().KeyValue(key=bound.keys.place_of(claim_id, permits), value=value)
-        queue.note_permit_request(claim_id, pool.View(bound.keys, [place], 1))
+        queue.note_permit_request(claim_id, View(bound.keys, [place], 1))
         assert queue.has_room_beside(holders) == has_room
 
 
@@ -247,8 +249,9 @@ def test_a_thread_keeps_its_turn_while_a_task_of_its_client_is_far_back(
     work = crowd._work
     shared = crowd.lock()
     monkeypatch.setattr(crowd, "_work", share_a_client)
-    monkeypatch.setattr(inbox, "POLL_SECONDS", 600)
-    monkeypatch.setattr(pool, "GRACE_SECONDS", 2)  # a living client may be slow here
+    monkeypatch.setattr(watcher, "POLL_SECONDS", 600)
+    for module in (turns, shared_lock):  # a living client may be slow here
+        monkeypatch.setattr(module, "GRACE_SECONDS", 2)
     with crowd.waiting():
         pass
     assert crowd.served == list(range(CLIENTS))

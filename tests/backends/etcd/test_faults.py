@@ -14,7 +14,8 @@ import pytest
 import fencedlock
 from fencedlock import FencingToken
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.messages import lock_keys, messages
+from fencedlock._backends.etcd.keys import lock_keys
+from fencedlock._backends.etcd.messages import messages
 from tests.support.etcd_proxy import Call, EtcdProxy
 from tests.support.etcd_servers import EtcdServer, any_etcd
 from tests.support.fixture_types import Connect, NewContender, NewEtcd

@@ -15,9 +15,10 @@ import pytest
 
 import fencedlock
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.leases import claim_state_of
+from fencedlock._backends.etcd.claim_state import claim_state_of
+from fencedlock._backends.etcd.keys import lock_keys
 from fencedlock._backends.etcd.lock import EtcdLock
-from fencedlock._backends.etcd.messages import lock_keys, messages
+from fencedlock._backends.etcd.messages import messages
 from fencedlock._platform.clock import now_seconds
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer, find_etcd
@@ -180,15 +181,15 @@ def test_a_watch_that_the_server_cancels_is_opened_anew(
 ) -> None:
     """The server cancels a watch, for example, if a compaction overtakes a slow watcher."""
     waiter = contender("thread", client)
-    inbox = client._state.backend.inbox  # type: ignore[attr-defined]
+    watcher = client._state.backend.watcher  # type: ignore[attr-defined]
     with client.FairLock(name):
         waiter.tell("acquire", name)
         bound = client._state.entry(name).bound
         assert isinstance(bound, EtcdLock)
-        eventually(lambda: inbox.follows(bound.keys))
-        watch, stream = inbox._watches[bound.keys.queue], inbox._responses
-        inbox._send(M.WatchRequest(cancel_request=M.WatchCancelRequest(watch_id=watch.id)))
-        eventually(lambda: inbox._responses is not stream and inbox.follows(bound.keys))
+        eventually(lambda: watcher.follows(bound.keys))
+        watch, stream = watcher._watches[bound.keys.queue], watcher._responses
+        watcher._send(M.WatchRequest(cancel_request=M.WatchCancelRequest(watch_id=watch.id)))
+        eventually(lambda: watcher._responses is not stream and watcher.follows(bound.keys))
         released = time.monotonic()
     assert waiter.answer() is True
     assert time.monotonic() - released < 5
@@ -206,11 +207,11 @@ def test_others_hear_who_leaves_the_queue_and_who_stood_before_them(
     Claims that leave it are watched. Otherwise the others would wait for their turns.
     """
     holder, other = connect(backend.url, ttl=10), connect(backend.url, ttl=10)
-    bound, inbox = client._state.entry(name).bound, client._state.backend.inbox  # type: ignore[attr-defined]
+    bound, watcher = client._state.entry(name).bound, client._state.backend.watcher  # type: ignore[attr-defined]
     assert isinstance(bound, EtcdLock)
 
     def line() -> list[str]:
-        watch = inbox._watches.get(bound.keys.queue)
+        watch = watcher._watches.get(bound.keys.queue)
         return (
             []
             if watch is None or not watch.queue.revision
@@ -412,7 +413,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
     assert connections_to(backend.port) == 0
     leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
-    inbox = crowd._state.backend.inbox  # type: ignore[attr-defined]
+    watcher = crowd._state.backend.watcher  # type: ignore[attr-defined]
     before = threading.active_count()
     old_limit = threading.stack_size(256 * 1024)
     waiters = [threading.Thread(target=visit, args=(crowd.FairLock(each),)) for each in names]
@@ -421,8 +422,8 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
         waiter.start()
     eventually(
         lambda: (
-            len(inbox._watches) == CROWD
-            and all(watch.queue.revision for watch in inbox._watches.values())
+            len(watcher._watches) == CROWD
+            and all(watch.queue.revision for watch in watcher._watches.values())
         ),
         200,
     )
@@ -545,15 +546,15 @@ def test_nobody_is_passed_over_between_two_streams_of_events(
 ) -> None:
     """By what was known before, a lock may seem free, and its waiters dead."""
     waiting: Any = connect(backend.url, ttl=10)
-    inbox, keys = waiting._state.backend.inbox, waiting._state.backend.bind_lock(name).keys
+    watcher, keys = waiting._state.backend.watcher, waiting._state.backend.bind_lock(name).keys
     with client.RLock(name):
         waiter = threading.Thread(target=visit, args=(waiting.FairLock(name),))
         waiter.start()
-        eventually(lambda: inbox.follows(keys))
+        eventually(lambda: watcher.follows(keys))
         again = threading.Event()
-        monkeypatch.setattr(inbox, "_read_until_cut", lambda: again.wait(60))
-        inbox._responses.cancel()
-        eventually(lambda: not inbox.follows(keys))
+        monkeypatch.setattr(watcher, "_read_until_cut", lambda: again.wait(60))
+        watcher._responses.cancel()
+        eventually(lambda: not watcher.follows(keys))
         monkeypatch.undo()
         again.set()
     waiter.join(60)
@@ -589,7 +590,7 @@ def test_behind_a_grpc_proxy(
                     lock.renew()
                     queue_up(client, lock.name, other)
                     eventually(
-                        partial(backend.inbox.follows, backend.bind_lock(lock.name).keys), 20
+                        partial(backend.watcher.follows, backend.bind_lock(lock.name).keys), 20
                     )
                 assert other.answer(20)
                 other.ask("release", lock.name)

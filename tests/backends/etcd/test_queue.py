@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fencedlock._backends.etcd.inbox import LockQueue
-from fencedlock._backends.etcd.pool import GRACE_SECONDS, SUSPICION_SECONDS
+from fencedlock._backends.etcd.queues import LockQueue
+from fencedlock._backends.etcd.turns import GRACE_SECONDS, SUSPICION_SECONDS
 
 
 def queue(*claim_ids: str, held: bool = True, ours: str = "") -> LockQueue:

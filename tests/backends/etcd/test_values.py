@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencedlock import BackendError, ConfigurationError
-from fencedlock._backends.etcd.messages import (
+from fencedlock._backends.etcd.keys import (
     FloorHistory,
     Holder,
     after,
@@ -18,10 +18,10 @@ from fencedlock._backends.etcd.messages import (
     holder_value,
     lock_keys,
     locks_prefix,
-    messages,
     name_of,
     read_holder,
 )
+from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.urls import Settings, parsed, settings_of
 
 names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=50)

@@ -8,14 +8,22 @@ key, and a share only while there is no key ``holder``. The last release leaves 
 from __future__ import annotations
 
 import itertools
-import re
 import time
-from collections.abc import Iterable, Mapping
-from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
+from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.connections import RANGE, TXN, alone
-from fencedlock._backends.etcd.leases import MARK_SECONDS, claim_state_of
+from fencedlock._backends.etcd.keys import (
+    LockKeys,
+    after,
+    claim_of_holder,
+    holder_value,
+    place_value,
+    read_holder,
+    read_place,
+)
+from fencedlock._backends.etcd.leases import MARK_SECONDS
 from fencedlock._backends.etcd.messages import (
     CREATE,
     EQUAL,
@@ -23,37 +31,30 @@ from fencedlock._backends.etcd.messages import (
     MAX_REWRITTEN,
     VALUE,
     VERSION,
-    LockKeys,
-    LockState,
-    after,
-    claim_of_holder,
     created_at,
     delete,
     get,
-    holder_value,
     messages,
     modified_at,
-    place_value,
     put,
-    read_holder,
-    read_place,
     rewrite,
 )
+from fencedlock._backends.etcd.turns import (
+    GRACE_SECONDS,
+)
+from fencedlock._backends.etcd.view import (
+    PASSED_OVER,
+    View,
+)
 from fencedlock._core.claims import Claim, client_id_of
-from fencedlock._core.info import Holder, LockInfo, Waiter
+from fencedlock._core.info import Holder, Waiter
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant
 from fencedlock._core.shared_locks import (
-    LONG_HOLD_SECONDS,
     READ,
     WRITE,
     Allocation,
-    PermitRequest,
-    fits,
     free_slots,
-    info_of,
     is_sponsored,
-    kind_of,
-    may_overtake,
     refusal,
 )
 from fencedlock._platform.clock import now_seconds
@@ -61,22 +62,6 @@ from fencedlock._platform.clock import now_seconds
 if TYPE_CHECKING:
     from fencedlock._backends.etcd.lock import EtcdLock
 
-GRACE_SECONDS = 0.25
-"""How long a waiter has to take what is free for it. After that it may be dead, and the next claim
-may take it.
-"""
-
-SUSPICION_SECONDS = 10.0
-"""How long nobody waits again for a claim that has let its turn pass. It may live, and have been
-slow.
-"""
-
-DEFER_SECONDS = 0.03
-"""The time after which others wait for a claim that has room, because their grants may be what
-keeps it from getting its slots.
-"""
-
-MAX_GRACES = 8
 
 MAX_CHOICES = 24
 """How many slots one transaction tries in turn. etcd allows 128 operations on all levels."""
@@ -90,229 +75,6 @@ _OF_RWLOCK = b"rwlock/"
 _GROUP = 32
 """How many operations go into one nested transaction. etcd allows 128 on all levels together."""
 
-_PASSED = b" passed-over"
-"""Others append this to the place of a client that seems dead, so that nobody waits for it again.
-If the client lives, it writes its place anew.
-"""
-
-_DEMAND = re.compile(r"(-?\d+,\d+,\S*) (.*)")
-
-
-class Place(NamedTuple):
-    """A claim in the queue."""
-
-    waiter: Waiter
-    kind: str
-    arrival: int
-    """The number that a grant would have had when the claim arrived."""
-    version: int
-    """How often the claim has written its place."""
-    key: bytes
-    is_passed: bool
-    """True if another client has passed it over."""
-
-
-class View:
-    """The keys of a name at one revision. ``left`` maps leases to their remaining seconds."""
-
-    def __init__(
-        self, keys: LockKeys, kvs: Iterable[Any], revision: int, left: Mapping[int, float] = {}
-    ) -> None:
-        self._keys = keys
-        self.kvs: dict[bytes, Any] = {kv.key: kv for kv in kvs}
-        self.revision: int = revision
-        self.state: LockState = LockState(self.kvs.values(), keys)
-        self.holders: list[Holder] = []
-        """The holders of a pool, the oldest first."""
-        self.places: list[Place] = []
-        for kv in sorted(self.kvs.values(), key=lambda kv: kv.create_revision):
-            if kv.key.startswith(keys.permits):
-                self.holders.append(self._holder(kv, left.get(kv.lease, 0.0)))
-            elif kv.key.startswith(keys.queue):
-                self.places.append(self._place(kv, left.get(kv.lease, 0.0)))
-        self.kind: str | None = self._kind()
-        """The kind of the holders, or else of the first waiter. None if the name is idle."""
-
-    def _holder(self, kv: Any, remaining: float) -> Holder:
-        return _read_share(kv.value, self.state.floors.token_of(kv.create_revision), remaining)
-
-    def _place(self, kv: Any, remaining: float) -> Place:
-        waiter, kind = _read_waiter(kv.value.removesuffix(_PASSED), remaining)
-        arrival = self.state.floors.token_of(kv.create_revision)
-        return Place(waiter, kind, arrival, kv.version, kv.key, kv.value.endswith(_PASSED))
-
-    def _kind(self) -> str | None:
-        if self.state.holder is not None:
-            return "lock"
-        if self.holders:
-            return kind_of(self.holders[0].permits)
-        return self.places[0].kind if self.places else None
-
-    def last_write_of(self, client: str) -> int:
-        """Return the last revision at which a client has written a key that still exists."""
-        tail = f"/{client}/".encode()
-        own = [kv for key, kv in self.kvs.items() if tail in key and not kv.value.endswith(_PASSED)]
-        return max([kv.mod_revision for kv in own], default=0)
-
-    def permits_older_than(self, arrival: int) -> list[int]:
-        """Return the permits of the holds that began before a waiter arrived, or long ago."""
-        long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # wrong clocks cost only fairness
-        return [
-            each.permits
-            for each in self.holders
-            if each.grant < arrival or each.held_since < long_ago
-        ]
-
-    def key_of(self, grant: int) -> tuple[bytes, int]:
-        """Return the key that the grant with this number has made, and its ``create_revision``.
-
-        If there is no such hold, the revision is 1, at which no key is made.
-        """
-        revision = self.state.floors.revision_of(grant)
-        for key, kv in self.kvs.items():
-            is_hold = key == self._keys.holder or key.startswith(self._keys.permits)
-            if is_hold and kv.create_revision == revision:
-                return key, revision
-        return self._keys.holder, 1
-
-    def info(self, name: str) -> LockInfo:
-        """Return the state of a pool for users."""
-        waiters = [place.waiter for place in self.places if place.kind == self.kind]
-        return info_of(name, self.holders, waiters)
-
-
-@lru_cache(4096)
-def _read_share(value: bytes, grant: int, remaining: float) -> Holder:
-    """Return the holder whose key has this value."""
-    found = read_holder(value)
-    share, _, who = found.holder.partition(" ")
-    return Allocation.read(share).holder(
-        found.owner,
-        who,
-        grant=grant,
-        permits=found.depth,
-        remaining=remaining,
-        since=found.since_ms / 1000,
-    )
-
-
-@lru_cache(4096)  # each event makes a new view of a queue that has hardly changed
-def _read_waiter(value: bytes, remaining: float) -> tuple[Waiter, str]:
-    """Return the waiter whose place has this value, and its kind."""
-    owner, text = read_place(value)
-    parts = _DEMAND.fullmatch(text)
-    if parts is None:
-        return Waiter(owner, text, remaining), "lock"
-    permit_request = PermitRequest.read(parts[1])
-    return permit_request.waiter(owner, parts[2], remaining), permit_request.kind
-
-
-class _Noted(NamedTuple):
-    """When a waiter was first seen to have room."""
-
-    at: float
-    revision: int
-
-
-_NEVER = _Noted(-SUSPICION_SECONDS, 0)
-
-
-class Turns:
-    """Remembers since when waiters could have taken their shares, to pass over dead ones."""
-
-    def __init__(self) -> None:
-        self._since: dict[tuple[str, int], _Noted] = {}
-
-    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:
-        """Return whether there is room for a claim and all before it, and whether time may help."""
-        now = now_seconds()
-        held = [each.permits for each in view.holders]
-        is_pending = False
-        dead: set[str] = set()
-        for place in view.places:
-            waiter, kind, arrival, version, _, is_passed = place
-            if waiter.owner == claim.owner:
-                break
-            client = client_id_of(waiter.owner)
-            if is_passed or client in dead or kind != view.kind:
-                continue
-            if self._has_missed_turn(place, now):
-                if self._seems_dead(view, place, claim):
-                    dead.add(client)  # so that its other claims are not waited for one by one
-                continue
-            age = now - self._noted(place).at
-            if not fits(waiter.permits, held, waiter.limit):
-                if may_overtake(waiter, view.permits_older_than(arrival), claim.limit):
-                    continue
-                return False, is_pending or waiter.limit < claim.limit
-            if age >= SUSPICION_SECONDS:
-                self._note((waiter.owner, version), _Noted(now, view.revision))
-            may_be_disturbed = waiter.permits not in (READ, 1) or version > 1
-            is_deferred_to = may_be_disturbed and DEFER_SECONDS <= age < SUSPICION_SECONDS
-            could_lose_room = waiter.limit < claim.limit  # by our grant
-            if is_deferred_to or could_lose_room:
-                return False, True
-            held.append(waiter.permits)
-            is_pending = True
-        return fits(claim.permits, held, claim.limit), is_pending
-
-    def _noted(self, place: Place) -> _Noted:
-        return self._since.get((place.waiter.owner, place.version), _NEVER)
-
-    def _has_missed_turn(self, place: Place, now: float) -> bool:
-        age = now - self._noted(place).at
-        return GRACE_SECONDS * min(place.version, MAX_GRACES) <= age < SUSPICION_SECONDS
-
-    def _seems_dead(self, view: View, place: Place, claim: Waiter) -> bool:
-        """Return True if the place belongs to another client, which has written nothing since."""
-        client = client_id_of(place.waiter.owner)
-        is_ours = client == client_id_of(claim.owner)
-        return not is_ours and view.last_write_of(client) <= self._noted(place).revision
-
-    def places_of_the_dead(self, view: View, claim: Waiter) -> list[Any]:
-        """Return the places of the clients that seem dead, except those already passed over."""
-        now = now_seconds()
-        places = [each for each in view.places if not each.is_passed]
-        dead = {
-            client_id_of(each.waiter.owner)
-            for each in places
-            if self._has_missed_turn(each, now) and self._seems_dead(view, each, claim)
-        }
-        return [view.kvs[each.key] for each in places if client_id_of(each.waiter.owner) in dead]
-
-    def places_that_block(self, view: View, claim_ids: Iterable[str]) -> list[Any]:
-        """Return the places ahead of our claims that none of our claims may overtake.
-
-        Clients that were seen to have room and are still waiting are left out: they may be dead.
-        """
-        clients = set(map(client_id_of, claim_ids))  # each event loop has an id of its own
-        ours = [each for each in view.places if client_id_of(each.waiter.owner) in clients]
-        if not ours or {each.kind for each in ours} != {view.kind}:
-            return []
-        limit = max([each.waiter.limit for each in ours])
-        ahead = view.places[: view.places.index(ours[0])]
-        suspects = {
-            client_id_of(each.waiter.owner)
-            for each in ahead
-            if each.is_passed or self._noted(each) is not _NEVER
-        }
-        return [
-            view.kvs[each.key]
-            for each in ahead
-            if each.kind == view.kind
-            and each.waiter.limit >= limit
-            and client_id_of(each.waiter.owner) not in suspects
-        ]
-
-    def _note(self, place: tuple[str, int], noted: _Noted) -> None:
-        self._since[place] = noted
-        if len(self._since) % 1000 == 0:
-            self._since = {
-                known: earlier
-                for known, earlier in self._since.copy().items()
-                if noted.at - earlier.at < SUSPICION_SECONDS
-            }
-
 
 def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse | None:
     """Ask for a share of the pool. Return None if the claim waits."""
@@ -325,7 +87,7 @@ def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> C
         if not isinstance(answer, View):
             return answer
         if join:
-            lock.cluster.inbox.wait_in_pool(lock.keys, claim.id, answer)
+            lock.cluster.watcher.wait_in_pool(lock.keys, claim.id, answer)
             return None
         if claim.blocking or now_seconds() >= patience_until:
             return Busy(claim.holder_id)
@@ -355,7 +117,7 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimRe
             backend_state.lease.id,
             value,
         )
-        may_go, is_pending = lock.cluster.inbox.turns.may_go(view, waiter)
+        may_go, is_pending = lock.cluster.watcher.turns.may_go(view, waiter)
         # With a place, others defer to it, and for longer.
         needs_place = claim.blocking and conflicts >= (MAX_CONFLICTS if waiter.permits == 1 else 1)
         if is_sponsored(claim.permit_request, view.holders):
@@ -394,11 +156,11 @@ def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimRe
 
 def _pass_over_the_dead(lock: EtcdLock, waiter: Waiter, view: View, give_up_at: float) -> None:
     """Mark the places of dead clients, so that the clients further back do not wait for them."""
-    places = lock.cluster.inbox.turns.places_of_the_dead(view, waiter)[:MAX_REWRITTEN]
+    places = lock.cluster.watcher.turns.places_of_the_dead(view, waiter)[:MAX_REWRITTEN]
     if places:
         request = messages().TxnRequest(
             compare=[created_at(0, lock.keys.holder)],
-            success=[rewrite(kv, kv.value + _PASSED) for kv in places],
+            success=[rewrite(kv, kv.value + PASSED_OVER) for kv in places],
         )
         lock.cluster.connections.call(TXN, request, give_up_at - now_seconds())
 

@@ -1,0 +1,247 @@
+"""The keys of a lock on etcd, and the format of their values."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from fencedlock._core.checks import checked_name, encoded
+from fencedlock._errors import BackendError
+
+_NEEDS_ENCODING = re.compile(r"[%/\x00-\x1f\x7f-\x9f]")
+
+
+@dataclass(frozen=True, slots=True)
+class LockKeys:
+    """The keys of one lock, in the order in which the server sorts them."""
+
+    floor: bytes
+    """Contains the numbers by which :meth:`Client.raise_floor` has raised the tokens."""
+    grant: bytes
+    """Exists from a grant until its release. If the next grant finds it, the hold before was
+    abandoned.
+    """
+    holder: bytes
+    """Exists while the lock is held. Its ``create_revision`` is the token, unless the floor was
+    raised.
+    """
+    left: bytes
+    """Written by each claim that leaves the queue without the lock. Because of it, the places need
+    not be watched.
+    """
+    permits: bytes
+    """The prefix of the keys of the holders of a pool: see ``pool.py``."""
+    queue: bytes
+    """The prefix of the keys of the places. The value of such a key names the waiting claim. The
+    place with the lowest ``create_revision`` is the next.
+    """
+    withdrawn: bytes
+    """The prefix of the keys of the tombstones. A tombstone marks a claim that is over while one of
+    its packets may still be under way.
+    """
+
+    @property
+    def left_end(self) -> bytes:
+        """The end of the range that is watched. The range begins with the holder."""
+        return self.left + b"\0"
+
+    @property
+    def queue_end(self) -> bytes:
+        """The end of the range of the queue, and of the range from the holder to the queue."""
+        return after(self.queue)
+
+    @property
+    def holder_end(self) -> bytes:
+        """The end of the range that ends with the holder."""
+        return self.holder + b"\0"
+
+    def place_of(self, claim_id: str, number: int) -> bytes:
+        """Return the key of the place in the queue that has this number among those of its client.
+
+        :class:`fencedlock._backends.etcd.claim_state.Places` gives out the numbers.
+        """
+        return self.queue + f"{claim_id.partition('/')[0]}/{number}".encode()
+
+    def mark_of(self, slot: int) -> bytes:
+        """Return the key that is to a slot of a semaphore what :attr:`grant` is to a lock."""
+        return b"%b/%d" % (self.grant, slot)
+
+    def tombstone_of(self, claim_id: str) -> bytes:
+        """Return the key of the tombstone of a claim."""
+        return self.withdrawn + claim_id.encode()
+
+
+def lock_keys(namespace: str, name: str) -> LockKeys:
+    """Return the keys of the lock with this name.
+
+    Slashes, percent signs and control characters in the name are percent-encoded.
+
+    Raises ConfigurationError if the name is invalid.
+    """
+    own = locks_prefix(namespace, checked_name(name)) + b"/"
+    return LockKeys(
+        own + b"floor",
+        own + b"grant",
+        own + b"holder",
+        own + b"left",
+        own + b"permits/",
+        own + b"queue/",
+        own + b"withdrawn/",
+    )
+
+
+def locks_prefix(namespace: str, prefix: str) -> bytes:
+    """Return the prefix of the keys of all locks whose names begin with ``prefix``."""
+    return f"{namespace}/locks/{encoded(prefix, _NEEDS_ENCODING)}".encode()
+
+
+def name_of(namespace: str, key: bytes) -> str | None:
+    """Return the name of the lock whose holder or place this key is; None for its other keys."""
+    name, _, kind = key[len(locks_prefix(namespace, "")) :].decode(errors="replace").partition("/")
+    return unquote(name) if kind == "holder" or kind.startswith(("queue/", "permits/")) else None
+
+
+def after(prefix: bytes) -> bytes:
+    """Return the end of the range of all keys with this prefix.
+
+    The last byte of the prefix must be below 0xff.
+    """
+    return prefix[:-1] + bytes([prefix[-1] + 1])
+
+
+class Holder(NamedTuple):
+    """The parts of the value of the holder's key."""
+
+    operation: int
+    owner: str
+    """The id of the claim that holds the lock, or the successor of a hold that has ended."""
+    depth: int
+    holder: str
+    """The host, process and native thread id of the holder."""
+    since_ms: int
+    """The time at which the hold began, in ms since 1970, by the holder's clock."""
+
+
+def holder_value(operation: int, owner: str, depth: int, holder: str, since_ms: int) -> bytes:
+    """Return the value of the holder's key.
+
+    It begins with the number of the operation in ten digits, so that the value of a later operation
+    compares as greater.
+    """
+    return f"{operation:010d} {owner} {depth} {holder} {since_ms}".encode()
+
+
+def read_holder(value: bytes) -> Holder:
+    """Return the parts of the value of a holder's key. Raises BackendError if it is not one."""
+    try:
+        operation, owner, depth, rest = value.decode().split(" ", 3)
+        holder, _, since_ms = rest.rpartition(" ")
+        return Holder(int(operation), owner, int(depth), holder, int(since_ms))
+    except ValueError as error:
+        raise BackendError(
+            f"the value of the lock's key is not that of a holder: {value!r:.200}"
+        ) from error
+
+
+def claim_of_holder(value: bytes) -> str:
+    """Return the id of the claim in the value of a holder's key, or "" if there is none."""
+    words = value.split(b" ", 2)
+    return words[1].decode(errors="replace") if len(words) == 3 else ""
+
+
+def place_value(claim_id: str, holder: str) -> bytes:
+    """Return the value of the key of a place in the queue."""
+    return f"{claim_id} {holder}".encode()
+
+
+def read_place(value: bytes) -> tuple[str, str]:
+    """Return the id of the claim in a place's value, and its host, process and native thread id.
+
+    A malformed value raises no error. It is read as far as possible.
+    """
+    claim_id, _, holder = value.decode(errors="replace").partition(" ")
+    return claim_id, holder
+
+
+def first_values_of(claim_id: str) -> tuple[bytes, bytes]:
+    """Return two values that enclose all values of this claim's first operation.
+
+    They compare as lower and as greater than each of these.
+    """
+    return b"%010d %b " % (0, claim_id.encode()), b"%010d %b!" % (0, claim_id.encode())
+
+
+class FloorHistory:
+    """Converts the revisions of one lock's grants to tokens, and back.
+
+    A token is the ``create_revision`` of its grant plus the addition that was in force then.
+
+    The value of the floor's key begins with the present addition. It counts for grants after the
+    key's own ``mod_revision``. The earlier additions follow, each as ``since:addition``, so that
+    the token of an existing hold does not change. Revisions and additions only ever rise.
+    """
+
+    __slots__ = ("_steps", "since")
+
+    def __init__(self, since: int, steps: list[tuple[int, int]]) -> None:
+        self.since: int = since
+        """The revision at which the floor was last raised; 0 if it never was."""
+        self._steps = steps
+
+    @classmethod
+    def read(cls, kv: Any) -> FloorHistory:
+        """Return the floors that the floor's key contains. ``kv`` is None if there is no such key.
+
+        Raises BackendError if the key's value is not that of a floor.
+        """
+        if kv is None:
+            return _NONE
+        try:
+            present, *earlier = kv.value.split()
+            steps = [(kv.mod_revision, int(present))]
+            for step in earlier:
+                since, addition = step.split(b":")
+                steps.append((int(since), int(addition)))
+        except ValueError as error:
+            raise BackendError(
+                f"the value of {kv.key!r} is not a floor: {kv.value!r:.200}"
+            ) from error
+        return cls(kv.mod_revision, steps)
+
+    def raised_by(self, addition: int) -> bytes:
+        """Return the value of the floor's key that adds this much, and never less than before."""
+        addition = max([addition, *(step[1] for step in self._steps)])
+        earlier = [b"%d:%d" % step for step in self._steps]
+        return b" ".join([b"%d" % addition, *earlier])
+
+    def token_of(self, revision: int) -> int:
+        """Return the token of the grant at this revision."""
+        additions = [addition for since, addition in self._steps if since < revision]
+        return revision + (additions[0] if additions else 0)
+
+    def revision_of(self, token: int) -> int:
+        """Return the revision of the grant with this token.
+
+        If there is no such grant, return some revision at which there was no grant.
+        """
+        for since, addition in self._steps:
+            if token - addition > since:
+                return token - addition
+        return token
+
+
+_NONE = FloorHistory(0, [])
+
+
+class LockState:
+    """The grant, the holder and the floors of a lock, from the keys that were read."""
+
+    __slots__ = ("floors", "grant", "holder")
+
+    def __init__(self, kvs: Any, keys: LockKeys) -> None:
+        found = {kv.key: kv for kv in kvs}
+        self.grant: Any = found.get(keys.grant)
+        self.holder: Any = found.get(keys.holder)
+        self.floors: FloorHistory = FloorHistory.read(found.get(keys.floor))

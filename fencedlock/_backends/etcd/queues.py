@@ -1,0 +1,344 @@
+"""What a client knows about the queue of a lock, and when its claims should send a request."""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Iterable
+from typing import Any
+
+from fencedlock._backends.etcd.keys import LockKeys
+from fencedlock._backends.etcd.turns import GRACE_SECONDS, SUSPICION_SECONDS, Turns
+from fencedlock._backends.etcd.view import View
+from fencedlock._core.claims import Claim, client_id_of
+from fencedlock._core.info import Waiter
+from fencedlock._core.shared_locks import fits, kind_of
+from fencedlock._platform.clock import now_seconds
+
+_MAX_LOGGED = 64
+"""The number of events that are remembered, because answers may be older than the last events."""
+
+
+class LockQueue:
+    """The holder and the queue of one lock at a revision.
+
+    The server decides who gets the lock. A LockQueue only says when it is worth asking.
+
+    No events tell who joins the queue, because each of them would wake all other waiters. Instead,
+    a claim that takes a place is told which claims are before it.
+
+    No event tells that a waiting process was killed, because its place lives as long as its lease.
+    Therefore a claim that lets its turn pass is suspected of being dead. It keeps its place, but
+    the others do not wait for it again for a while.
+    """
+
+    def __init__(self) -> None:
+        self.revision: int = 0
+        """The revision up to which all events have been applied; 0 while nothing is known."""
+        self._places: dict[str, None] = {}
+        """The ids of the claims in the queue, in its order. Used as an ordered set."""
+        self._places_at = 0
+        """The revision at which the places were read. Since then, places were only removed."""
+        self._are_all = True
+        """False if more claims than the known ones are before our claims."""
+        self._early: tuple[str, int, Iterable[str], bool] | None = None
+        """The arguments of the latest call of :meth:`placed` while nothing was known."""
+        self._log: deque[tuple[int, str]] = deque(maxlen=_MAX_LOGGED)
+        """The claims that have left the queue, each after the revision at which it left."""
+        self._suspects: dict[str, float] = {}
+        """The claims that have let a turn pass, each with the local time until which nobody waits
+        for it again.
+        """
+        self._silent: dict[str, float] = {}
+        """The same for other clients that have shown no life since one of their claims did so."""
+        self._heard_of: set[str] = set()
+        self._now = 0.0
+        """The local time of the last call that told it."""
+        self._ours: set[str] = set()
+        self._free_since: float | None = None
+        self._called = ""
+        """The claim that was told to ask for the free lock. It is told again if nothing has
+        happened for a while.
+        """
+        self._called_at = 0.0
+
+    # --- what the server says
+
+    def read(self, revision: int, *, held: bool, claim_ids: Iterable[str], now: float) -> None:
+        """Take over the holder and the queue, in its order, as read at this revision."""
+        self.revision = revision
+        self._log.clear()
+        self._stand(revision, claim_ids)
+        self._called = ""
+        # The time that a claim has to take the lock counts only from when we see that it is free.
+        self._free_since = None if held else now
+        if self._early is not None:
+            claim_id, later, ahead, are_all = self._early
+            self._early = None
+            self.placed(claim_id, later, ahead, are_all=are_all)
+
+    def placed(self, claim_id: str, revision: int, ahead: Iterable[str], *, are_all: bool) -> bool:
+        """Record that a claim of this client was behind the claims ``ahead`` at this revision.
+
+        ``are_all`` is False if there were other claims before it too. Other claims of this client
+        may be among those before it.
+
+        Return False if too much has happened since that revision. The caller must then read
+        everything again.
+        """
+        if not self.revision:
+            if self._early is None or revision > self._early[1]:
+                self._early = claim_id, revision, ahead, are_all
+        elif revision > self._places_at:
+            if len(self._log) == _MAX_LOGGED and self._log[0][0] > revision:
+                return False
+            places = dict.fromkeys(ahead)
+            if not are_all:
+                places.update(dict.fromkeys(other for other in self._places if other in self._ours))
+            places.setdefault(claim_id)
+            gone = {other for at, other in self._log if at > revision}
+            self._stand(revision, (other for other in places if other not in gone), are_all=are_all)
+        return True
+
+    def _stand(self, revision: int, claim_ids: Iterable[str], *, are_all: bool = True) -> None:
+        self._places, self._places_at, self._are_all = dict.fromkeys(claim_ids), revision, are_all
+        self._suspects = {
+            claim_id: until
+            for claim_id, until in self._suspects.items()
+            if claim_id in self._places
+        }
+
+    def _suspect(self, claim_ids: Iterable[str]) -> None:
+        for claim_id in claim_ids:
+            if claim_id not in self._suspects and claim_id not in self._ours:
+                self._silent.setdefault(client_id_of(claim_id), self._now + SUSPICION_SECONDS)
+            self._suspects.setdefault(claim_id, self._now + SUSPICION_SECONDS)
+
+    def were_passed_over(self, claim_ids: list[str], now: float) -> None:
+        """Suspect the claims that another client has passed over, each of them once."""
+        if self.revision:
+            for claim_id in set(claim_ids) - self._heard_of - self._ours:
+                if self._free_since is not None and not self._is_suspect(claim_id):
+                    self._free_since = now  # the turn of the next one begins now
+                self._suspects.setdefault(claim_id, now + SUSPICION_SECONDS)
+            self._heard_of = set(claim_ids)
+
+    def _is_suspect(self, claim_id: str) -> bool:
+        """Return True also for the later claims of a dead client, so that it costs one wait."""
+        return claim_id in self._suspects or client_id_of(claim_id) in self._silent
+
+    def ahead_of(self, claim_ids: set[str]) -> list[str]:
+        """Return the claims before the first of these, or all claims if none has a place."""
+        return list(itertools.takewhile(lambda each: each not in claim_ids, self._places))
+
+    def suspects_ahead_of(self, claim_id: str) -> list[str]:
+        """Return the claims before this one that have let a turn pass, while the lock is free."""
+        if not self.revision or self._free_since is None:
+            return []
+        return [each for each in self.ahead_of({claim_id}) if self._is_suspect(each)]
+
+    def living_ahead(self) -> list[str]:
+        """Return the claims that are not suspected before our first one, if its place is known."""
+        ahead = self.ahead_of(self._ours)
+        if len(ahead) == len(self._places):
+            return []
+        return [each for each in ahead if not self._is_suspect(each)]
+
+    def forget(self) -> None:
+        """Know nothing until the next :meth:`read`, because events may have been missed."""
+        self.revision = 0
+        self._silent = {}  # they may show life meanwhile
+
+    def held_by(self, claim_id: str, revision: int) -> None:
+        """Record a grant to this claim. The claims before it in the queue were passed over."""
+        self._free_since, self._called = None, ""
+        if claim_id in self._places:
+            self._suspect(itertools.takewhile(lambda ahead: ahead != claim_id, self._places))
+        self.left(claim_id, revision)
+
+    def freed(self, now: float) -> None:
+        """Record that the hold has ended."""
+        self._free_since, self._called, self._now = now, "", now
+        for claim_id in [each for each, until in self._suspects.items() if until <= now]:
+            del self._suspects[claim_id]  # it may have been slow once, and is waited for again
+        if self._silent:
+            self._silent = {client: until for client, until in self._silent.items() if until > now}
+
+    def left(self, claim_id: str, revision: int) -> None:
+        """Record that a claim has no place any more."""
+        self._log.append((revision, claim_id))
+        self._places.pop(claim_id, None)
+        self._suspects.pop(claim_id, None)
+        self._silent.pop(client_id_of(claim_id), None)
+        if self._called == claim_id:
+            self._called = ""
+
+    # --- our own waiters
+
+    @property
+    def is_awaited(self) -> bool:
+        """True while at least one claim of this client waits."""
+        return bool(self._ours)
+
+    @property
+    def ours(self) -> frozenset[str]:
+        """The claims of this client that wait."""
+        return frozenset(self._ours)
+
+    def has_room_beside(self, holders: View) -> bool:
+        """Return True unless these holders keep all of our claims waiting."""
+        return holders.kind != "lock"
+
+    def has_changed_its_demand(self, claim: Claim) -> bool:  # noqa: ARG002 - only in a pool
+        """Return True if the claim asks for something else than its place says."""
+        return False
+
+    def wait(self, claim_id: str) -> None:
+        """Record that a claim of this client waits."""
+        self._ours.add(claim_id)
+
+    def heard_of_hold(self, revision: int) -> None:
+        """Record that the lock is held since this revision, whose event may not have come yet."""
+        if revision > self.revision:
+            self._free_since = None
+
+    def give_up(self, claim_id: str) -> None:
+        """Record that a claim of this client does not wait any more."""
+        self._ours.discard(claim_id)
+
+    def may_pass_over(self, claim_id: str) -> bool:
+        """Return True if there are claims before this one, and all have let a turn pass."""
+        if not self.revision or not self._are_all or claim_id not in self._places:
+            return False
+        for place, ahead in enumerate(self._places):
+            if ahead == claim_id:
+                return place > 0
+            if not self._is_suspect(ahead):
+                return False
+        return False
+
+    def next(self, now: float) -> tuple[str | None, float | None]:
+        """Return which of our claims should ask for the lock now, and when to call this again.
+
+        The claim is None if none should ask. The time is None if only an event can change anything.
+        If an event comes before that time, call this then.
+        """
+        self._now = now
+        if self._free_since is None or not self.revision or not self._ours:
+            return None, None
+        passed: list[str] = []
+        clients: set[str] = set()
+        """The clients whose turn it may be. One that has died has lost all of its claims."""
+        for claim_id in self._places:
+            if claim_id in self._ours:
+                if len(clients) > 2:
+                    return self._give_up_on_first(passed, claim_id, now)
+                due = self._free_since + GRACE_SECONDS * len(clients)
+                if now < due:
+                    return None, due
+                if not all(map(self._is_suspect, passed)):
+                    self._suspect(passed)
+                    self._free_since = now  # the turn of those behind them begins now
+                if self._called == claim_id and now < self._called_at + GRACE_SECONDS:
+                    return None, self._called_at + GRACE_SECONDS
+                self._called, self._called_at = claim_id, now
+                return claim_id, now + GRACE_SECONDS
+            passed.append(claim_id)
+            if not self._is_suspect(claim_id):
+                clients.add(client_id_of(claim_id))
+        return None, None
+
+    def _give_up_on_first(
+        self, ahead: list[str], ours: str, now: float
+    ) -> tuple[str | None, float]:
+        """Suspect the clients ahead one at a time, and have our claim rewrite their places.
+
+        One of them may be far back and alive, behind dead ones. It hears of its turn that way.
+        """
+        assert self._free_since is not None
+        if now < self._free_since + GRACE_SECONDS:
+            return None, self._free_since + GRACE_SECONDS
+        waited_for = [each for each in ahead if not self._is_suspect(each)]
+        first = client_id_of(waited_for[0])
+        self._suspect([each for each in waited_for if client_id_of(each) == first])
+        self._free_since = now
+        return ours, now + GRACE_SECONDS
+
+
+class SharedLockQueue(LockQueue):
+    """The same for a pool, all of whose keys are followed."""
+
+    def __init__(self, keys: LockKeys, turns: Turns) -> None:
+        super().__init__()
+        self.kvs: dict[bytes, Any] = {}
+        self._keys, self._turns = keys, turns
+        self._calls: dict[str, float] = {}
+        """The claims that were told to ask, with the local time at which they are told again."""
+        self._demands: dict[str, Waiter] = {}
+        """What the places of our claims say."""
+
+    def note_permit_request(self, claim_id: str, view: View) -> None:
+        """Remember what one of our claims asks for, by its place in this view."""
+        for place in view.places:
+            if place.waiter.owner == claim_id:
+                self._demands[claim_id] = place.waiter
+
+    def has_room_beside(self, holders: View) -> bool:
+        held = [each.permits for each in holders.holders]
+        for waiter in self._demands.values():
+            # A claim of another kind has to ask, to be refused.
+            if holders.kind != kind_of(waiter.permits) or fits(waiter.permits, held, waiter.limit):
+                return True
+        return False
+
+    def has_changed_its_demand(self, claim: Claim) -> bool:
+        placed = self._demands.get(claim.id)
+        return (
+            placed is None
+            or claim.permit_request is None
+            or placed.limit != claim.permit_request.limit.value
+        )
+
+    def changed(self, kv: Any, *, is_deleted: bool) -> None:
+        """Apply an event."""
+        if is_deleted:
+            self.kvs.pop(kv.key, None)
+        else:
+            self.kvs[kv.key] = kv
+
+    def view(self) -> View:
+        """Return the state of the pool, as far as events have told it."""
+        return View(self._keys, self.kvs.values(), self.revision)
+
+    def wait(self, claim_id: str) -> None:
+        super().wait(claim_id)
+        if claim_id in self._calls:  # it has asked in vain, so the events are behind the server
+            self._calls[claim_id] = now_seconds() + GRACE_SECONDS / 10
+
+    def give_up(self, claim_id: str) -> None:
+        super().give_up(claim_id)
+        self._calls.pop(claim_id, None)
+        self._demands.pop(claim_id, None)
+
+    def next(self, now: float) -> tuple[str | None, float | None]:
+        if not (self.revision and self._ours):
+            return None, None
+        view, again_at = self.view(), None
+        blocked_limit = -1
+        for place in view.places:
+            waiter = place.waiter
+            if waiter.owner in self._ours and (place.is_passed or waiter.limit > blocked_limit):
+                may_go, is_pending = self._turns.may_go(view, waiter)
+                # A claim that was passed over asks too, to show that it is alive.
+                should_ask = may_go or place.is_passed
+                if should_ask or is_pending:
+                    again_at = now + GRACE_SECONDS / 4
+                if not should_ask and place.kind == view.kind:  # another kind has to be refused
+                    blocked_limit = waiter.limit
+                    continue
+                if self._calls.get(waiter.owner, 0.0) <= now:
+                    self._calls[waiter.owner] = now + 4 * GRACE_SECONDS
+                    return waiter.owner, again_at
+                if self._calls[waiter.owner] - now > 3 * GRACE_SECONDS:
+                    break  # it asks just now. Later, its event loop may be blocked.
+        return None, again_at

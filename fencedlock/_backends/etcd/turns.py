@@ -1,0 +1,146 @@
+"""Whose turn it is at a shared lock, and which waiters seem to be dead."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from fencedlock._backends.etcd.view import (
+    Place,
+    View,
+)
+from fencedlock._core.claims import client_id_of
+from fencedlock._core.info import Waiter
+from fencedlock._core.shared_locks import (
+    READ,
+    fits,
+    may_overtake,
+)
+from fencedlock._platform.clock import now_seconds
+
+GRACE_SECONDS = 0.25
+"""How long a waiter has to take what is free for it. After that it may be dead, and the next claim
+may take it.
+"""
+
+
+SUSPICION_SECONDS = 10.0
+"""How long nobody waits again for a claim that has let its turn pass. It may live, and have been
+slow.
+"""
+
+
+DEFER_SECONDS = 0.03
+"""The time after which others wait for a claim that has room, because their grants may be what
+keeps it from getting its slots.
+"""
+
+
+MAX_GRACES = 8
+
+
+class _Noted(NamedTuple):
+    """When a waiter was first seen to have room."""
+
+    at: float
+    revision: int
+
+
+_NEVER = _Noted(-SUSPICION_SECONDS, 0)
+
+
+class Turns:
+    """Remembers since when waiters could have taken their shares, to pass over dead ones."""
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[str, int], _Noted] = {}
+
+    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:
+        """Return whether there is room for a claim and all before it, and whether time may help."""
+        now = now_seconds()
+        held = [each.permits for each in view.holders]
+        is_pending = False
+        dead: set[str] = set()
+        for place in view.places:
+            waiter, kind, arrival, version, _, is_passed = place
+            if waiter.owner == claim.owner:
+                break
+            client = client_id_of(waiter.owner)
+            if is_passed or client in dead or kind != view.kind:
+                continue
+            if self._has_missed_turn(place, now):
+                if self._seems_dead(view, place, claim):
+                    dead.add(client)  # so that its other claims are not waited for one by one
+                continue
+            age = now - self._noted(place).at
+            if not fits(waiter.permits, held, waiter.limit):
+                if may_overtake(waiter, view.permits_older_than(arrival), claim.limit):
+                    continue
+                return False, is_pending or waiter.limit < claim.limit
+            if age >= SUSPICION_SECONDS:
+                self._note((waiter.owner, version), _Noted(now, view.revision))
+            may_be_disturbed = waiter.permits not in (READ, 1) or version > 1
+            is_deferred_to = may_be_disturbed and DEFER_SECONDS <= age < SUSPICION_SECONDS
+            could_lose_room = waiter.limit < claim.limit  # by our grant
+            if is_deferred_to or could_lose_room:
+                return False, True
+            held.append(waiter.permits)
+            is_pending = True
+        return fits(claim.permits, held, claim.limit), is_pending
+
+    def _noted(self, place: Place) -> _Noted:
+        return self._since.get((place.waiter.owner, place.version), _NEVER)
+
+    def _has_missed_turn(self, place: Place, now: float) -> bool:
+        age = now - self._noted(place).at
+        return GRACE_SECONDS * min(place.version, MAX_GRACES) <= age < SUSPICION_SECONDS
+
+    def _seems_dead(self, view: View, place: Place, claim: Waiter) -> bool:
+        """Return True if the place belongs to another client, which has written nothing since."""
+        client = client_id_of(place.waiter.owner)
+        is_ours = client == client_id_of(claim.owner)
+        return not is_ours and view.last_write_of(client) <= self._noted(place).revision
+
+    def places_of_the_dead(self, view: View, claim: Waiter) -> list[Any]:
+        """Return the places of the clients that seem dead, except those already passed over."""
+        now = now_seconds()
+        places = [each for each in view.places if not each.is_passed]
+        dead = {
+            client_id_of(each.waiter.owner)
+            for each in places
+            if self._has_missed_turn(each, now) and self._seems_dead(view, each, claim)
+        }
+        return [view.kvs[each.key] for each in places if client_id_of(each.waiter.owner) in dead]
+
+    def places_that_block(self, view: View, claim_ids: Iterable[str]) -> list[Any]:
+        """Return the places ahead of our claims that none of our claims may overtake.
+
+        Clients that were seen to have room and are still waiting are left out: they may be dead.
+        """
+        clients = set(map(client_id_of, claim_ids))  # each event loop has an id of its own
+        ours = [each for each in view.places if client_id_of(each.waiter.owner) in clients]
+        if not ours or {each.kind for each in ours} != {view.kind}:
+            return []
+        limit = max([each.waiter.limit for each in ours])
+        ahead = view.places[: view.places.index(ours[0])]
+        suspects = {
+            client_id_of(each.waiter.owner)
+            for each in ahead
+            if each.is_passed or self._noted(each) is not _NEVER
+        }
+        return [
+            view.kvs[each.key]
+            for each in ahead
+            if each.kind == view.kind
+            and each.waiter.limit >= limit
+            and client_id_of(each.waiter.owner) not in suspects
+        ]
+
+    def _note(self, place: tuple[str, int], noted: _Noted) -> None:
+        self._since[place] = noted
+        if len(self._since) % 1000 == 0:
+            self._since = {
+                known: earlier
+                for known, earlier in self._since.copy().items()
+                if noted.at - earlier.at < SUSPICION_SECONDS
+            }

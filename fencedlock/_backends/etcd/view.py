@@ -1,0 +1,143 @@
+"""The holders and waiters of a lock of any kind, decoded from its keys at one revision."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from fencedlock._backends.etcd.keys import (
+    LockKeys,
+    LockState,
+    read_holder,
+    read_place,
+)
+from fencedlock._core.info import Holder, LockInfo, Waiter
+from fencedlock._core.shared_locks import (
+    LONG_HOLD_SECONDS,
+    Allocation,
+    PermitRequest,
+    info_of,
+    kind_of,
+)
+
+PASSED_OVER = b" passed-over"
+"""Others append this to the place of a client that seems dead, so that nobody waits for it again.
+If the client lives, it writes its place anew.
+"""
+
+
+_DEMAND = re.compile(r"(-?\d+,\d+,\S*) (.*)")
+
+
+class Place(NamedTuple):
+    """A claim in the queue."""
+
+    waiter: Waiter
+    kind: str
+    arrival: int
+    """The number that a grant would have had when the claim arrived."""
+    version: int
+    """How often the claim has written its place."""
+    key: bytes
+    is_passed: bool
+    """True if another client has passed it over."""
+
+
+class View:
+    """The keys of a name at one revision. ``left`` maps leases to their remaining seconds."""
+
+    def __init__(
+        self, keys: LockKeys, kvs: Iterable[Any], revision: int, left: Mapping[int, float] = {}
+    ) -> None:
+        self._keys = keys
+        self.kvs: dict[bytes, Any] = {kv.key: kv for kv in kvs}
+        self.revision: int = revision
+        self.state: LockState = LockState(self.kvs.values(), keys)
+        self.holders: list[Holder] = []
+        """The holders of a pool, the oldest first."""
+        self.places: list[Place] = []
+        for kv in sorted(self.kvs.values(), key=lambda kv: kv.create_revision):
+            if kv.key.startswith(keys.permits):
+                self.holders.append(self._holder(kv, left.get(kv.lease, 0.0)))
+            elif kv.key.startswith(keys.queue):
+                self.places.append(self._place(kv, left.get(kv.lease, 0.0)))
+        self.kind: str | None = self._kind()
+        """The kind of the holders, or else of the first waiter. None if the name is idle."""
+
+    def _holder(self, kv: Any, remaining: float) -> Holder:
+        return _read_share(kv.value, self.state.floors.token_of(kv.create_revision), remaining)
+
+    def _place(self, kv: Any, remaining: float) -> Place:
+        waiter, kind = _read_waiter(kv.value.removesuffix(PASSED_OVER), remaining)
+        arrival = self.state.floors.token_of(kv.create_revision)
+        return Place(waiter, kind, arrival, kv.version, kv.key, kv.value.endswith(PASSED_OVER))
+
+    def _kind(self) -> str | None:
+        if self.state.holder is not None:
+            return "lock"
+        if self.holders:
+            return kind_of(self.holders[0].permits)
+        return self.places[0].kind if self.places else None
+
+    def last_write_of(self, client: str) -> int:
+        """Return the last revision at which a client has written a key that still exists."""
+        tail = f"/{client}/".encode()
+        own = [
+            kv for key, kv in self.kvs.items() if tail in key and not kv.value.endswith(PASSED_OVER)
+        ]
+        return max([kv.mod_revision for kv in own], default=0)
+
+    def permits_older_than(self, arrival: int) -> list[int]:
+        """Return the permits of the holds that began before a waiter arrived, or long ago."""
+        long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # wrong clocks cost only fairness
+        return [
+            each.permits
+            for each in self.holders
+            if each.grant < arrival or each.held_since < long_ago
+        ]
+
+    def key_of(self, grant: int) -> tuple[bytes, int]:
+        """Return the key that the grant with this number has made, and its ``create_revision``.
+
+        If there is no such hold, the revision is 1, at which no key is made.
+        """
+        revision = self.state.floors.revision_of(grant)
+        for key, kv in self.kvs.items():
+            is_hold = key == self._keys.holder or key.startswith(self._keys.permits)
+            if is_hold and kv.create_revision == revision:
+                return key, revision
+        return self._keys.holder, 1
+
+    def info(self, name: str) -> LockInfo:
+        """Return the state of a pool for users."""
+        waiters = [place.waiter for place in self.places if place.kind == self.kind]
+        return info_of(name, self.holders, waiters)
+
+
+@lru_cache(4096)
+def _read_share(value: bytes, grant: int, remaining: float) -> Holder:
+    """Return the holder whose key has this value."""
+    found = read_holder(value)
+    share, _, who = found.holder.partition(" ")
+    return Allocation.read(share).holder(
+        found.owner,
+        who,
+        grant=grant,
+        permits=found.depth,
+        remaining=remaining,
+        since=found.since_ms / 1000,
+    )
+
+
+@lru_cache(4096)  # each event makes a new view of a queue that has hardly changed
+def _read_waiter(value: bytes, remaining: float) -> tuple[Waiter, str]:
+    """Return the waiter whose place has this value, and its kind."""
+    owner, text = read_place(value)
+    parts = _DEMAND.fullmatch(text)
+    if parts is None:
+        return Waiter(owner, text, remaining), "lock"
+    permit_request = PermitRequest.read(parts[1])
+    return permit_request.waiter(owner, parts[2], remaining), permit_request.kind
