@@ -25,6 +25,7 @@ from typing import (
 from fencedlock._api.handle import Handle, seconds_to_wait
 from fencedlock._api.locks import FairLock
 from fencedlock._api.pools import MAX_VALUE, Semaphore, checked_count
+from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep
 from fencedlock._errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
@@ -281,7 +282,9 @@ class _Kept(Handle):
     def __init__(self, name: str, *, at_least_seconds: float = 0.0, **settings: Any) -> None:
         super().__init__(name, **settings)
         if at_least_seconds:
-            self._settings.state.refuse_on_quorum("@exclusive(at_least=...)")
+            self._settings.state.backend.capabilities.require(
+                Feature.KEEP, "@exclusive(at_least=...)"
+            )
         self._at_least_seconds = at_least_seconds
         self._keep_until = 0.0
 

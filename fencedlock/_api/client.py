@@ -21,6 +21,7 @@ from fencedlock._api.pools import RWLock as _RWLock
 from fencedlock._api.pools import Semaphore as _Semaphore
 from fencedlock._backends.urls import without_password
 from fencedlock._core.backend import BackendFactory
+from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.checks import checked_name
 from fencedlock._core.info import LockInfo, Waiter
 from fencedlock._errors import BackendError, ConfigurationError
@@ -31,7 +32,6 @@ from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback,
 from fencedlock._runtime.cohort import (
     BATCH_REQUEST_SECONDS,
     BATCH_SECONDS,
-    BATCH_TOKENS,
     ENTRY_SECONDS,
 )
 from fencedlock._runtime.detaching import is_secret
@@ -318,7 +318,8 @@ class Client:
             self._state.backend.request_timeout_seconds,
         )
         info, taken = bound.inspect(seconds), None
-        batch = BATCH_TOKENS if self._state.backend.has_batches and info.kind == "lock" else 1
+        has_batches = Feature.BATCHES in self._state.backend.capabilities
+        batch = BATCH_TOKENS if has_batches and info.kind == "lock" else 1
         for held in info.holders:
             is_meant = token is None or 0 <= int(token) - held.token < batch
             if is_meant and bound.force_release(held.grant, seconds):
@@ -365,7 +366,7 @@ class Client:
         seconds = backend.request_timeout_seconds
         bound.raise_floor(int(token), seconds)
         batches_end = Deadline(BATCH_REQUEST_SECONDS + ENTRY_SECONDS)
-        while backend.has_batches and batches_end.left():
+        while Feature.BATCHES in backend.capabilities and batches_end.left():
             present = bound.inspect(seconds).token
             if present is None or present >= int(token):
                 break

@@ -21,6 +21,7 @@ from urllib.parse import quote, unquote
 
 from fencedlock._api.handle import SelfOwned, hurry_releases, seconds_to_wait
 from fencedlock._api.locks import Lock
+from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.claims import KEPT, LOST, Hold
 from fencedlock._core.info import Detail, LockInfo
@@ -182,7 +183,7 @@ class TermBase(SelfOwned):
 
         return ExceptionGroup("", [error]).split(is_refusal)[1] is None
 
-    def _refuse_unless_plain(self, feature: str) -> NoReturn:
+    def _refuse_unless_plain(self, needs: Feature, feature: str) -> NoReturn:  # noqa: ARG002
         raise ConfigurationError(f"only RLock, FairLock and Lock have {feature}")
 
     def __reduce__(self) -> NoReturn:

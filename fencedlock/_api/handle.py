@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, ParamSpec, Self, cast
 
+from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import (
     MIN_TTL_SECONDS,
     checked_keep,
@@ -157,7 +158,7 @@ class Handle:
         table.raise_if_forgotten(lease_seconds)
         max_hold = checked_max_hold(self._max_hold, lease_seconds)
         if self._permit_request is not None:
-            table.refuse_on_quorum(self._permit_request.kind)
+            table.backend.capabilities.require(Feature.SHARED_LOCKS, self._permit_request.kind)
         entry = table.entry(self._name, self._part)
         made = HandleSettings(
             self, entry, lease_seconds, max_hold, self._fair, self._permit_request
@@ -206,15 +207,15 @@ class Handle:
         hold = self._held()
         renew(self._settings.state, hold, hold.lease_seconds, deadline)
 
-    def _refuse_unless_plain(self, feature: str) -> None:
+    def _refuse_unless_plain(self, needs: Feature, feature: str) -> None:
         """Raise ConfigurationError on a quorum and for a pool, which do not have this."""
-        self._settings.state.refuse_on_quorum(feature)
+        self._settings.state.backend.capabilities.require(needs, feature)
         if self._permit_request is not None:
             raise ConfigurationError(f"only RLock, FairLock and Lock have {feature}")
 
     def _checked_keep(self, keep: float) -> float:
         """Return the seconds of a release's ``keep``. Raises ConfigurationError."""
-        self._refuse_unless_plain("release(keep=...)")
+        self._refuse_unless_plain(Feature.KEEP, "release(keep=...)")
         return checked_keep(keep)
 
     def _keep_refused(self, depth: int) -> ConfigurationError:
@@ -225,7 +226,7 @@ class Handle:
 
     def _detachable(self, ttl: float | None) -> tuple[Hold, float]:
         """Return the caller's hold, and the seconds that it is to last while it is detached."""
-        self._refuse_unless_plain("detach()")
+        self._refuse_unless_plain(Feature.DETACH, "detach()")
         hold = self._owned("cannot detach un-acquired lock")
         lease_seconds = hold.lease_seconds if ttl is None else checked_ttl(ttl)
         if hold.depth > 1:
@@ -237,7 +238,7 @@ class Handle:
 
     def _raise_if_not_attachable(self) -> None:
         """Raise an error on a quorum, or if the caller has a hold already, perhaps a lost one."""
-        self._refuse_unless_plain("attach()")
+        self._refuse_unless_plain(Feature.DETACH, "attach()")
         hold = self._hold()
         if hold is not None:
             raise_if_lost(self._settings.state, hold)

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from fencedlock._core.backend import Backend, BackendSettings, Listener, SleepOn
+from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import KEPT, BoundLock, Claim, Hold
 from fencedlock._core.info import DETACHED, Detail, Holder, LockInfo, Waiter
@@ -352,6 +353,9 @@ class MemoryLock:
 class MemoryBackend(Backend):
     """Implements :class:`fencedlock._core.backend.Backend` in this process."""
 
+    capabilities: Capabilities = Capabilities(
+        server="memory://", features=frozenset(Feature) - {Feature.BATCHES}
+    )
     leases_expire: bool = False
 
     def __init__(self, world: str, settings: BackendSettings, _client_id: str) -> None:
@@ -365,7 +369,7 @@ class MemoryBackend(Backend):
     def bind_lock(self, name: str) -> MemoryLock:
         return MemoryLock(self, checked_name(name))
 
-    def beat(
+    def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         return [Gone() for _ in claims]  # so each asks for itself
@@ -378,10 +382,10 @@ class MemoryBackend(Backend):
     def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> _Calls:
         return _Calls()
 
-    def tell_switch(
-        self, on_switch: Callable[[], object], wake_by: Callable[[float], object]
+    def set_callbacks(
+        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
     ) -> None:
-        self.beat_holds = on_switch
+        self.beat_holds = verify_holds
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         return iter([name for name in list(self.entries) if name.startswith(prefix)])
@@ -432,7 +436,7 @@ class _Calls(Executor):
     ) -> ClaimResponse:
         return claim.bound.acquire(claim, join, 0)
 
-    async def beat(
+    async def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         return [Gone() for _ in claims]

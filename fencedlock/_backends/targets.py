@@ -19,7 +19,7 @@ from fencedlock._backends.urls import (
     servers_of,
     settings_of,
 )
-from fencedlock._core.backend import Backend, BackendFactory, BackendSettings, not_on_quorum
+from fencedlock._core.backend import Backend, BackendFactory, BackendSettings
 from fencedlock._errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ def _quorum(clients: Sequence[Any], settings: BackendSettings) -> BackendFactory
         )
     settings.refuse_replicas("a quorum, whose servers confirm each grant themselves")
     if settings.lock_delay_seconds:
-        raise not_on_quorum("lock_delay")
+        raise QuorumBackend.capabilities.refusal("lock_delay")
     places = [Connector(client).where for client in clients]  # raises ConfigurationError
     if len(set(places)) < len(places):
         (twice, _), *_ = Counter(places).most_common(1)

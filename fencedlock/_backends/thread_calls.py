@@ -168,11 +168,11 @@ class ThreadCalls:
         finally:
             answer.cancel()
 
-    async def beat(
+    async def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         answers: list[ClaimResponse | Exception] = await asyncio.wrap_future(
-            self._submit(self._backend.beat, claims, timeout_seconds)
+            self._submit(self._backend.keep_alive, claims, timeout_seconds)
         )
         return answers
 

@@ -26,6 +26,7 @@ from fencedlock._api.multi import MultiLock
 from fencedlock._cli import watchdog
 from fencedlock._cli.signals import Signals
 from fencedlock._cli.watchdog import LOOK_SECONDS, PASSED_SIGNALS, News, Order, Result, say
+from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep
 from fencedlock._errors import (
     AcquireTimeoutError,
@@ -128,7 +129,7 @@ def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socke
     ttl = max(ttl, 3 * grace_seconds)  # so that failed renewals leave the whole grace period
     locks = [_lock(client, name, ttl, options) for name in options.names]
     if options.at_least:
-        locks[0]._refuse_unless_plain("--at-least")
+        locks[0]._refuse_unless_plain(Feature.KEEP, "--at-least")
         checked_keep(options.at_least, "--at-least")
     together = MultiLock(locks).within(options.timeout)
     acquire = partial(_acquire, together, locks, options.timeout, ttl)

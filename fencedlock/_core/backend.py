@@ -11,10 +11,12 @@ was done.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
+from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.responses import (
     ClaimResponse,
@@ -25,13 +27,6 @@ from fencedlock._core.responses import (
 from fencedlock._core.shared_locks import Allocation
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.wakeup import Wakeup
-
-
-def not_on_quorum(feature: str) -> ConfigurationError:
-    """Return the error for something that a quorum does not have."""
-    return ConfigurationError(
-        f"a quorum has no {feature}: use one Redis server with replicas, Sentinel or etcd"
-    )
 
 
 class Listener(Protocol):
@@ -80,7 +75,7 @@ class LoopCalls(Protocol):
         returns True, they return the answer when the future is done.
         """
 
-    def beat(
+    def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> Awaitable[list[ClaimResponse | Exception]]:
         """Keep the places of waiting claims in their queues."""
@@ -108,9 +103,11 @@ class LoopCalls(Protocol):
         """Close the connections. What was not answered fails. May be called in any thread."""
 
 
-class Backend(Protocol):
+class Backend(ABC):
     """One lock server from the point of view of one client."""
 
+    capabilities: Capabilities
+    """The optional features that this backend supports."""
     request_timeout_seconds: float
     """The longest time that a request waits for its answer, in seconds.
 
@@ -124,21 +121,21 @@ class Backend(Protocol):
     """False if leases have no end. The heartbeat's thread starts only for unusual work then."""
     window_size: int = 64
     """How many claims with one wish may ask the server: see :mod:`~.runtime.windows`."""
-    has_batches: bool = False
-    """True if the tokens of two grants leave room for a batch: see :mod:`~.runtime.lines`."""
     quarantine_seconds: float | None = None
     """For how long a server of a quorum does not count after a restart. None without a quorum.
 
     A quorum keeps no lease for longer than that, and none that its owner does not renew.
     """
 
+    @abstractmethod
     def bind_lock(self, name: str) -> BoundLock:
         """Return the operations on one lock, without I/O.
 
         Raises ConfigurationError for an invalid name.
         """
 
-    def beat(
+    @abstractmethod
+    def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         """Keep the places of waiting claims in their queues, in one exchange.
@@ -146,6 +143,7 @@ class Backend(Protocol):
         Return one answer or one error for each claim. A beat never takes a new place.
         """
 
+    @abstractmethod
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
     ) -> list[RenewResponse | Exception]:
@@ -183,6 +181,7 @@ class Backend(Protocol):
         """
         return
 
+    @abstractmethod
     def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> LoopCalls:
         """Return the calls for the tasks of this event loop, without I/O.
 
@@ -192,20 +191,22 @@ class Backend(Protocol):
 
     def inherit(self, parent: Backend) -> None:
         """Take over, in a forked child, what the backend of the parent knows about tokens."""
+        return
 
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
         """Open the connection on which notifications arrive, and wait for it until the timeout.
 
         Without this connection, waiters ask the server more often.
         """
+        return
 
-    def tell_switch(
-        self, on_switch: Callable[[], object], wake_by: Callable[[float], object]
+    def set_callbacks(
+        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
     ) -> None:
         """Receive what the backend may call at any time, also if it has no listener.
 
-        ``on_switch`` is for when another server takes over, which may not know the last grants.
-        ``wake_by`` has :meth:`maintain` called at this local time or earlier.
+        ``verify_holds`` is for when another server takes over, which may not know the last grants.
+        ``maintain_by`` has :meth:`maintain` called at this local time or earlier.
         """
         return
 
@@ -216,6 +217,7 @@ class Backend(Protocol):
         """
         wakeup.wait(timeout_seconds)
 
+    @abstractmethod
     def lock_names(self, prefix: str) -> Iterator[str]:
         """Return the names of the locks that are held or waited for now."""
 
@@ -231,19 +233,24 @@ class Backend(Protocol):
 
         Return the local time at which to call this again, or None if nothing is planned.
         """
+        return None
 
+    @abstractmethod
     def ping(self, timeout_seconds: float) -> None:
         """Send a request that has no effect, and wait for the answer."""
 
     def check_settings(self, timeout_seconds: float) -> list[str]:
         """Return a sentence for each setting of the server that endangers locks."""
+        return []
 
+    @abstractmethod
     def close(self, timeout_seconds: float) -> None:
         """Close all connections, which also ends the waiting for messages.
 
         Wait until the timeout for the threads of the backend to end.
         """
 
+    @abstractmethod
     def forget_connections(self) -> None:
         """Close, in a forked child, the copies of the connections of the parent.
 

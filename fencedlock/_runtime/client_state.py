@@ -15,7 +15,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from fencedlock._core.backend import Backend, BackendFactory, not_on_quorum
+from fencedlock._core.backend import Backend, BackendFactory
+from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
@@ -153,7 +154,7 @@ class ClientState:
         """True once the backend has been asked to deliver notifications."""
         self.backend: Backend = self._make_backend(self.client_id)
         # The references are weak, because the backend must not keep an unused client alive.
-        self.backend.tell_switch(
+        self.backend.set_callbacks(
             partial(_call, weakref.WeakMethod(self._switched)),
             partial(_call, weakref.WeakMethod(self.maintain_by)),
         )
@@ -163,7 +164,7 @@ class ClientState:
         """The claims that are being withdrawn. Closing the client must complete that."""
         self.end_withdrawal: Callable[[Claim], None] = self.withdrawing.discard
         """Undoes :meth:`begin_withdrawal`. It is C code, so no signal handler can interrupt it."""
-        self.cohorts: Cohorts = Cohorts(has_batches=self.backend.has_batches)
+        self.cohorts: Cohorts = Cohorts(has_batches=Feature.BATCHES in self.backend.capabilities)
         self.windows: Windows = Windows()
         self.callback_threads: CallbackThreads = CallbackThreads()
         self.sessions: dict[object, LoopSession] = {}
@@ -322,11 +323,6 @@ class ClientState:
                 f"{quarantine_seconds:g} s, so servers that have restarted could grant the lock "
                 f"again before the lease ends: give all clients quarantine={lease_seconds:g}"
             )
-
-    def refuse_on_quorum(self, feature: str) -> None:
-        """Raise ConfigurationError if the backend is a quorum, which lacks this feature."""
-        if self.backend.quarantine_seconds is not None:
-            raise not_on_quorum(feature)
 
     # --- the limits of semaphores
 

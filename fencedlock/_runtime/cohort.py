@@ -21,14 +21,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import cast
 
+from fencedlock._core.capabilities import BATCH_TOKENS
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import Gone, Grant
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
-
-BATCH_TOKENS = 16
-"""The most holds in a batch. The tokens of two grants of a server differ by at least this much."""
 
 BATCH_SECONDS = 0.005
 """How long a batch may go on passing the lock, counted from the beginning of its first hold."""

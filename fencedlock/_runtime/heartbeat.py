@@ -226,7 +226,7 @@ class Heartbeat:
 
     def _keep_alive(self, claims: list[Claim]) -> None:
         lease_seconds = min(claim.lease_seconds for claim in claims)
-        responses = self._state.backend.beat(claims, self._timeout_seconds(lease_seconds))
+        responses = self._state.backend.keep_alive(claims, self._timeout_seconds(lease_seconds))
         for claim, response in zip(claims, responses, strict=True):
             if self._state.keepalive_answered(claim, response):
                 self._scheduler.repeat(claim, claim.keepalive_interval_seconds)

@@ -11,6 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar, TypeVarTuple, cast
 
 from fencedlock._core.backend import LoopCalls
+from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import BoundLock, Claim
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
@@ -61,7 +62,7 @@ class Session:
         self.client_id: str = f"{state.client_id}-{next(_numbers)}"
         """The prefix of the ids of all claims that are made in this loop."""
         self.closed: bool = False
-        self.cohorts: Cohorts = Cohorts(has_batches=state.backend.has_batches)
+        self.cohorts: Cohorts = Cohorts(has_batches=Feature.BATCHES in state.backend.capabilities)
         self.windows: Windows = Windows()
         self._cohort_timer: asyncio.TimerHandle | None = None
         self._thread = this_thread.owner
@@ -246,7 +247,7 @@ class Session:
 
     async def _send_keepalives(self, claims: list[Claim]) -> None:
         lease_seconds = min(claim.lease_seconds for claim in claims)
-        responses = await self.calls.beat(claims, self.state.request_seconds(lease_seconds))
+        responses = await self.calls.keep_alive(claims, self.state.request_seconds(lease_seconds))
         for claim, response in zip(claims, responses, strict=True):
             if not self.state.keepalive_answered(claim, response):
                 self.discard(claim)

@@ -101,7 +101,7 @@ class Scene:
         self._clients[0]._state.backend.renew([hold], _TIMEOUT_SECONDS)
 
     def beat(self, claim: Claim) -> None:
-        self._clients[0]._state.backend.beat([claim], _TIMEOUT_SECONDS)
+        self._clients[0]._state.backend.keep_alive([claim], _TIMEOUT_SECONDS)
 
     def close(self) -> None:
         for client in self._clients:

@@ -15,6 +15,7 @@ from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.watcher import Watcher
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
+from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.checks import checked_namespace
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import (
@@ -43,6 +44,9 @@ _Answer = TypeVar("_Answer")
 class EtcdBackend(Backend):
     """The connections, leases, places in queues, inbox and highest known revision of a client."""
 
+    capabilities: Capabilities = Capabilities(
+        server="etcd", features=frozenset(Feature) - {Feature.BATCHES}
+    )
     window_size: int = 16  # each request reads the whole queue
 
     def __init__(self, connections: Connections, settings: BackendSettings) -> None:
@@ -81,7 +85,7 @@ class EtcdBackend(Backend):
     def bind_lock(self, name: str) -> EtcdLock:
         return EtcdLock(self, name, lock_keys(self._namespace, name))
 
-    def beat(
+    def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         round_ = _Round(self, timeout_seconds)

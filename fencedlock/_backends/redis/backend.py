@@ -21,6 +21,7 @@ from fencedlock._backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.backend import Backend, Listener
+from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import RELEASED, ClaimResponse, ReleaseResponse, RenewResponse
 from fencedlock._errors import BackendError, FencedLockError
@@ -50,14 +51,14 @@ _Read: TypeAlias = Callable[[_Target, bytes, float], _Answer | None]
 class RedisBackend(RedisServer, Backend):
     """Implements :class:`fencedlock._core.backend.Backend` on one server."""
 
-    has_batches: bool = True
+    capabilities: Capabilities = Capabilities(server="Redis", features=frozenset(Feature))
 
     # --- the operations of many locks
 
     def bind_lock(self, name: str) -> RedisLock:
         return RedisLock(self, name, keys_of(lock_key(self._namespace, name)))
 
-    def beat(
+    def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         def make(claim: Claim, not_after_us: int) -> bytes:
@@ -204,12 +205,12 @@ class RedisBackend(RedisServer, Backend):
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
         self._inbox.open(listener, timeout_seconds)
 
-    def tell_switch(
+    def set_callbacks(
         self,
-        on_switch: Callable[[], object],
-        wake_by: Callable[[float], object],  # noqa: ARG002
+        verify_holds: Callable[[], object],
+        maintain_by: Callable[[float], object],  # noqa: ARG002
     ) -> None:
-        self._tell_switch = on_switch
+        self._tell_switch = verify_holds
 
     def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:  # noqa: ARG002
         self._inbox.wait(wakeup, timeout_seconds)

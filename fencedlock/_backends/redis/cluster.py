@@ -17,6 +17,7 @@ from fencedlock._backends.redis.loop_calls import InboxLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack, scripts_of
 from fencedlock._backends.redis.wire import Connector, Wire
 from fencedlock._core.backend import Backend, BackendSettings, Listener
+from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold, client_id_of
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import (
@@ -324,7 +325,7 @@ class ClusterBackend(Backend):
     The nodes share the floors of tokens.
     """
 
-    has_batches: bool = True
+    capabilities: Capabilities = Capabilities(server="Redis Cluster", features=frozenset(Feature))
 
     def __init__(self, nodes: ClusterNodes, settings: BackendSettings, client_id: str) -> None:
         self._nodes = nodes
@@ -362,7 +363,7 @@ class ClusterBackend(Backend):
                 self._nodes.connector_of(place), self._settings, self._client_id, in_cluster=True
             )
             node.floors = self.floors
-            node.tell_switch(self._on_switch, self._wake_by)
+            node.set_callbacks(self._on_switch, self._wake_by)
         return node
 
     def node_at(self, place: Place) -> RedisBackend:
@@ -552,11 +553,11 @@ class ClusterBackend(Backend):
     ) -> list[ReleaseResponse | Exception]:
         return self._at_nodes(holds, lambda node, some: node.release_each(some, timeout_seconds))
 
-    def beat(
+    def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         def ask(node: RedisBackend, some: list[Claim]) -> list[ClaimResponse | Exception]:
-            answers = node.beat(some, timeout_seconds)
+            answers = node.keep_alive(some, timeout_seconds)
             for claim in some:
                 if claim.backend_state.node is not node:
                     self._inboxes_of(claim).request_poll(claim)
@@ -627,10 +628,10 @@ class ClusterBackend(Backend):
         claim.backend_state.node = node
         self._inboxes_of(claim).open_at(node, timeout_seconds)
 
-    def tell_switch(
-        self, on_switch: Callable[[], object], wake_by: Callable[[float], object]
+    def set_callbacks(
+        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
     ) -> None:
-        self._on_switch, self._wake_by = on_switch, wake_by
+        self._on_switch, self._wake_by = verify_holds, maintain_by
 
     def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:
         node: RedisBackend | None = claim.backend_state.node

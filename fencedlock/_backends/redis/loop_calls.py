@@ -116,7 +116,7 @@ class RedisLoopCalls:
             timeout_seconds = left_of(timeout_seconds, asked_at)
         raise clock_jumps()
 
-    async def beat(
+    async def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         answers = await asyncio.gather(

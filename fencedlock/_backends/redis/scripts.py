@@ -11,9 +11,9 @@ from importlib import resources
 from typing import Any, Final
 from urllib.parse import unquote
 
+from fencedlock._core.capabilities import BATCH_TOKENS
 from fencedlock._core.checks import checked_name, encoded
 from fencedlock._core.shared_locks import LONG_HOLD_SECONDS
-from fencedlock._runtime.cohort import BATCH_TOKENS
 
 
 def pack(*parts: str) -> bytes:

@@ -226,7 +226,7 @@ def test_a_beat_does_not_put_off_the_next_question(
         table = waiting._state
         (claim,) = eventually(lambda: [each for each in table.claims.values() if each.recheck_at])
         claim.recheck_at = planned_at = now_seconds() + 0.1
-        (answer,) = table.backend.beat([claim], 5)
+        (answer,) = table.backend.keep_alive([claim], 5)
         assert isinstance(answer, Waiting)
         assert answer.recheck_at <= planned_at
     assert waiter.answer(TTL_SECONDS) is True

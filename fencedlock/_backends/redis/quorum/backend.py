@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from fencedlock._backends.redis.lock import Floors
+from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
 from fencedlock._backends.redis.quorum.lock import (
     SPLIT_SECONDS,
     QuorumLock,
@@ -19,6 +20,7 @@ from fencedlock._backends.redis.quorum.votes import Standing, Vote
 from fencedlock._backends.redis.wire import Connector
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
+from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse, Gone, NotOurs, Renewed, RenewResponse, Waiting
 from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
@@ -39,7 +41,7 @@ Answers = dict[Hold, list[RenewResponse]]
 class QuorumBackend(Backend):
     """Implements :class:`fencedlock._core.backend.Backend` on several servers."""
 
-    has_batches: bool = True
+    capabilities: Capabilities = CAPABILITIES
 
     def __init__(self, clients: Sequence[Any], settings: BackendSettings, client_id: str) -> None:
         nodes = [Node(Connector(client), settings, client_id) for client in clients]
@@ -111,7 +113,7 @@ class QuorumBackend(Backend):
             self._nodes, name, self._client_id, self._votes, self._mutex, self._propose
         )
 
-    def beat(
+    def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         asked_at = now_seconds()
@@ -127,7 +129,7 @@ class QuorumBackend(Backend):
                     if vote.claim.issued is not None or vote.claim.grant is not None
                 }
                 known = {vote: claim.grant for vote, claim in waiting.items()}
-            answers = node.beat(list(waiting.values()), timeout_seconds) if waiting else []
+            answers = node.keep_alive(list(waiting.values()), timeout_seconds) if waiting else []
             node.raise_if_young()
             with self._mutex:
                 for (vote, claim), answer in zip(waiting.items(), answers, strict=True):
@@ -306,11 +308,11 @@ class QuorumBackend(Backend):
         self._listener = listener
         self._ask_nodes(lambda _, node: node.listen(self, timeout_seconds), timeout_seconds)
 
-    def tell_switch(
-        self, on_switch: Callable[[], object], wake_by: Callable[[float], object]
+    def set_callbacks(
+        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
     ) -> None:
         # No other server takes over: one that was replaced has forgotten its locks.
-        self._beat_holds, self._wake_by = on_switch, wake_by
+        self._beat_holds, self._wake_by = verify_holds, maintain_by
 
     def was_disconnected(self) -> bool:
         return True in [node.was_disconnected() for node in self._nodes]

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from fencedlock._backends.redis.lock import RedisLock
+from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
 from fencedlock._backends.redis.quorum.nodes import (
     MIN_GRACE_SECONDS,
     UNDECIDED,
@@ -31,7 +32,6 @@ from fencedlock._backends.redis.quorum.votes import (
     id_parts,
     key_of,
 )
-from fencedlock._core.backend import not_on_quorum
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (
@@ -521,7 +521,7 @@ class QuorumLock:
         return any(self._at_all(force_release, timeout_seconds, have_most_ended_it))
 
     def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:  # noqa: ARG002
-        raise not_on_quorum("semaphore")
+        raise CAPABILITIES.refusal("semaphore")
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         self._at_all(lambda lock: lock.raise_floor(token, timeout_seconds), timeout_seconds)
