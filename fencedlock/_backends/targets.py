@@ -105,8 +105,8 @@ def _quorum_url(address: Address, settings: BackendSettings) -> BackendFactory:
 
 def _quorum(clients: Sequence[Any], settings: BackendSettings) -> BackendFactory:
     """Return a function that makes the backend of a quorum of these servers."""
+    from fencedlock._backends.redis.connector import Connector
     from fencedlock._backends.redis.quorum.backend import QuorumBackend
-    from fencedlock._backends.redis.wire import Connector
 
     if len(clients) < MIN_SERVERS:
         raise ConfigurationError(
@@ -169,8 +169,8 @@ def _redis_backend(
     on_close: Callable[[], None] = lambda: None,
 ) -> Backend:
     from fencedlock._backends.redis.backend import RedisBackend
+    from fencedlock._backends.redis.connector import Connector
     from fencedlock._backends.redis.sentinels import SentinelConnector
-    from fencedlock._backends.redis.wire import Connector
 
     watched = hasattr(getattr(client, "connection_pool", None), "sentinel_manager")
     connector = SentinelConnector(client) if watched else Connector(client)

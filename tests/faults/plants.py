@@ -11,7 +11,7 @@ from typing import Any
 
 from fencedlock import FencingToken
 from fencedlock._backends.redis.backend import RedisBackend
-from fencedlock._backends.redis.lock import Floors
+from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._backends.redis.quorum.votes import Ballot
 from fencedlock._backends.redis.scripts import Script, scripts_of

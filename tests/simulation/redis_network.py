@@ -10,8 +10,8 @@ from typing import Any
 
 import redis.exceptions
 
-from fencedlock._backends.redis.inbox import _Stream
 from fencedlock._backends.redis.scripts import lacks_script, with_text
+from fencedlock._backends.redis.subscriber import _Stream
 from fencedlock._core.backend import Listener
 from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
 from tests.simulation.network import Link
@@ -311,7 +311,7 @@ class Connections:
 
 
 class Inbox:
-    """The same for its users as :class:`fencedlock._backends.redis.inbox.Inbox`."""
+    """The same for its users as :class:`fencedlock._backends.redis.subscriber.Inbox`."""
 
     def __init__(
         self,

@@ -48,13 +48,13 @@ class RedisSystem(System):
     url = "redis:"
 
     def __init__(self, lease_seconds: float = 0.8) -> None:
-        from fencedlock._backends.redis import backend, lock
+        from fencedlock._backends.redis import backend, server
         from tests.simulation import redis_nemeses, redis_network
 
         self.lease_seconds: float = lease_seconds
         self.compares: bool = False
         self._library = backend
-        self._server = lock
+        self._server = server
         self._network = redis_network
         self.nemeses: Mapping[str, SimulatedNemesis] = redis_nemeses.NEMESES
         self.plants: Mapping[str, Plant] = plants.OF_ONE_SERVER

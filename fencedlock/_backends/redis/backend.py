@@ -9,16 +9,11 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.connections import left_of
-from fencedlock._backends.redis.lock import (
-    MAX_LATE,
-    Floors,
-    RedisLock,
-    RedisServer,
-    clock_jumps,
-    released_or_not,
-)
+from fencedlock._backends.redis.floors import Floors
+from fencedlock._backends.redis.lock import RedisLock, released_or_not
 from fencedlock._backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
+from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jumps
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.capabilities import Capabilities, Feature

@@ -11,11 +11,13 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from fencedlock._backends.redis.backend import CHUNK, RedisBackend
 from fencedlock._backends.redis.connections import Connections
-from fencedlock._backends.redis.inbox import Inbox
-from fencedlock._backends.redis.lock import Floors, RedisClaimState, RedisLock
+from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.floors import Floors
+from fencedlock._backends.redis.lock import RedisClaimState, RedisLock
 from fencedlock._backends.redis.loop_calls import InboxLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack, scripts_of
-from fencedlock._backends.redis.wire import Connector, Wire
+from fencedlock._backends.redis.subscriber import Inbox
+from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold, client_id_of

@@ -9,9 +9,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.refusals import Meaning, meaning_of
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
-from fencedlock._backends.redis.wire import SIGNS, Connector, Wire, is_plain
+from fencedlock._backends.redis.wire import SIGNS, Wire, is_plain
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers, raised_by_handler

@@ -10,7 +10,7 @@ from importlib import import_module
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
-from fencedlock._backends.redis.wire import Connector
+from fencedlock._backends.redis.connector import Connector
 from fencedlock._errors import (
     BackendMisconfiguredError,
     BackendUnavailableError,

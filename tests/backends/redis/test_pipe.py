@@ -14,7 +14,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock._backends.redis.loop_calls import Pipe
+from fencedlock._backends.redis.pipe import Pipe
 from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import current_owner
@@ -181,7 +181,7 @@ def test_an_inbox_that_has_become_silent_is_opened_anew(
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("fencedlock._backends.redis.inbox.SILENCE_SECONDS", 0.2)
+    monkeypatch.setattr("fencedlock._backends.redis.subscriber.SILENCE_SECONDS", 0.2)
 
     def subscriptions() -> int:
         return sum(b"SUBSCRIBE" in request for request in wire.requests)

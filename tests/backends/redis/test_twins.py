@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 import fencedlock
-from fencedlock._backends.redis import lock as redis_lock
+from fencedlock._backends.redis import server as redis_server
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.scripts import keys_of, lock_key, scripts_of
 from fencedlock._backends.redis.wire import BoundedSocket, Wire
@@ -438,7 +438,9 @@ def test_an_answer_that_is_a_number_is_a_grant_in_few_words(
     ):
         backend.floors.of_all, backend.ahead_us = floor, 0.0
         backend.floors.of_lifted.clear()
-        with mock.patch.object(redis_lock, "now_seconds", return_value=asked_at):  # it came at once
+        with mock.patch.object(
+            redis_server, "now_seconds", return_value=asked_at
+        ):  # it came at once
             answer = backend.read_claim_response(claim, line.encode(), asked_at)
         answers.append((answer, seen(backend)))
     assert answers[0] == answers[1]
@@ -467,7 +469,7 @@ def test_an_answer_that_took_long_does_not_put_the_server_s_time_ahead(
     assert backend.ahead_us <= ahead_us + min(delays) + 10
     now_us = asked_at * 1e6 + ahead_us
     for line in (f"+late {now_us:.0f}", f"+granted {now_us:.0f} {now_us:.0f} 30000 0"):
-        with mock.patch.object(redis_lock, "now_seconds", return_value=asked_at + 5):
+        with mock.patch.object(redis_server, "now_seconds", return_value=asked_at + 5):
             backend.read_claim_response(claim, f"{line}\r\n".encode(), asked_at)
         assert abs(backend.ahead_us - ahead_us) <= 10
 

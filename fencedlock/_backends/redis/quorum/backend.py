@@ -8,7 +8,8 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Any
 
-from fencedlock._backends.redis.lock import Floors
+from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
 from fencedlock._backends.redis.quorum.lock import (
     SPLIT_SECONDS,
@@ -17,7 +18,6 @@ from fencedlock._backends.redis.quorum.lock import (
 )
 from fencedlock._backends.redis.quorum.nodes import Node, ask_all, finish, have_most_answered
 from fencedlock._backends.redis.quorum.votes import Standing, Vote
-from fencedlock._backends.redis.wire import Connector
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities

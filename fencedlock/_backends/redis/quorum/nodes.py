@@ -16,9 +16,10 @@ from typing import Any, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.connections import left_of
+from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, mode_of, released_or_not
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack
-from fencedlock._backends.redis.wire import Connector, Wire
+from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.backend import BackendSettings, Listener
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse, Gone, NotOurs, ReleaseResponse

@@ -14,7 +14,7 @@ import time
 import pytest
 
 import fencedlock
-from fencedlock._backends.redis.inbox import _Stream
+from fencedlock._backends.redis.subscriber import _Stream
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.wakeup import Wakeup
 from tests.support.contenders import visit

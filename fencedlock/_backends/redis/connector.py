@@ -1,0 +1,234 @@
+"""Creates connections with the settings of the user's client, and translates their errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from fencedlock._backends.redis.refusals import Meaning, meaning_of, tls_fault, words_of
+from fencedlock._backends.redis.wire import BoundedSocket
+from fencedlock._errors import (
+    BackendError,
+    BackendMisconfiguredError,
+    BackendUnavailableError,
+    ConfigurationError,
+    FencedLockError,
+)
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.greenlets import raise_if_patched_too_late
+from fencedlock._platform.interrupts import innermost_module, raised_by_handler
+from fencedlock._platform.process import CopiedProcessError
+
+_NOT_OURS_TO_COPY = (
+    "maint_notifications",
+    "oss_cluster_maint",
+    "orig_",
+    "maintenance_",
+    "event_dispatcher",
+    "himport",
+)
+
+
+_OUR_SIDE = (
+    "fencedlock",
+    "redis",
+    "valkey",
+    "hiredis",
+    "libvalkey",
+    "socket",
+    "ssl",
+    "select",
+    "selectors",
+    "gevent",
+    "eventlet",
+    "greenlet",
+)
+"""The packages on the client's side of a connection. What they raise is an I/O error, or the result
+of a garbled answer.
+"""
+
+
+class Connector:
+    """Opens connections with the settings of a ready client of redis-py or valkey-py."""
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+        connection_class = getattr(self._pool, "connection_class", None)
+        if connection_class is None or "asyncio" in connection_class.__module__:
+            raise ConfigurationError(
+                f"can't lock through a {type(client).__name__}: pass a URL or a redis.Redis, "
+                "valkey.Valkey, RedisCluster or etcd3.client() object, but no asyncio client; of a "
+                "Sentinel, pass its master_for(service); for a quorum, a list of redis.Redis"
+            )
+        if any(cls.__module__.partition(".")[0] == "fakeredis" for cls in connection_class.__mro__):
+            raise ConfigurationError(
+                "fakeredis keeps its data inside this process, so a lock on it would exclude "
+                "nobody else: use a real server, for example fencedlock.connect('embedded://'), "
+                "which starts one for tests"
+            )
+        package = _package_of(connection_class)
+        self.exceptions: ModuleType = import_module(f"{package}.exceptions")
+        self._package = package
+        self._classes: dict[type, type] = {}
+        self.socket_timeout_seconds: float | None = self._pool.connection_kwargs.get(
+            "socket_timeout"
+        )
+
+    @property
+    def _pool(self) -> Any:
+        return getattr(self._client, "connection_pool", None)
+
+    def __call__(self) -> Any:
+        """Return a new connection object with the present settings. It is not opened yet."""
+        raise_if_patched_too_late()
+        pool = self._pool
+        settings = {
+            key: value
+            for key, value in pool.connection_kwargs.items()
+            if not key.startswith(_NOT_OURS_TO_COPY)
+        }
+        retry = import_module(f"{self._package}.retry").Retry(
+            import_module(f"{self._package}.backoff").NoBackoff(), 0
+        )
+        settings.update(
+            decode_responses=False,
+            protocol=2,
+            retry=retry,
+            retry_on_timeout=False,
+            retry_on_error=[],
+            health_check_interval=0,
+        )
+        cls = self._classes.get(pool.connection_class)
+        if cls is None:
+            cls = self._classes[pool.connection_class] = self._class_of(pool.connection_class)
+        return cls(**settings)
+
+    def _class_of(self, connection_class: type) -> type:
+        """Return the class to use in place of the user's connection class."""
+
+        class Bounded(connection_class):  # type: ignore[misc]
+            def _connect(self) -> BoundedSocket:
+                give_up_at = now_seconds() + self.socket_timeout
+                sock = super()._connect()
+                sock.settimeout(max(1e-3, give_up_at - now_seconds()))
+                return BoundedSocket(sock, give_up_at)
+
+        return Bounded
+
+    def watch(self, on_switch: Callable[[], object]) -> None:
+        """Have this called when another server becomes the master, if that can be known."""
+
+    def close(self) -> None:
+        """Watch no more, because no connection will be opened."""
+
+    @property
+    def where(self) -> str:
+        """The server as it may be shown, without the password.
+
+        This is its host, port and database, or the path of its socket.
+        """
+        settings = self._pool.connection_kwargs
+        database = settings.get("db") or 0
+        if settings.get("path"):
+            return f"unix:{settings['path']} (database {database})"
+        host = str(settings.get("host", "localhost"))
+        shown = f"[{host}]" if ":" in host else host
+        return f"{shown}:{settings.get('port', 6379)}/{database}"
+
+    def is_cut(self, error: BaseException) -> bool:
+        """Return True if the connection broke, and did not just stay silent."""
+        return isinstance(error, (self.exceptions.ConnectionError, OSError)) and not isinstance(
+            error, (TimeoutError, BlockingIOError)
+        )
+
+    def is_silent(self, error: BaseException) -> bool:
+        """Return True if no answer came in time."""
+        return isinstance(error, (BlockingIOError, TimeoutError, self.exceptions.TimeoutError))
+
+    def is_ours(self, error: BaseException) -> bool:
+        """Return True if the connection or the server failed.
+
+        Return False for what a signal handler or the program itself has raised.
+        """
+        if (
+            not isinstance(error, Exception)
+            or isinstance(error, CopiedProcessError)
+            or raised_by_handler(error) is not None
+        ):
+            return False
+        if isinstance(error, (OSError, self.exceptions.RedisError, FencedLockError)):
+            return True
+        # For garbage, a parser raises builtin exceptions. An exception of a class of the program
+        # comes from the program, wherever it was raised.
+        return (
+            type(error).__module__ == "builtins"
+            and innermost_module(error).partition(".")[0] in _OUR_SIDE
+        )
+
+    def connecting_error(self, error: BaseException) -> FencedLockError:
+        """Return our error for what prevented a connection from being opened.
+
+        A credential provider or a connection class may raise anything.
+        """
+        if self.is_ours(error):
+            assert isinstance(error, Exception)
+            ours, hint = self.error_for(error), self._tls_hint(error)
+            return BackendUnavailableError(f"{ours}; {hint}") if hint else ours
+        return BackendUnavailableError(
+            f"can't connect to the lock server at {self.where}: {type(error).__name__}: "
+            f"{words_of(error)}"
+        )
+
+    def _tls_hint(self, error: Exception) -> str:
+        """Return what to try if only one of both sides may speak TLS, or an empty text.
+
+        A server without TLS waits for more when it gets a handshake. A server with TLS hangs up
+        when it gets anything else.
+        """
+        if self.is_silent(error) and "handshake" in str(error.__context__):
+            return "if this port is not for TLS, use redis://"
+        hung_up = "reset by peer" in str(error) or "closed by server" in str(error)
+        if hung_up and self._pool.connection_class.__name__ == "Connection":
+            return "if this port is for TLS, use rediss://"
+        return ""
+
+    # There is one return for each kind of error.
+    def error_for(self, error: Exception) -> FencedLockError:  # noqa: PLR0911
+        """Return our error for one of redis-py's, or of its parser's after a garbled reply."""
+        if isinstance(error, FencedLockError):
+            return error  # an embedded server that did not start raises this error itself
+        where, words = (
+            f"the lock server at {self.where}",
+            "no reply in time" if isinstance(error, BlockingIOError) else words_of(error),
+        )
+        fault = tls_fault(error)
+        if fault:
+            return BackendMisconfiguredError(f"{where} can't be reached: {fault}")
+        meaning, advice = meaning_of(error)
+        said = f"{words}; {advice}" if advice else words
+        if meaning in (Meaning.PASSES, Meaning.MOVED_AWAY):
+            return BackendUnavailableError(f"{where} can't serve now: {said}")
+        if meaning is Meaning.MISCONFIGURED:
+            return BackendMisconfiguredError(f"{where} refuses: {said}")
+        if self.is_silent(error):
+            return BackendUnavailableError(f"{where} gave no answer: {words}")
+        if isinstance(error, (self.exceptions.ConnectionError, OSError)):
+            return BackendUnavailableError(f"{where} gave no answer: {words}")
+        if isinstance(error, self.exceptions.ResponseError):
+            return BackendError(f"{where} refused: {words}")
+        return BackendError(
+            f"the reply of {where} makes no sense, so it may be no Redis server: {words}"
+        )
+
+
+def _package_of(connection_class: type) -> str:
+    for cls in connection_class.__mro__:
+        package = cls.__module__.partition(".")[0]
+        if package in ("redis", "valkey"):
+            return package
+    raise ConfigurationError(
+        f"can't lock through connections of {connection_class!r}: they are neither redis-py's nor "
+        "valkey-py's"
+    )
