@@ -425,7 +425,7 @@ def mutexes(url: str, name: str) -> None:
     def be_busy() -> None:
         with (
             world.client._state.mutex,
-            backend._inbox._turn,
+            backend._subscriber._turn,
             backend.floors._mutex,
             connecting._mutex,
         ):
@@ -472,7 +472,7 @@ def waiting(url: str, name: str) -> None:
     thread = threading.Thread(target=visit)
     thread.start()
     eventually(lambda: client.inspect(name).waiters)
-    inbox: Any = client._state.backend._inbox  # type: ignore[attr-defined]
+    inbox: Any = client._state.backend._subscriber  # type: ignore[attr-defined]
     stream = inbox._stream
     assert stream is not None
 

@@ -125,7 +125,7 @@ def test_a_planted_bug_is_caught(
     plant: str, client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kind, right, wrong = PLANTS[plant]
-    for script in vars(scripts_of().pool).values():
+    for script in vars(scripts_of().shared).values():
         for attribute in ("text", "head"):
             monkeypatch.setattr(script, attribute, getattr(script, attribute))
         _rewrite(script, right, wrong)

@@ -14,7 +14,7 @@ from fencedlock._platform.interrupts import make_mutex
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import queue_up
 
-ORDER = ["Inbox.turn", "EtcdLock", "Leases"]
+ORDER = ["Subscriber.turn", "EtcdLock", "Leases"]
 """Under any other mutex, nothing is taken."""
 
 

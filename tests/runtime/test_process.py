@@ -56,10 +56,10 @@ def test_a_fork_does_not_meet_a_client_that_could_not_be_made() -> None:
 
 DURING_FIRST_USE = """
 import os, signal, sys, threading, fencedlock
-from fencedlock._backends.redis.scripts import PoolScripts
+from fencedlock._backends.redis.scripts import SharedLockScripts
 
 semaphore = fencedlock.connect(sys.argv[1]).Semaphore(sys.argv[2], 2)
-make, is_making, parent = PoolScripts.__init__, threading.Event(), os.getpid()
+make, is_making, parent = SharedLockScripts.__init__, threading.Event(), os.getpid()
 
 def make_slowly(*arguments):
     if os.getpid() == parent:
@@ -67,7 +67,7 @@ def make_slowly(*arguments):
         threading.Event().wait()
     make(*arguments)
 
-PoolScripts.__init__ = make_slowly
+SharedLockScripts.__init__ = make_slowly
 threading.Thread(target=semaphore.acquire, daemon=True).start()
 is_making.wait()
 if not os.fork():

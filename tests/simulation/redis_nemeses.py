@@ -40,9 +40,9 @@ def flush_scripts(run: Run, _rng: random.Random) -> Damage:
     return EVERYBODY, nothing
 
 
-def kill_inboxes(run: Run, _rng: random.Random) -> Damage:
-    for inbox in run.server.all_inboxes():
-        inbox.cut()
+def kill_subscribers(run: Run, _rng: random.Random) -> Damage:
+    for subscriber in run.server.all_subscribers():
+        subscriber.cut()
     return EVERYBODY, nothing
 
 
@@ -84,6 +84,6 @@ NEMESES: dict[str, SimulatedNemesis] = {
             "fail-over", fail_over, (0, 0.5), breaks_exclusion=True, not_with=("restart-server",)
         ),
         SimulatedNemesis("flush-scripts", flush_scripts, (0, 0)),
-        SimulatedNemesis("kill-inboxes", kill_inboxes, (0, 0)),
+        SimulatedNemesis("kill-inboxes", kill_subscribers, (0, 0)),
     )
 }

@@ -1,4 +1,4 @@
-"""A simulated Redis server, and the connections and inboxes by which a client reaches it."""
+"""A simulated Redis server, and the connections and subscribers by which a client reaches it."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from tests.simulation.redis_store import RedisStore
 from tests.simulation.world import MAX_DRIFT, Process, World
 
 MAX_DOUBT_SECONDS = 0.5
-"""How long it takes at most until an inbox knows that it is connected to another server."""
+"""How long it takes at most until a subscriber knows that it is connected to another server."""
 
 LEFT_SHARE = 0.5
-"""The share of the inboxes that stay connected to a server that is no longer the master."""
+"""The share of the subscribers that stay connected to a server that is no longer the master."""
 
 OK, CUT, SILENT, REFUSED = "ok", "cut", "silent", "refused"
 
@@ -46,10 +46,10 @@ class Server:
         """Compares each step with the model, if this is wanted."""
         self.starts: int = 0
         """The number of its starts. A connection belongs to one of them."""
-        self.inboxes: dict[str, list[Inbox]] = {}
-        """The inboxes by their channels."""
-        self.left_behind: list[Inbox] = []
-        """The inboxes that are still connected to the server before, which is a replica now.
+        self.inboxes: dict[str, list[Subscriber]] = {}
+        """The subscribers by their channels."""
+        self.left_behind: list[Subscriber] = []
+        """The subscribers that are still connected to the server before, which is a replica now.
         Messages travel to them, but do not count them.
         """
         self._loaded: dict[str, str] = {}
@@ -96,12 +96,12 @@ class Server:
     # --- messages
 
     def _listeners(self, channel: str) -> int:
-        return len(self.inboxes.get(channel, ()))
+        return len(self.subscribers.get(channel, ()))
 
     def _send(self, channel: str, message: str) -> int:
-        for inbox in [*self.inboxes.get(channel, []), *self.left_behind]:
-            if inbox.channel == channel:
-                inbox.send(message.encode())
+        for subscriber in [*self.subscribers.get(channel, []), *self.left_behind]:
+            if subscriber.channel == channel:
+                subscriber.send(message.encode())
         return self._listeners(channel)
 
     # --- faults
@@ -115,32 +115,36 @@ class Server:
         for action in postponed:
             action()
 
-    def kill(self, but: Sequence[Inbox] = ()) -> None:
-        """End the process of the server. Whoever is connected learns of that, but these inboxes."""
+    def kill(self, but: Sequence[Subscriber] = ()) -> None:
+        """End the process of the server. Whoever is connected learns of that, but these subscribers."""
         self.is_down = True
         self.thaw()  # what has arrived meanwhile learns that nobody is there
-        for inbox in self.all_inboxes():
-            if inbox not in but:
-                inbox.cut()
+        for subscriber in self.all_subscribers():
+            if subscriber not in but:
+                subscriber.cut()
 
-    def all_inboxes(self) -> list[Inbox]:
-        """Return the inboxes that are connected, to this server or to the one before."""
+    def all_subscribers(self) -> list[Subscriber]:
+        """Return the subscribers that are connected, to this server or to the one before."""
         return [
-            *(inbox for inboxes in self.inboxes.values() for inbox in inboxes),
+            *(
+                subscriber
+                for subscribers in self.subscribers.values()
+                for subscriber in subscribers
+            ),
             *self.left_behind,
         ]
 
     def cut(self, link: Link) -> None:
-        """Cut the inboxes of a network. Its other connections know by its number of cuts."""
-        for inbox in self.all_inboxes():
-            if inbox._connector.link is link:
-                inbox.cut()
+        """Cut the subscribers of a network. Its other connections know by its number of cuts."""
+        for subscriber in self.all_subscribers():
+            if subscriber._connector.link is link:
+                subscriber.cut()
 
     def forget(self, process: Process) -> None:
-        """Cut the inboxes of a process that was killed."""
-        for inbox in self.all_inboxes():
-            if inbox._connector.process is process:
-                inbox.cut()
+        """Cut the subscribers of a process that was killed."""
+        for subscriber in self.all_subscribers():
+            if subscriber._connector.process is process:
+                subscriber.cut()
 
     def start(self, *, with_data: bool = True) -> None:
         """Start again after :meth:`kill`."""
@@ -161,14 +165,14 @@ class Server:
     def fail_over(self) -> None:
         """Let the replica take over, with the data that it has.
 
-        As behind an address that moves, some inboxes stay connected to the server before.
+        As behind an address that moves, some subscribers stay connected to the server before.
         """
         if not self.is_down:
-            for inboxes in self.inboxes.values():
-                for inbox in list(inboxes):
+            for subscribers in self.subscribers.values():
+                for subscriber in list(subscribers):
                     if self.world.rng.random() < LEFT_SHARE:
-                        inboxes.remove(inbox)
-                        self.left_behind.append(inbox)
+                        subscribers.remove(subscriber)
+                        self.left_behind.append(subscriber)
             self.kill(but=self.left_behind)
             self.start()
             self.store.data, self.store.expires_ms = self._replica
@@ -310,8 +314,8 @@ class Connections:
         pass
 
 
-class Inbox:
-    """The same for its users as :class:`fencedlock._backends.redis.subscriber.Inbox`."""
+class Subscriber:
+    """The same for its users as :class:`fencedlock._backends.redis.subscriber.Subscriber`."""
 
     def __init__(
         self,
@@ -353,7 +357,7 @@ class Inbox:
         if server.is_down:
             self._connector.process.call(self._failed)
             return
-        server.inboxes.setdefault(self.channel, []).append(self)
+        server.subscribers.setdefault(self.channel, []).append(self)
         self.is_open = True
         self._connector.process.call(self._subscribed)
 
@@ -375,7 +379,7 @@ class Inbox:
             if self.is_left_behind:
                 server.left_behind.remove(self)
             else:
-                server.inboxes[self.channel].remove(self)
+                server.subscribers[self.channel].remove(self)
             if not self._closed:
                 self._open_soon(here().rng.uniform(0.001, 0.05))
 

@@ -81,7 +81,7 @@ class RedisSystem(System):
 
     def patch(self, patches: Patches) -> None:
         patches.set(self._server, "Connections", self._network.Connections)
-        patches.set(self._server, "Inbox", self._network.Inbox)
+        patches.set(self._server, "Subscriber", self._network.Subscriber)
 
 
 class EtcdSystem(System):

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 from fencedlock._backends.redis.connections import left_of
 from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.lock import RedisLock, released_or_not
-from fencedlock._backends.redis.loop_calls import InboxLoopCalls, RedisLoopCalls
+from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jumps
 from fencedlock._backends.redis.wire import Wire
@@ -184,12 +184,12 @@ class RedisBackend(RedisServer, Backend):
 
     def calls_of_loop(
         self, loop: Any, client_id: str, threads: Executor
-    ) -> RedisLoopCalls | InboxLoopCalls:
-        inbox = self._make_inbox(client_id)
+    ) -> RedisLoopCalls | SubscriberLoopCalls:
+        subscriber = self._make_subscriber(client_id)
         if self._min_replicas:  # the replicas confirm what one connection has written
-            forget = partial(self.forget_inbox, client_id)
-            return InboxLoopCalls(self, threads, loop, inbox, forget)
-        return RedisLoopCalls(self, client_id, inbox, loop, threads)
+            forget = partial(self.forget_subscriber, client_id)
+            return SubscriberLoopCalls(self, threads, loop, subscriber, forget)
+        return RedisLoopCalls(self, client_id, subscriber, loop, threads)
 
     def inherit(self, parent: Backend) -> None:
         assert isinstance(parent, RedisBackend)
@@ -198,7 +198,7 @@ class RedisBackend(RedisServer, Backend):
     # --- connections
 
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        self._inbox.open(listener, timeout_seconds)
+        self._subscriber.open(listener, timeout_seconds)
 
     def set_callbacks(
         self,
@@ -208,7 +208,7 @@ class RedisBackend(RedisServer, Backend):
         self._tell_switch = verify_holds
 
     def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:  # noqa: ARG002
-        self._inbox.wait(wakeup, timeout_seconds)
+        self._subscriber.wait(wakeup, timeout_seconds)
 
     def was_disconnected(self) -> bool:
         return self.connections.was_disconnected()
@@ -218,14 +218,14 @@ class RedisBackend(RedisServer, Backend):
         return min((at for at in due if at is not None), default=None)
 
     def close(self, timeout_seconds: float) -> None:
-        self._inbox.close(timeout_seconds)  # event loops close theirs
+        self._subscriber.close(timeout_seconds)  # event loops close theirs
         self.connections.close()
         self.connector.close()
         self._on_close()
 
     def forget_connections(self) -> None:
-        for inbox in list(self._inboxes.values()):
-            inbox.forget()
+        for subscriber in list(self._subscribers.values()):
+            subscriber.forget()
         self.connections.forget()
 
     def _ask(

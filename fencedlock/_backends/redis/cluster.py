@@ -14,9 +14,9 @@ from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock
-from fencedlock._backends.redis.loop_calls import InboxLoopCalls
+from fencedlock._backends.redis.loop_calls import SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack, scripts_of
-from fencedlock._backends.redis.subscriber import Inbox
+from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
@@ -107,8 +107,8 @@ class _Slots(NamedTuple):
     master: Place
 
 
-class _Inboxes:
-    """The inboxes of a client, or of one of its event loops: one at each master where it waits.
+class _Subscribers:
+    """The subscribers of a client, or of one of its event loops: one at each master where it waits.
 
     A message that is published at one node comes to all others. But only the node itself knows who
     listens there, and a message from another one takes longer.
@@ -118,7 +118,7 @@ class _Inboxes:
         self._client_id = client_id
         self._listener: Listener | None = None
         self._loop: Any = None
-        self._opened: dict[RedisBackend, Inbox] = {}
+        self._opened: dict[RedisBackend, Subscriber] = {}
         self._mutex = make_mutex()
 
     def read_in(self, loop: Any) -> None:
@@ -126,20 +126,20 @@ class _Inboxes:
         self._loop = loop
 
     def open(self, listener: Listener, _timeout_seconds: float) -> None:
-        """Open inboxes from now on, where claims wait."""
+        """Open subscribers from now on, where claims wait."""
         self._listener = listener
 
     def open_at(self, node: RedisBackend, timeout_seconds: float) -> None:
-        """Open the inbox at this node, if this was not done before."""
-        inbox = self._opened.get(node)
-        if inbox is None:
+        """Open the subscriber at this node, if this was not done before."""
+        subscriber = self._opened.get(node)
+        if subscriber is None:
             with self._mutex:
-                inbox = self._opened.get(node) or node.inbox_of(self._client_id)
+                subscriber = self._opened.get(node) or node.subscriber_of(self._client_id)
                 if self._loop is not None:
-                    inbox.read_in(self._loop)
-                self._opened[node] = inbox
+                    subscriber.read_in(self._loop)
+                self._opened[node] = subscriber
         if self._listener is not None:
-            inbox.open(self._listener, timeout_seconds)
+            subscriber.open(self._listener, timeout_seconds)
 
     def request_poll(self, claim: Claim) -> None:
         """Have a claim ask the node that has its lock now, and wait there."""
@@ -149,15 +149,15 @@ class _Inboxes:
     def leave(self, node: RedisBackend) -> None:
         """Leave a node that is no master any more, and have all claims send a beat.
 
-        The node closes the inbox that no event loop reads.
+        The node closes the subscriber that no event loop reads.
         """
-        inbox = self._opened.pop(node, None)
-        if inbox is None:
+        subscriber = self._opened.pop(node, None)
+        if subscriber is None:
             return
 
         def close() -> None:
-            inbox.leave_loop()
-            inbox.close(0.0)
+            subscriber.leave_loop()
+            subscriber.close(0.0)
 
         if self._loop is not None:
             try:
@@ -169,14 +169,14 @@ class _Inboxes:
 
     def leave_loop(self) -> None:
         """Have the event loop read no more. Called in its thread, before :meth:`close`."""
-        for inbox in list(self._opened.values()):
-            inbox.leave_loop()
+        for subscriber in list(self._opened.values()):
+            subscriber.leave_loop()
 
     def close(self, timeout_seconds: float) -> None:
-        """Close the inboxes of an event loop. The nodes close the others."""
-        for node, inbox in self._opened.copy().items():
-            inbox.close(timeout_seconds)
-            node.forget_inbox(self._client_id)
+        """Close the subscribers of an event loop. The nodes close the others."""
+        for node, subscriber in self._opened.copy().items():
+            subscriber.close(timeout_seconds)
+            node.forget_subscriber(self._client_id)
 
 
 class ClusterClaimState(RedisClaimState):
@@ -351,8 +351,8 @@ class ClusterBackend(Backend):
         self._mutex = make_mutex()
         self._on_switch: Callable[[], object] = lambda: None
         self._wake_by: Callable[[float], object] = lambda _at: None
-        self._inboxes: dict[str, _Inboxes] = {client_id: _Inboxes(client_id)}
-        """The inboxes by the client ids that claims begin with: the client's, and its loops'."""
+        self._subscribers: dict[str, _Subscribers] = {client_id: _Subscribers(client_id)}
+        """The subscribers by the client ids that claims begin with: the client's, and its loops'."""
         self._threads = ThreadPool(MAX_THREADS, "fencedlock-cluster")
 
     # --- which node has which slots
@@ -498,8 +498,8 @@ class ClusterBackend(Backend):
             gone = [place for place in list(self._masters) if place not in present]
             left = [self._masters.pop(place) for place in gone]
         for node in left:
-            for inboxes in list(self._inboxes.values()):
-                inboxes.leave(node)
+            for subscribers in list(self._subscribers.values()):
+                subscribers.leave(node)
             node.close(0.0)
         if before and {each.master for each in before} - present:
             self._on_switch()
@@ -562,7 +562,7 @@ class ClusterBackend(Backend):
             answers = node.keep_alive(some, timeout_seconds)
             for claim in some:
                 if claim.backend_state.node is not node:
-                    self._inboxes_of(claim).request_poll(claim)
+                    self._subscribers_of(claim).request_poll(claim)
             return answers
 
         return self._at_nodes(claims, ask)
@@ -599,10 +599,10 @@ class ClusterBackend(Backend):
     def saw(self, name: str, token: int, now: float) -> None:
         self.master_of(ClusterLock(self, name).slot).saw(name, token, now)
 
-    def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> InboxLoopCalls:
-        inboxes = self._inboxes[client_id] = _Inboxes(client_id)
-        forget = partial(self._inboxes.pop, client_id, None)
-        return _ClusterCalls(self, threads, loop, inboxes, forget)
+    def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> SubscriberLoopCalls:
+        subscribers = self._subscribers[client_id] = _Subscribers(client_id)
+        forget = partial(self._subscribers.pop, client_id, None)
+        return _ClusterCalls(self, threads, loop, subscribers, forget)
 
     def inherit(self, parent: Backend) -> None:
         assert isinstance(parent, ClusterBackend)
@@ -620,15 +620,15 @@ class ClusterBackend(Backend):
     # --- connections
 
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        self._inboxes[self._client_id].open(listener, timeout_seconds)
+        self._subscribers[self._client_id].open(listener, timeout_seconds)
 
-    def _inboxes_of(self, claim: Claim) -> _Inboxes:
-        return self._inboxes.get(client_id_of(claim.id)) or self._inboxes[self._client_id]
+    def _subscribers_of(self, claim: Claim) -> _Subscribers:
+        return self._subscribers.get(client_id_of(claim.id)) or self._subscribers[self._client_id]
 
     def listen_at(self, node: RedisBackend, claim: Claim, timeout_seconds: float) -> None:
-        """Open the inbox at a node where a claim is about to wait."""
+        """Open the subscriber at a node where a claim is about to wait."""
         claim.backend_state.node = node
-        self._inboxes_of(claim).open_at(node, timeout_seconds)
+        self._subscribers_of(claim).open_at(node, timeout_seconds)
 
     def set_callbacks(
         self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
@@ -664,7 +664,7 @@ class ClusterBackend(Backend):
     def close(self, timeout_seconds: float) -> None:
         close_at = now_seconds() + timeout_seconds
         for node in list(self._masters.values()):
-            node.close(max(0.0, close_at - now_seconds()))  # event loops close their inboxes
+            node.close(max(0.0, close_at - now_seconds()))  # event loops close their subscribers
         self._threads.close()
 
     def forget_connections(self) -> None:
@@ -672,7 +672,7 @@ class ClusterBackend(Backend):
             node.forget_connections()
 
 
-class _ClusterCalls(InboxLoopCalls):
+class _ClusterCalls(SubscriberLoopCalls):
     """Learns which master has a lock before it chooses the threads that ask for it."""
 
     _backend: ClusterBackend

@@ -76,7 +76,7 @@ class Connections:
         self._known: set[weakref.ref[Wire]] = set()
         """Every connection that may be open, idle or not."""
         self._kept: set[weakref.ref[Wire]] = set()
-        """The connections of inboxes and event loops, of which there may be any number."""
+        """The connections of subscribers and event loops, of which there may be any number."""
         self._waiting: dict[Wakeup, None] = {}
         """The wakeups of the threads that wait for a connection, in order of arrival."""
         self._closed = False
@@ -493,8 +493,8 @@ class ConfirmedConnections(Connections):
         self._unconfirmed = (
             scripts.release.head.encode(),
             scripts.withdraw.head.encode(),
-            scripts.pool.release.head.encode(),
-            scripts.pool.withdraw.head.encode(),
+            scripts.shared.release.head.encode(),
+            scripts.shared.withdraw.head.encode(),
         )
         """How the calls begin that give nobody a lease of which their client hears."""
         self._closing = scripts.leave.head.encode()

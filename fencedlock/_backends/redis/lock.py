@@ -123,7 +123,7 @@ class RedisLock:
         holder, head = claim.owner.holder, self._scripts.acquire.head
         if claim.permit_request is not None:
             holder = f"{claim.permit_request} {holder}"
-            head = self._scripts.pool.acquire.head
+            head = self._scripts.shared.acquire.head
         arguments = server.acquire_arguments[holder, claim.lease_seconds, mode, claim.fair]
         if mode != "try":
             backend_state: RedisClaimState = claim.backend_state
@@ -143,8 +143,8 @@ class RedisLock:
         operation, depth, lease_seconds = hold.next_update()
         script, keys, last = self._scripts.renew, self._keys[: self._key_length], [str(depth)]
         if hold.claim.permit_request is not None:
-            pool, last = self._scripts.pool, [str(hold.permits), self._server.channels]
-            script, keys = (pool.shrink, self._keys) if hold.returned else (pool.renew, keys)
+            shared, last = self._scripts.shared, [str(hold.permits), self._server.channels]
+            script, keys = (shared.shrink, self._keys) if hold.returned else (shared.renew, keys)
         return script.pack(
             keys,
             hold.claim_id,
@@ -171,7 +171,7 @@ class RedisLock:
         """Return the packed call of release.lua."""
         claim, token, server = hold.claim, str(hold.granted), self._server
         claim_id, not_after_us = hold.claim_id, claim.backend_state.not_after_us
-        scripts = self._scripts if claim.permit_request is None else self._scripts.pool
+        scripts = self._scripts if claim.permit_request is None else self._scripts.shared
         if hold.successor:
             return scripts.leave.pack(
                 self._keys,
@@ -201,7 +201,7 @@ class RedisLock:
 
     def pack_withdraw(self, claim: Claim) -> bytes:
         """Return the packed call of withdraw.lua."""
-        scripts = self._scripts if claim.permit_request is None else self._scripts.pool
+        scripts = self._scripts if claim.permit_request is None else self._scripts.shared
         return scripts.withdraw.pack(
             self._keys,
             claim.id,
@@ -214,7 +214,7 @@ class RedisLock:
         packed = self._scripts.force_release.pack(self._keys, str(token), self._server.channels)
         reply, sent = self._server.call(packed, timeout_seconds)
         if reply == b"+pool\r\n":
-            script = self._scripts.pool.force_release
+            script = self._scripts.shared.force_release
             packed = script.pack(self._keys, str(token), self._server.channels)
             reply, sent = self._server.call(packed, timeout_seconds)
         return reply == b"+forced\r\n" or sent > 1
@@ -229,8 +229,8 @@ class RedisLock:
         packed = self._scripts.raise_floor.pack(self._keys, str(token))
         self._server.call(packed, timeout_seconds, attempts=2)
 
-    def _inspect_pool(self, timeout_seconds: float) -> LockInfo:
-        packed = self._scripts.pool.inspect.pack(self._keys)
+    def _inspect_shared(self, timeout_seconds: float) -> LockInfo:
+        packed = self._scripts.shared.inspect.pack(self._keys)
         reply = self._server.connections.ask(packed, timeout_seconds)
         if not reply:  # the name has become that of a lock meanwhile
             return self.inspect(timeout_seconds)
@@ -271,7 +271,7 @@ class RedisLock:
             if len(reply) == 1 and detail is Detail.LOCK_HOLDER:
                 return info_of(self.name, [], [])
             if len(reply) == 1:
-                return self._inspect_pool(timeout_seconds)
+                return self._inspect_shared(timeout_seconds)
             owner, holder, token, count, remaining_ms, issued, ahead_us, line = reply
             return LockInfo(
                 name=self.name,
@@ -323,7 +323,7 @@ def _host_and_thread(holder: bytes) -> str:
     return holder.decode().partition(" ")[2]
 
 
-def answer_to_release(reply: Any, sent: int) -> ReleaseResponse | FencedLockError:
+def response_to_release(reply: Any, sent: int) -> ReleaseResponse | FencedLockError:
     """Return the answer to a release that was sent so often, or our error in its place."""
     try:
         return reply if isinstance(reply, FencedLockError) else released_or_not(reply, sent)

@@ -11,14 +11,14 @@ from typing import Any, Protocol
 from fencedlock._backends.redis.connections import (
     left_of,
 )
-from fencedlock._backends.redis.lock import RedisLock, answer_to_release, mode_of
+from fencedlock._backends.redis.lock import RedisLock, mode_of, response_to_release
 from fencedlock._backends.redis.pipe import (
     OnReply,
     Pipe,
-    Question,
+    Request,
 )
 from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jumps
-from fencedlock._backends.redis.subscriber import Inbox
+from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold
@@ -30,25 +30,25 @@ _DRAIN_LOOK_SECONDS = 0.005
 
 
 class RedisLoopCalls:
-    """Implements :class:`fencedlock._core.backend.LoopCalls` with one pipe and one inbox."""
+    """Implements :class:`fencedlock._core.backend.LoopCalls` with one pipe and one subscriber."""
 
     def __init__(
         self,
         server: RedisServer,
         client_id: str,
-        inbox: Inbox,
+        subscriber: Subscriber,
         loop: asyncio.AbstractEventLoop,
         threads: Executor,
     ) -> None:
         self._client_id = client_id
         self._server = server
-        self._inbox = inbox
+        self._subscriber = subscriber
         self._loop = loop
         self._threads = threads
         self._pipe = Pipe(loop, server.connections, threads, server.request_timeout_seconds)
 
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        self._inbox.read_in(self._loop)
+        self._subscriber.read_in(self._loop)
         try:
             await asyncio.wrap_future(self._threads.submit(self._open, listener, timeout_seconds))
         except RuntimeError:
@@ -59,7 +59,7 @@ class RedisLoopCalls:
         if not self._server.ahead_us:
             # Otherwise the first questions would be late, and later ones would overtake them.
             self._server.ask_time(timeout_seconds)
-        self._inbox.open(listener, left_of(timeout_seconds, began_at))
+        self._subscriber.open(listener, left_of(timeout_seconds, began_at))
 
     async def acquire(  # noqa: C901 - as its twin, which is a bit simpler
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
@@ -72,7 +72,7 @@ class RedisLoopCalls:
         waiting: ClaimResponse | None = None
         asked_at = 0.0
 
-        def on_waiting(question: Question, reply: bytes) -> bool:
+        def on_waiting(request: Request, reply: bytes) -> bool:
             nonlocal waiting
             if sleep is None or not reply.startswith(b"+waiting"):
                 return False
@@ -80,9 +80,9 @@ class RedisLoopCalls:
                 waiting = server.read_claim_response(claim, reply, asked_at)
             except FencedLockError:
                 return False  # the caller reads it again
-            if question.sent == 1:
+            if request.sent == 1:
                 backend_state.not_after_us = before_us
-            return isinstance(waiting, Waiting) and sleep(waiting, question.future)
+            return isinstance(waiting, Waiting) and sleep(waiting, request.future)
 
         while late < MAX_LATE:
             asked_at = now_seconds()
@@ -138,7 +138,7 @@ class RedisLoopCalls:
         on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
         def on_reply(reply: Any, sent: int) -> None:
-            on_response(answer_to_release(reply, sent))
+            on_response(response_to_release(reply, sent))
 
         self._begin(partial(_lock_of(hold).pack_release, hold), timeout_seconds, on_reply)
 
@@ -160,9 +160,9 @@ class RedisLoopCalls:
 
     def close(self) -> None:
         self._pipe.close(in_loop=not self._loop.is_closed())
-        self._inbox.leave_loop()
-        self._inbox.close(0.0)
-        self._server.forget_inbox(self._client_id)
+        self._subscriber.leave_loop()
+        self._subscriber.close(0.0)
+        self._server.forget_subscriber(self._client_id)
 
     # ---
 
@@ -170,14 +170,14 @@ class RedisLoopCalls:
         self,
         make: Callable[[], bytes],
         timeout_seconds: float,
-        keeps: Callable[[Question, bytes], bool] | None = None,
+        keeps: Callable[[Request, bytes], bool] | None = None,
     ) -> tuple[bytes, int]:
         """Return the answer of a script, and how often the call was sent."""
         future: asyncio.Future[tuple[Any, int]] = self._loop.create_future()
-        question = Question(make, now_seconds(), timeout_seconds, future=future)
-        question.keeps = keeps
-        self._pipe.ask(question)
-        reply, sent = await future or (b"", question.sent)
+        request = Request(make, now_seconds(), timeout_seconds, future=future)
+        request.keeps = keeps
+        self._pipe.ask(request)
+        reply, sent = await future or (b"", request.sent)
         if type(reply) is not bytes:
             raise self._server.refused(reply)
         return reply, sent
@@ -188,7 +188,7 @@ class RedisLoopCalls:
         def reply_to(reply: Any, sent: int) -> None:
             on_reply(self._server.refused(reply), sent)
 
-        self._pipe.ask(Question(make, now_seconds(), timeout_seconds, on_reply=reply_to))
+        self._pipe.ask(Request(make, now_seconds(), timeout_seconds, on_reply=reply_to))
 
 
 def _lock_of(target: Claim | Hold) -> RedisLock:
@@ -196,8 +196,8 @@ def _lock_of(target: Claim | Hold) -> RedisLock:
     return target.bound
 
 
-class LoopInbox(Protocol):
-    """An inbox, or several, as an event loop uses it: see :class:`Inbox`."""
+class LoopSubscriber(Protocol):
+    """A subscriber, or several, as an event loop uses it: see :class:`Subscriber`."""
 
     def read_in(self, loop: Any) -> None: ...
 
@@ -208,28 +208,28 @@ class LoopInbox(Protocol):
     def close(self, timeout_seconds: float) -> None: ...
 
 
-class InboxLoopCalls(ThreadCalls):
-    """Calls that threads make for the tasks of an event loop, which itself reads its inbox."""
+class SubscriberLoopCalls(ThreadCalls):
+    """Calls that threads make for the tasks of an event loop, which itself reads its subscriber."""
 
     def __init__(
         self,
         backend: Backend,
         threads: Executor,
         loop: Any,
-        inbox: LoopInbox,
+        subscriber: LoopSubscriber,
         forget: Callable[[], object],
     ) -> None:
         super().__init__(backend, threads)
         self._loop = loop
-        self._inbox = inbox
+        self._subscriber = subscriber
         self._forget = forget
 
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        self._inbox.read_in(self._loop)
-        await self._in_thread(self._inbox.open, listener, timeout_seconds)
+        self._subscriber.read_in(self._loop)
+        await self._in_thread(self._subscriber.open, listener, timeout_seconds)
 
     def close(self) -> None:
         super().close()
-        self._inbox.leave_loop()
-        self._inbox.close(0.0)
+        self._subscriber.leave_loop()
+        self._subscriber.close(0.0)
         self._forget()

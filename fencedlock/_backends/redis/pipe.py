@@ -41,7 +41,7 @@ class GarbledError(ValueError):
     """What came is no answer of a Redis server."""
 
 
-class Question:
+class Request:
     """A packed command, and who is told of the reply. ``seconds`` is how long it may take.
 
     ``make`` packs the command. It is called again for a connection that was opened meanwhile,
@@ -77,7 +77,7 @@ class Question:
         self.sent: int = 0
         self.with_text: bool = False
         """True if the server has not loaded the script, so that its text has to be sent."""
-        self.keeps: Callable[[Question, bytes], bool] | None = None
+        self.keeps: Callable[[Request, bytes], bool] | None = None
         """Receives a reply that is a line. Returns True if it ends the future later."""
 
     @property
@@ -139,9 +139,9 @@ class Pipe:
         self._pending: Callable[[], int] | None = None
         self._opening: Future[Wire] | None = None
         """The connection that a thread is opening, until the loop has taken it."""
-        self._asked: deque[Question] = deque()
+        self._asked: deque[Request] = deque()
         """The questions that were sent on the present connection, and not answered yet."""
-        self._backlog: deque[Question] = deque()
+        self._backlog: deque[Request] = deque()
         """The questions that are to be sent once the connection is open."""
         self._unread = b""
         self._unsent = bytearray()
@@ -153,23 +153,23 @@ class Pipe:
         """The local time by which a question on a connection that was idle has to be answered."""
         self._closed = False
 
-    def ask(self, question: Question) -> None:
+    def ask(self, request: Request) -> None:
         """Send the command of a question, which is told of the reply within its time."""
         if self._closed:
-            self._fail(deque([question]), _closed_error())
+            self._fail(deque([request]), _closed_error())
             return
-        if question.give_up_at < self._timer_at:
-            self._wake_by(question.give_up_at, question.asked_at)
+        if request.give_up_at < self._timer_at:
+            self._wake_by(request.give_up_at, request.asked_at)
         if self._wire is None:
-            self._backlog.append(question)
+            self._backlog.append(request)
             self._open()
             return
-        if not self._asked and question.asked_at - self._heard_at > STALE_SECONDS:
+        if not self._asked and request.asked_at - self._heard_at > STALE_SECONDS:
             # Something on the way may have forgotten the connection.
-            self._probe_until = question.asked_at + PROBE_SECONDS
+            self._probe_until = request.asked_at + PROBE_SECONDS
             if self._probe_until < self._timer_at:
-                self._wake_by(self._probe_until, question.asked_at)
-        self._send(question)
+                self._wake_by(self._probe_until, request.asked_at)
+        self._send(request)
 
     @property
     def busy(self) -> bool:
@@ -189,11 +189,11 @@ class Pipe:
 
     # --- writing
 
-    def _send(self, question: Question) -> None:
+    def _send(self, request: Request) -> None:
         try:
-            self._asked.append(question)
-            packed = with_text(question.make()) if question.with_text else question.make()
-            question.sent += 1
+            self._asked.append(request)
+            packed = with_text(request.make()) if request.with_text else request.make()
+            request.sent += 1
             if self._unsent:
                 self._unsent += packed
                 return
@@ -244,10 +244,10 @@ class Pipe:
                 and data[-2:] == b"\r\n"
                 and data.find(b"\n") == len(data) - 1
             ):
-                question = asked[0]
-                self._heard_at = question.asked_at
-                question.tell(data)
-                if asked and asked[0] is question:  # unless all were ended meanwhile
+                request = asked[0]
+                self._heard_at = request.asked_at
+                request.tell(data)
+                if asked and asked[0] is request:  # unless all were ended meanwhile
                     asked.popleft()
             else:
                 self._take_in(wire, data)
@@ -270,13 +270,13 @@ class Pipe:
                 reply = wire.reply(line)
             except ValueError as error:
                 raise GarbledError(*error.args) from error
-            question = self._asked[0]
-            self._heard_at = question.asked_at
-            if question.is_open and not question.with_text and lacks_script(reply):
-                question.with_text, question.sent = True, question.sent - 1
-                self._send(question)
+            request = self._asked[0]
+            self._heard_at = request.asked_at
+            if request.is_open and not request.with_text and lacks_script(reply):
+                request.with_text, request.sent = True, request.sent - 1
+                self._send(request)
             else:
-                question.tell(reply)
+                request.tell(reply)
             if wire is not self._wire:
                 return
             self._asked.popleft()
@@ -286,7 +286,7 @@ class Pipe:
     def _open(self) -> None:
         if self._opening is not None or self._closed:
             return
-        seconds = max(question.give_up_at for question in self._backlog) - now_seconds()
+        seconds = max(request.give_up_at for request in self._backlog) - now_seconds()
         try:
             self._opening = self._threads.submit(self._connections.take_new, seconds)
         except RuntimeError as error:  # the interpreter ends
@@ -339,11 +339,11 @@ class Pipe:
         refusal = self._connections.refusal(error)
         now = now_seconds()
         is_left = self._connections.is_left(wire)
-        for question in list(self._asked):
+        for request in list(self._asked):
             if is_left:
-                question.sent = 0  # what was sent to the master of before does not count
-            if garbled or question.sent > 1 or now >= question.give_up_at:
-                self._fail(deque([question]), refusal)
+                request.sent = 0  # what was sent to the master of before does not count
+            if garbled or request.sent > 1 or now >= request.give_up_at:
+                self._fail(deque([request]), refusal)
         self._put_back()
         if self._backlog:
             self._open()
@@ -366,22 +366,22 @@ class Pipe:
             self._connections.drop(wire)
 
     @staticmethod
-    def _fail(questions: deque[Question], error: BaseException) -> None:
+    def _fail(requests: deque[Request], error: BaseException) -> None:
         """Tell of this error who has asked these questions, and remove them."""
-        while questions:
-            question = questions[0]
+        while requests:
+            request = requests[0]
             if isinstance(error, BackendUnavailableError):
                 # An error of one call must not be changed by another one.
                 own = BackendUnavailableError(*error.args)
                 own.__cause__ = error.__cause__
-                own.sent, own.asked_at = question.sent > 0, question.asked_at
-                question.tell(own)
+                own.sent, own.asked_at = request.sent > 0, request.asked_at
+                request.tell(own)
             elif isinstance(error, FencedLockError):
-                question.tell(error)
+                request.tell(error)
             else:
-                question.tell(BackendUnavailableError(f"no connection: {error!r}"))
-            if questions and questions[0] is question:
-                questions.popleft()
+                request.tell(BackendUnavailableError(f"no connection: {error!r}"))
+            if requests and requests[0] is request:
+                requests.popleft()
 
     # --- time limits
 
@@ -397,14 +397,14 @@ class Pipe:
         if self._wire is not None:
             self._read()  # the loop may have been busy while the answers came
         now, next_at = now_seconds(), self._probe_until
-        late: deque[Question] = deque()
-        for question in (*self._asked, *self._backlog):
-            if not question.is_open:
+        late: deque[Request] = deque()
+        for request in (*self._asked, *self._backlog):
+            if not request.is_open:
                 continue
-            if question.give_up_at <= now:
-                late.append(question)
+            if request.give_up_at <= now:
+                late.append(request)
             else:
-                next_at = min(next_at, question.give_up_at)
+                next_at = min(next_at, request.give_up_at)
         silent = TimeoutError("no reply in time")
         if late:
             self._backlog = deque(each for each in self._backlog if each.give_up_at > now)

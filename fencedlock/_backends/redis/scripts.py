@@ -141,17 +141,17 @@ class Scripts:
         self.raise_floor: Script = Script("raise_floor", 1, constants, keys)
         self.list: Script = Script("list", 3, constants, keys=0)
         self._constants, self._keys = constants, keys
-        self._pool: PoolScripts | None = None
+        self._shared: SharedLockScripts | None = None
 
     @property
-    def pool(self) -> PoolScripts:
+    def shared(self) -> SharedLockScripts:
         """The scripts of pools, which most programs never need."""
-        if self._pool is None:
-            self._pool = PoolScripts(self._constants, self._keys)
-        return self._pool
+        if self._shared is None:
+            self._shared = SharedLockScripts(self._constants, self._keys)
+        return self._shared
 
 
-class PoolScripts:
+class SharedLockScripts:
     """The same for semaphores and read-write locks. All are made of lua/pool.lua."""
 
     def __init__(self, constants: Mapping[str, object], keys: int) -> None:

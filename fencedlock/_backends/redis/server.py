@@ -9,7 +9,7 @@ from fencedlock._backends.redis.connections import ConfirmedConnections, Connect
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.floors import MAX_TOKEN, SLACK_US, Floors
 from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
-from fencedlock._backends.redis.subscriber import Inbox
+from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import MAX_TTL_SECONDS
 from fencedlock._core.claims import Claim, Hold, client_id_of
@@ -161,17 +161,17 @@ class RedisServer(ServerTime):
             if settings.min_replicas
             else Connections(connector)
         )
-        inbox_prefix = f"{settings.namespace}:inbox:"
-        self._inbox_prefix = inbox_prefix
-        self._inboxes: dict[str, Inbox] = {}
-        """The inboxes by the client ids that claims begin with: the client's, and its loops'."""
-        self._inbox = self._make_inbox(client_id)
+        channel_prefix = f"{settings.namespace}:inbox:"
+        self._channel_prefix = channel_prefix
+        self._subscribers: dict[str, Subscriber] = {}
+        """The subscribers by the client ids that claims begin with: the client's, and its loops'."""
+        self._subscriber = self._make_subscriber(client_id)
         self.connections.on_new = self._connected_anew
         self.connections.on_switch = self._switched
         connector.watch(self.connections.hang_up)
         self._tell_switch: Callable[[], object] = lambda: None
         self.connections.on_failure = self.suspect_failover
-        self._usual_channels = f"{not in_cluster:d} {inbox_prefix}"
+        self._usual_channels = f"{not in_cluster:d} {channel_prefix}"
         self._suspects_until = 0.0
         self._use_channels(self._usual_channels)
         self.floors: Floors = Floors()
@@ -188,7 +188,7 @@ class RedisServer(ServerTime):
     def suspect_failover(self) -> None:
         """Tell the scripts for a while that waiters which do not listen may be reconnecting."""
         self._suspects_until = now_seconds() + FAILOVER_SECONDS
-        self._use_channels(f"2 {self._inbox_prefix}")
+        self._use_channels(f"2 {self._channel_prefix}")
 
     def _end_suspicion(self, now: float) -> float | None:
         """End :meth:`suspect_failover` if it is due. Otherwise return the local time for that."""
@@ -198,31 +198,31 @@ class RedisServer(ServerTime):
             self._use_channels(self._usual_channels)
         return None
 
-    def inbox_of(self, client_id: str) -> Inbox:
-        """Return the inbox of the client, or of one of its event loops."""
-        return self._inboxes.get(client_id) or self._make_inbox(client_id)
+    def subscriber_of(self, client_id: str) -> Subscriber:
+        """Return the subscriber of the client, or of one of its event loops."""
+        return self._subscribers.get(client_id) or self._make_subscriber(client_id)
 
-    def _make_inbox(self, client_id: str) -> Inbox:
-        inbox = self._inboxes[client_id] = Inbox(
+    def _make_subscriber(self, client_id: str) -> Subscriber:
+        subscriber = self._subscribers[client_id] = Subscriber(
             self.connections,
-            self._inbox_prefix + client_id,
+            self._channel_prefix + client_id,
             self.request_timeout_seconds,
             self.may_be_issued,
         )
-        return inbox
+        return subscriber
 
-    def forget_inbox(self, client_id: str) -> None:
-        """Forget the inbox of an event loop, which was closed."""
-        self._inboxes.pop(client_id, None)
+    def forget_subscriber(self, client_id: str) -> None:
+        """Forget the subscriber of an event loop, which was closed."""
+        self._subscribers.pop(client_id, None)
 
     def _switched(self) -> None:
-        """Leave the inboxes, because another server is the master now, and tell of that."""
-        for inbox in list(self._inboxes.values()):
-            inbox.hang_up()
+        """Leave the subscribers, because another server is the master now, and tell of that."""
+        for subscriber in list(self._subscribers.values()):
+            subscriber.hang_up()
         self._tell_switch()
 
     def _connected_anew(self) -> None:
-        """Raise the floor of all locks after a connection was opened, and check the inbox.
+        """Raise the floor of all locks after a connection was opened, and check the subscriber.
 
         The connection may lead to another server, whose clock is behind. No token may be lower than
         what the server before it may have issued, even if this client was not told of it.
@@ -236,8 +236,8 @@ class RedisServer(ServerTime):
             # After the clock was set back, a fast answer has lowered only one of the bounds.
             min_us = int(now_seconds() * 1e6 + min(self.ahead_us, self.min_ahead_us))
             self.floors.lift_all(min_us)
-        for inbox in list(self._inboxes.values()):
-            inbox.doubt()
+        for subscriber in list(self._subscribers.values()):
+            subscriber.doubt()
 
     def ask_time(self, timeout_seconds: float) -> None:
         """Learn the server's time, if the server tells it."""
@@ -321,8 +321,10 @@ class RedisServer(ServerTime):
                     return token, self._ends_at(asked_at, lease_ms), words[4] == b"1", False
             if kind == b"+waiting":
                 recheck_ms = max(int(words[2]), _MIN_RECHECK_MS)
-                inbox = self._inbox if len(self._inboxes) == 1 else self._inbox_of(claim)
-                if not inbox.is_open:  # no notification will come
+                subscriber = (
+                    self._subscriber if len(self._subscribers) == 1 else self._subscriber_of(claim)
+                )
+                if not subscriber.is_open:  # no notification will come
                     recheck_ms = min(recheck_ms, _DEAF_RECHECK_MS)
                 recheck_at = now_seconds() + recheck_ms / 1000
                 return Waiting(asked_at, int(words[1]), recheck_at, _last(words, 4))
@@ -340,8 +342,8 @@ class RedisServer(ServerTime):
             raise refusal(claim.bound.name, claim.permit_request, kind_in_use)
         raise self._nonsense(reply)
 
-    def _inbox_of(self, claim: Claim) -> Inbox:
-        return self._inboxes.get(client_id_of(claim.id), self._inbox)
+    def _subscriber_of(self, claim: Claim) -> Subscriber:
+        return self._subscribers.get(client_id_of(claim.id), self._subscriber)
 
     def read_renew_response(
         self, _hold: Hold, reply: bytes, asked_at: float

@@ -50,12 +50,12 @@ REFUSED_PAUSE_SECONDS = 30.0
 """The pause between two attempts if the server refuses, because a permission is missing."""
 
 
-class Inbox:
+class Subscriber:
     """One pub/sub connection. One of the threads that sleep for a grant reads it, for all of them.
 
     So a notification wakes the thread that it is for without another thread in between, which would
     take as long as the way from the server. When the reader leaves, another sleeping thread becomes
-    the reader. A thread of the inbox's own opens the connection, keeps it open, and reads it while
+    the reader. A thread of the subscriber's own opens the connection, keeps it open, and reads it while
     no thread sleeps.
 
     Every notification is ``claim token abandoned``. The message ``client/owner look`` asks a waiter
@@ -86,7 +86,7 @@ class Inbox:
         self._stream: _Stream | None = None
         """The incoming messages, or None while the connection is not open."""
         self._doubted = False
-        """True if the inbox may be connected to another server than the calls."""
+        """True if the subscriber may be connected to another server than the calls."""
         # It is reentrant, because a signal handler or a destructor may sleep for a claim, too,
         # while its thread has the mutex.
         self._turn = make_mutex(released_in_waits=False)
@@ -146,7 +146,7 @@ class Inbox:
             self._let_go(stream)
 
     def close(self, timeout_seconds: float) -> None:
-        """Close the connection, and wait for the end of the inbox's thread until the timeout."""
+        """Close the connection, and wait for the end of the subscriber's thread until the timeout."""
         self._closed = True
         self._keeper.wake()
         stream = self._stream
@@ -225,7 +225,7 @@ class Inbox:
             self._stream = None
             self._keeper.wake()
 
-    # --- the inbox's own thread
+    # --- the subscriber's own thread
 
     def _keep(self) -> None:
         pause = 0.0
@@ -263,7 +263,7 @@ class Inbox:
             try:
                 stream.read_until(self._keeper, now_seconds(), to_the_end=True)
             except Exception:
-                logger.exception("unexpected error in the inbox, which goes on")
+                logger.exception("unexpected error in the subscriber, which goes on")
             finally:
                 self._turn.release()
             if stream.cut:
@@ -280,12 +280,12 @@ class Inbox:
             self._pass_turn()
             listener.reconnected()
         except BackendUnavailableError as error:
-            logger.debug("the inbox could not be opened: %s", error)
+            logger.debug("the subscriber could not be opened: %s", error)
         except BackendError as error:
             self._warn(error)
             return REFUSED_PAUSE_SECONDS
         except Exception:
-            logger.exception("unexpected error in the inbox, which goes on")
+            logger.exception("unexpected error in the subscriber, which goes on")
         finally:
             self._tried.set()
         return min(MAX_PAUSE_SECONDS, 2 * pause + 0.01)
@@ -320,7 +320,7 @@ class Inbox:
         except (BackendError, TypeError, ValueError):
             return  # without this permission, the scripts can't look either, and always notify
         if listeners == 0 and self._stream is stream:
-            logger.debug("the inbox was at another server than the calls, and is opened anew")
+            logger.debug("the subscriber was at another server than the calls, and is opened anew")
             stream.hang_up()
             if self._loop is None:  # otherwise the loop finds out, and lets go
                 self._let_go(stream)
@@ -400,7 +400,7 @@ class _Stream:
         except (OSError, ValueError) as error:
             if raised_by_handler(error) is not None:
                 raise
-            logger.debug("the inbox was cut: %s", error)
+            logger.debug("the subscriber was cut: %s", error)
             self.cut = True
         finally:
             wakeup.alarm = None
@@ -417,7 +417,7 @@ class _Stream:
         except NOT_NOW:
             pass
         except (OSError, ValueError) as error:
-            logger.debug("the inbox was cut: %s", error)
+            logger.debug("the subscriber was cut: %s", error)
             self.cut = True
 
     def end_if_silent(self, now: float) -> None:
@@ -429,7 +429,7 @@ class _Stream:
             try:
                 self._break_silence(now)
             except OSError as error:
-                logger.debug("the inbox was cut: %s", error)
+                logger.debug("the subscriber was cut: %s", error)
                 self.cut = True
             if self.cut:
                 self.hang_up()
@@ -505,5 +505,5 @@ class _Stream:
             self._listener.request_poll(words[0].decode(errors="replace"))
         else:
             logger.warning(
-                "ignored a message on the inbox that is no notification: %r", message[:100]
+                "ignored a message on the subscriber that is no notification: %r", message[:100]
             )

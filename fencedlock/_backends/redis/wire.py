@@ -1,7 +1,7 @@
 """One connection to Redis. :class:`Connector` opens it, and :class:`Wire` writes and reads it.
 
 Connections have the settings of the user's client, which are read each time, so that a changed
-password takes effect. The user's pool is not used, because the inbox would drain a small one.
+password takes effect. The user's pool is not used, because the subscriber would drain a small one.
 redis-py's retries are switched off, because they would hide whether a packet had an answer.
 """
 

@@ -284,7 +284,7 @@ def test_a_master_dies_and_its_replica_takes_over(
     waiter.ask("release", "x")
 
 
-def test_event_loops_leave_no_inboxes_behind(cluster: ClusterServer, connect: Connect) -> None:
+def test_event_loops_leave_no_subscribers_behind(cluster: ClusterServer, connect: Connect) -> None:
     client = connect(cluster.url)
 
     async def wait() -> None:
@@ -299,7 +299,7 @@ def test_event_loops_leave_no_inboxes_behind(cluster: ClusterServer, connect: Co
             asyncio.run(wait())
             eventually(lambda: not client.inspect("x").waiters)
     backend: Any = client._state.backend
-    eventually(lambda: all(len(node._inboxes) == 1 for node in backend.masters()))
+    eventually(lambda: all(len(node._subscribers) == 1 for node in backend.masters()))
 
 
 @pytest.mark.parametrize("kind", [redis.cluster.RedisCluster, valkey.cluster.ValkeyCluster])

@@ -118,7 +118,7 @@ class World:
         self._without_mark = without_mark
 
     def use(self, name: str, demand: str) -> int:
-        scripts: Any = scripts_of().pool if demand else scripts_of()
+        scripts: Any = scripts_of().shared if demand else scripts_of()
         keys = list(keys_of(f"ns:{{{name}}}"))
         arguments = ["c/1/1", "0", str(2**52), f"30000ms {demand}host", "t1 1 inbox:", ""]
         words = self._scripts.run(self.store, scripts.acquire.text, keys, arguments).split()

@@ -122,7 +122,7 @@ def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
 def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
     pair: _Pair, connect: Connect, contender: NewContender
 ) -> None:
-    """The waiter's inbox stays at the old master, and nobody listens at the new master.
+    """The waiter's subscriber stays at the old master, and nobody listens at the new master.
 
     Replication sends the messages that are published at the new master to the old one.
     """
@@ -181,7 +181,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
     pair.promote()
     with pair.replica.client() as new:
         inbox = f"fencedlock:inbox:{waiting.id}"
-        # A beat has reached the old master. Then the connections of calls and of the inbox left it.
+        # A beat has reached the old master. Then the connections of calls and of the subscriber left it.
         eventually(lambda: new.pubsub_numsub(inbox)[0][1] == 1, 8)
         wanted.release()
         begun = time.monotonic()
@@ -202,7 +202,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
     held.release()
 
 
-def test_read_only_closes_all_connections_those_in_flight_and_the_inbox_too(
+def test_read_only_closes_all_connections_those_in_flight_and_the_subscriber_too(
     pair: _Pair, connect: Connect, contender: NewContender
 ) -> None:
     remote = connect(pair.wire.url, ttl=30)
@@ -235,14 +235,14 @@ def is_alive(known: weakref.ref[Any]) -> bool:
 
 
 @pytest.mark.parametrize("answer", [LOSE, b"-LOADING Redis is loading the dataset in memory\r\n"])
-def test_an_inbox_that_is_at_another_server_is_found_out_though_the_first_question_fails(
+def test_a_subscriber_that_is_at_another_server_is_found_out_though_the_first_question_fails(
     answer: str | bytes,
     own_server: Callable[..., Any],
     proxy: NewProxy,
     connect: Connect,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The connections of calls are closed, but the connection of the inbox is not."""
+    """The connections of calls are closed, but the connection of the subscriber is not."""
     first, second = own_server(), own_server()
     wire = proxy(first)
     # The check of the server's settings may take a quarter of this time for each question.

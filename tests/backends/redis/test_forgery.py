@@ -1,4 +1,4 @@
-"""Forged messages on the inbox.
+"""Forged messages on the subscriber.
 
 Their author may publish messages and listen to them, but has no right to any key.
 """

@@ -55,7 +55,7 @@ def test_a_hold_begins_without_what_the_one_before_it_left(
 def test_a_try_that_passes_over_a_deaf_waiter_is_a_hold_like_others(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
-    """The server sees that nobody listens to the waiter's inbox.
+    """The server sees that nobody listens to the waiter's subscriber.
 
     So the waiter is granted nothing, and no token is used up for it.
     """
@@ -250,7 +250,7 @@ def test_a_hand_over_whose_answer_is_lost_is_a_release(
 
 
 class _Crowd:
-    """Waiters of one lock that exist only on the server. Some of them listen to their inboxes."""
+    """Waiters of one lock that exist only on the server. Some of them listen to their subscribers."""
 
     def __init__(self, server: RedisServer, name: str) -> None:
         self.raw = server.client()

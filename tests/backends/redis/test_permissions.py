@@ -194,7 +194,7 @@ def test_another_database_needs_to_be_selected(
 def test_an_error_that_is_answered_ends_no_connection(
     own_server: Callable[..., Any], proxy: NewProxy, connect: Connect
 ) -> None:
-    """This user may not ask which clients listen, so the inbox can't be checked.
+    """This user may not ask which clients listen, so the subscriber can't be checked.
 
     That must not cost a connection for each call.
     """

@@ -174,7 +174,7 @@ def test_a_notification_that_was_lost_is_made_up_for_after_the_reconnection(
     run(main)
 
 
-def test_an_inbox_that_has_become_silent_is_opened_anew(
+def test_a_subscriber_that_has_become_silent_is_opened_anew(
     wire: Proxy,
     remote: fencedlock.Client,
     client: fencedlock.Client,

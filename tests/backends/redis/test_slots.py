@@ -118,7 +118,7 @@ for limit in range(used - 1, used + 8):  # at each place where a file is opened
                 client._state.backend.connections.close_idle()
             except fencedlock.BackendError:
                 pass
-        client._state.backend._inbox.hang_up()
+        client._state.backend._subscriber.hang_up()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 with lock:

@@ -59,7 +59,7 @@ def test_nothing_stays_unread_while_nobody_waits(
     contender: NewContender,
     name: str,
 ) -> None:
-    """A node of a cluster sends each message also to the inboxes of the client at other nodes."""
+    """A node of a cluster sends each message also to the subscribers of the client at other nodes."""
     idle = connect(server.url)
     waiter = contender("thread", idle)
     with client.RLock(name):
@@ -93,7 +93,7 @@ time.sleep(60)
 """
 
 
-def test_a_forked_child_does_not_keep_its_dead_parents_inbox(
+def test_a_forked_child_does_not_keep_its_dead_parents_subscriber(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     with client.FairLock(name):
@@ -149,7 +149,7 @@ def test_a_grant_at_the_moment_of_the_timeout_is_handed_on(
 
 
 @pytest.mark.parametrize("leaves", ["granted", "out of time", "cancelled"])
-def test_who_reads_the_inbox_passes_it_on_when_it_leaves(
+def test_who_reads_the_subscriber_passes_it_on_when_it_leaves(
     leaves: str, server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     crowd, cancellation = connect(server.url, ttl=30), fencedlock.Cancellation()
@@ -194,7 +194,7 @@ def test_who_reads_the_inbox_passes_it_on_when_it_leaves(
         first.release()
 
 
-def test_an_inbox_that_was_cut_while_nobody_slept_is_opened_for_the_next_who_does(
+def test_a_subscriber_that_was_cut_while_nobody_slept_is_opened_for_the_next_who_does(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     late = connect(server.url, ttl=30)

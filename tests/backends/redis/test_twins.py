@@ -185,7 +185,7 @@ class Twins:
 
     def __init__(self, raw: Any, inbox: Any, name: str) -> None:
         self._raw = raw
-        self._inbox = inbox
+        self._subscriber = inbox
         self._keys: Keys = keys_of(lock_key("fencedlock", name))
 
     def outcomes(
@@ -236,14 +236,14 @@ class Twins:
             pipe.pttl(key)
 
     def _messages(self) -> list[bytes]:
-        """Return the messages that came to the inbox.
+        """Return the messages that came to the subscriber.
 
         A last message, sent from here, shows that all earlier ones have come.
         """
         self._raw.publish("fencedlock:inbox:listens", "the end")
         messages: list[bytes] = []
         while True:
-            message = self._inbox.get_message(timeout=20)
+            message = self._subscriber.get_message(timeout=20)
             assert message is not None
             if message["data"] == b"the end":
                 return messages
@@ -578,7 +578,7 @@ def test_a_standing_clock_is_what_the_scripts_read(server: RedisServer, name: st
 
 def check_pool(raw: Any, name: str, kind: str, old: str = "", new: str = "") -> None:
     """Take the same random steps with and without the ordinary cases, by a clock of our own."""
-    rng, now_us, pool = random.Random(1), NOW_US, scripts_of().pool
+    rng, now_us, pool = random.Random(1), NOW_US, scripts_of().shared
     held: list[tuple[str, bytes]] = []
 
     def call(script: Any, *arguments: object) -> Any:

@@ -45,7 +45,7 @@ def step_server_clock(run: Run, rng: random.Random) -> Deed:
 
 
 def kill_connections(run: Run, rng: random.Random) -> Deed:
-    """``CLIENT KILL``: the server closes all connections of calls, or all inboxes."""
+    """``CLIENT KILL``: the server closes all connections of calls, or all subscribers."""
     yield EVERYBODY
     with _admin(run) as admin:
         admin.execute_command(

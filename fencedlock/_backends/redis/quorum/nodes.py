@@ -260,7 +260,7 @@ class Node(RedisBackend):
     def _read(self) -> None:
         """Read the messages of this server. A waiting thread can't read those of several."""
         while not self._closed:
-            self._inbox.wait(self._wakeup, READ_SECONDS)
+            self._subscriber.wait(self._wakeup, READ_SECONDS)
 
     def close(self, timeout_seconds: float) -> None:
         self._closed = True
