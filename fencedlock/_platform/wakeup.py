@@ -49,3 +49,15 @@ class Wakeup:
         """Sleep like :meth:`sleep`, and clear :attr:`woken` afterwards."""
         self.sleep(timeout_seconds)
         self.woken = False
+
+    def consume(self) -> None:
+        """Record that the thread has stopped waiting, so that it has seen every wake-up so far."""
+        self.woken = False
+
+    def begin_poll(self, interrupt: Callable[[], object]) -> None:
+        """Record that the thread is about to block in a poll that ``interrupt`` ends."""
+        self.alarm = interrupt
+
+    def end_poll(self) -> None:
+        """Record that the thread no longer blocks in a poll."""
+        self.alarm = None

@@ -454,7 +454,7 @@ def mutexes(url: str, name: str) -> None:
 
 
 def waiting(url: str, name: str) -> None:
-    """Another thread waits, with an open inbox, when the process is copied.
+    """Another thread waits, with an open subscriber, when the process is copied.
 
     The copy waits as a client of its own, and neither receives the messages to the other.
     """
@@ -472,8 +472,8 @@ def waiting(url: str, name: str) -> None:
     thread = threading.Thread(target=visit)
     thread.start()
     eventually(lambda: client.inspect(name).waiters)
-    inbox: Any = client._state.backend._subscriber  # type: ignore[attr-defined]
-    stream = inbox._stream
+    subscriber: Any = client._state.backend._subscriber  # type: ignore[attr-defined]
+    stream = subscriber._stream
     assert stream is not None
 
     def wait_too(copy: Copy) -> None:
@@ -495,7 +495,7 @@ def waiting(url: str, name: str) -> None:
     assert copy.hear() == "entered"
     thread.join()
     copy.end()
-    assert inbox._stream is stream, "the copy's end has cut the inbox of its original"
+    assert subscriber._stream is stream, "the copy's end has cut the subscriber of its original"
 
 
 class _notifications:  # noqa: N801 - a context manager

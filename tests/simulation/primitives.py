@@ -127,6 +127,9 @@ class Wakeup:
         self.sleep(timeout_seconds)
         self.woken = False
 
+    def consume(self) -> None:
+        self.woken = False
+
 
 class Queue:
     """The part of ``queue.SimpleQueue`` that the library uses."""

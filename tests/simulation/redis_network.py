@@ -10,6 +10,7 @@ from typing import Any
 
 import redis.exceptions
 
+from fencedlock._backends.redis.connections import ConnectionCallbacks
 from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.subscriber import _Stream
 from fencedlock._core.backend import Listener
@@ -116,7 +117,9 @@ class Server:
             action()
 
     def kill(self, but: Sequence[Subscriber] = ()) -> None:
-        """End the process of the server. Whoever is connected learns of that, but these subscribers."""
+        """End the process of the server. Whoever is connected learns of that, but these
+        subscribers.
+        """
         self.is_down = True
         self.thaw()  # what has arrived meanwhile learns that nobody is there
         for subscriber in self.all_subscribers():
@@ -199,13 +202,13 @@ class Connector:
 class Connections:
     """The same for its users as :class:`fencedlock._backends.redis.connections.Connections`."""
 
-    def __init__(self, connector: Connector) -> None:
+    def __init__(self, connector: Connector, callbacks: ConnectionCallbacks) -> None:
         self._connector = connector
         self._place = (-1, -1)
         self._checked_place = connector.server.starts, connector.link.cuts
-        self.on_new: Callable[[], object] = lambda: None
-        self.on_failure: Callable[[], object] = lambda: None
-        self.on_switch: Callable[[], object] = lambda: None
+        self.on_new = callbacks.on_new
+        self.on_failure = callbacks.on_failure
+        self.on_switch = callbacks.on_switch
 
     def ask(self, packed: bytes, timeout_seconds: float) -> Any:
         reply = self.converse(packed, timeout_seconds, now_seconds(), 1, self._ask)[0]

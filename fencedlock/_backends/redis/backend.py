@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.connections import left_of
 from fencedlock._backends.redis.floors import Floors
-from fencedlock._backends.redis.lock import RedisLock, released_or_not
+from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, released_or_not
 from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jumps
@@ -92,13 +92,14 @@ class RedisBackend(RedisServer, Backend):
 
         def make(claim: Claim, not_after_us: int) -> bytes:
             # As in RedisLock.acquire, the ticket is changed before the claim is looked at.
-            claim.backend_state.not_after_us = max(claim.backend_state.not_after_us, not_after_us)
+            backend_state: RedisClaimState = claim.backend_state
+            backend_state.sending(not_after_us, backend_state.not_after_us)
             return _bound(claim).pack_acquire(claim, 0 if claim.closed else not_after_us, "try")
 
         answers = self._ask(claims, make, self.read_claim_response, timeout_seconds, repeated)
         for claim, answer in zip(claims, answers, strict=True):
             if claim not in repeated and not isinstance(answer, Exception):
-                claim.backend_state.not_after_us = 0
+                claim.backend_state.settled(0)
         return answers
 
     def release_each(

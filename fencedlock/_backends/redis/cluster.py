@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
@@ -352,7 +351,8 @@ class ClusterBackend(Backend):
         self._on_switch: Callable[[], object] = lambda: None
         self._wake_by: Callable[[float], object] = lambda _at: None
         self._subscribers: dict[str, _Subscribers] = {client_id: _Subscribers(client_id)}
-        """The subscribers by the client ids that claims begin with: the client's, and its loops'."""
+        """The subscribers by the client ids that claims begin with: the client's, and its loops'.
+        """
         self._threads = ThreadPool(MAX_THREADS, "fencedlock-cluster")
 
     # --- which node has which slots
@@ -718,10 +718,7 @@ class _Asking:
 
 def _asking(node: RedisBackend) -> RedisBackend:
     """Return the node for one call with one key, in a slot that is half moved."""
-    made = copy.copy(node)
-    made.scripts = scripts_of(node.scripts.memory_seconds, keys=1)
-    made.connections = cast("Connections", _Asking(node.connections))
-    return made
+    return node.with_single_key(cast("Connections", _Asking(node.connections)))
 
 
 def _is_half_moved(error: BaseException) -> bool:

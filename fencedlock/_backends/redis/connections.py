@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.refusals import Meaning, meaning_of
@@ -57,6 +57,17 @@ def left_of(timeout_seconds: float, asked_at: float) -> float:
     return max(MIN_WAIT_SECONDS, asked_at + timeout_seconds - now_seconds())
 
 
+class ConnectionCallbacks(NamedTuple):
+    """The functions that :class:`Connections` calls, in the thread that notices the event."""
+
+    on_new: Callable[[], object]
+    """A connection was opened. It may lead to a different server than the earlier ones."""
+    on_failure: Callable[[], object]
+    """A connection has failed or the server is unavailable, as happens during a failover."""
+    on_switch: Callable[[], object]
+    """The server is no longer the master."""
+
+
 class Connections:
     """The connections for calls.
 
@@ -70,7 +81,7 @@ class Connections:
     a destructor may need a connection while its thread is anywhere in here.
     """
 
-    def __init__(self, connector: Connector) -> None:
+    def __init__(self, connector: Connector, callbacks: ConnectionCallbacks) -> None:
         self._connector = connector
         self._idle: deque[Wire] = deque()
         self._known: set[weakref.ref[Wire]] = set()
@@ -85,12 +96,7 @@ class Connections:
         self._trim_at = 0.0
         self._has_lost_one = False
         """True if a connection that worked has ended since :meth:`was_disconnected` was called."""
-        self.on_new: Callable[[], object] = _do_nothing
-        """Called when a connection was opened, which may lead to another server than before."""
-        self.on_failure: Callable[[], object] = _do_nothing
-        """Called when a connection has failed or the server can't serve, as in a failover."""
-        self.on_switch: Callable[[], object] = _do_nothing
-        """Called when the server turns out to be no longer the master."""
+        self._callbacks = callbacks
 
     def ask(self, packed: bytes, timeout_seconds: float, first: bytes = b"") -> Any:
         """Send one packed command, and return its reply of any form. Raises BackendError.
@@ -144,7 +150,7 @@ class Connections:
                 elif received[:1] == b"-":
                     reply = b""
             if reply is not None:
-                wire.used_at, wire.answered = asked_at, True
+                wire.replied(asked_at)
                 self._idle.append(wire)
         except BaseException as error:
             self.drop(wire)
@@ -219,8 +225,7 @@ class Connections:
                 if not initialized[0]:
                     # A signal handler has forked in the middle, so the reply is for the original.
                     raise CopiedProcessError
-                wire.used_at = now
-                wire.answered = True
+                wire.replied(now)
                 self._idle.append(wire)
             except BaseException as error:
                 now, until, attempts = self._after_failure(
@@ -281,15 +286,15 @@ class Connections:
                 if now < until and (
                     (cut and wire.answered) or (silent and wire.timeout_seconds < timeout_seconds)
                 ):
-                    self.on_failure()
+                    self._callbacks.on_failure()
                     self.close_idle()
                     return now, until, attempts
                 if attempts > 1 and (silent or cut):
-                    self.on_failure()
+                    self._callbacks.on_failure()
                     return now, now + timeout_seconds, attempts - 1
             ours = self.refusal(error)
             if isinstance(ours, BackendUnavailableError):
-                ours.sent, ours.asked_at = sent > 0, began_at
+                ours.record_attempt(sent=sent > 0, asked_at=began_at)
             raise ours from (None if ours is error else error)
         finally:
             # An error that is kept in a variable of a frame of its traceback keeps all of these
@@ -305,7 +310,7 @@ class Connections:
             self.hang_up()
         ours = self._connector.error_for(error)
         if isinstance(ours, BackendUnavailableError):
-            self.on_failure()
+            self._callbacks.on_failure()
         return ours
 
     # --- taking, opening and closing
@@ -364,7 +369,7 @@ class Connections:
         if self.is_left(wire):  # it leads to the master of before
             self.drop(wire)
             return self._open(known, until)
-        self.on_new()
+        self._callbacks.on_new()
         return wire
 
     def drop(self, wire: Wire) -> None:
@@ -404,7 +409,7 @@ class Connections:
             used_at = wire.used_at
             # If a call has taken the connection meanwhile, what can be read is its response.
             if wire.is_readable() and wire in list(self._idle) and wire.used_at == used_at:
-                self.on_failure()
+                self._callbacks.on_failure()
                 self.close_idle()
         if not self._has_lost_one:
             return False
@@ -441,9 +446,9 @@ class Connections:
         released by a copy of the request.
         """
         self._generation += 1
-        self.on_failure()
+        self._callbacks.on_failure()
         self.mistrust()
-        self.on_switch()
+        self._callbacks.on_switch()
 
     def mistrust(self) -> None:
         """End all connections, including those of calls in flight."""
@@ -469,10 +474,6 @@ class Connections:
                 self._end(self._idle.pop())
 
 
-def _do_nothing() -> None:
-    """Do nothing. Connections call this until a callback is set."""
-
-
 WAIT_FRACTION = 0.25
 """The share of a question's time limit for which the server waits for its replicas."""
 
@@ -487,8 +488,14 @@ class ConfirmedConnections(Connections):
     lease is replaced by BackendUnavailableError if too few replicas have it.
     """
 
-    def __init__(self, connector: Connector, min_replicas: int, scripts: Scripts) -> None:
-        super().__init__(connector)
+    def __init__(
+        self,
+        connector: Connector,
+        callbacks: ConnectionCallbacks,
+        min_replicas: int,
+        scripts: Scripts,
+    ) -> None:
+        super().__init__(connector, callbacks)
         self._min_replicas = min_replicas
         self._unconfirmed = (
             scripts.release.head.encode(),
@@ -540,6 +547,6 @@ class ConfirmedConnections(Connections):
                 f"{have} of the {self._min_replicas} replicas that min_replicas asks for have "
                 f"confirmed what {self._connector.where} has written"
             )
-            error.sent, error.asked_at = True, now
+            error.record_attempt(sent=True, asked_at=now)
             raise error
         return (lines[0] if talk is None else lines), sent

@@ -56,6 +56,22 @@ class RedisClaimState:
         """True if a packet of the claim was not answered."""
         return self.not_after_us > 0
 
+    def sending(self, not_after_us: int, earlier_us: int) -> None:
+        """Record that a request with this deadline is about to be sent.
+
+        ``earlier_us`` is the value of :attr:`not_after_us` before the call that sends the request.
+        Call this before reading ``claim.closed``, so that a thread that closes the client either
+        sees the deadline or prevents the request.
+        """
+        self.not_after_us = max(not_after_us, earlier_us)
+
+    def settled(self, earlier_us: int) -> None:
+        """Record that the request was not sent, or that its only copy got a response.
+
+        Only the requests of earlier calls, which expire at ``earlier_us``, may still be executed.
+        """
+        self.not_after_us = earlier_us
+
 
 class RedisLock:
     """Implements :class:`fencedlock._core.backend.BoundLock`."""

@@ -81,25 +81,25 @@ class RedisLoopCalls:
             except FencedLockError:
                 return False  # the caller reads it again
             if request.sent == 1:
-                backend_state.not_after_us = before_us
+                backend_state.settled(before_us)
             return isinstance(waiting, Waiting) and sleep(waiting, request.future)
 
         while late < MAX_LATE:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
             make = partial(bound.pack_acquire, claim, not_after_us, mode)
-            backend_state.not_after_us = max(not_after_us, before_us)
+            backend_state.sending(not_after_us, before_us)
             if claim.closed:
-                backend_state.not_after_us = before_us
+                backend_state.settled(before_us)
                 return Gone()
             try:
                 reply, sent = await self._call(make, timeout_seconds, on_waiting if sleep else None)
             except BackendUnavailableError as error:
                 if not error.sent:
-                    backend_state.not_after_us = before_us
+                    backend_state.settled(before_us)
                 raise
             if sent == 1:
-                backend_state.not_after_us = before_us
+                backend_state.settled(before_us)
             answer = waiting or server.read_claim_response(claim, reply, asked_at)
             if answer is not None:
                 return answer

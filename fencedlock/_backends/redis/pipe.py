@@ -374,7 +374,7 @@ class Pipe:
                 # An error of one call must not be changed by another one.
                 own = BackendUnavailableError(*error.args)
                 own.__cause__ = error.__cause__
-                own.sent, own.asked_at = request.sent > 0, request.asked_at
+                own.record_attempt(sent=request.sent > 0, asked_at=request.asked_at)
                 request.tell(own)
             elif isinstance(error, FencedLockError):
                 request.tell(error)

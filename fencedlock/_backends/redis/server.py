@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Self
 
-from fencedlock._backends.redis.connections import ConfirmedConnections, Connections
+from fencedlock._backends.redis.connections import (
+    ConfirmedConnections,
+    ConnectionCallbacks,
+    Connections,
+)
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.floors import MAX_TOKEN, SLACK_US, Floors
 from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
@@ -156,25 +161,36 @@ class RedisServer(ServerTime):
         self.connector: Connector = connector
         self._on_close = on_close
         self._namespace = settings.namespace
+        callbacks = ConnectionCallbacks(
+            on_new=self._connected_anew, on_failure=self.suspect_failover, on_switch=self._switched
+        )
         self.connections: Connections = (
-            ConfirmedConnections(connector, settings.min_replicas, self.scripts)
+            ConfirmedConnections(connector, callbacks, settings.min_replicas, self.scripts)
             if settings.min_replicas
-            else Connections(connector)
+            else Connections(connector, callbacks)
         )
         channel_prefix = f"{settings.namespace}:inbox:"
         self._channel_prefix = channel_prefix
         self._subscribers: dict[str, Subscriber] = {}
-        """The subscribers by the client ids that claims begin with: the client's, and its loops'."""
+        """The subscribers by the client ids that claims begin with: the client's, and its loops'.
+        """
         self._subscriber = self._make_subscriber(client_id)
-        self.connections.on_new = self._connected_anew
-        self.connections.on_switch = self._switched
         connector.watch(self.connections.hang_up)
         self._tell_switch: Callable[[], object] = lambda: None
-        self.connections.on_failure = self.suspect_failover
         self._usual_channels = f"{not in_cluster:d} {channel_prefix}"
         self._suspects_until = 0.0
         self._use_channels(self._usual_channels)
         self.floors: Floors = Floors()
+
+    def with_single_key(self, connections: Connections) -> Self:
+        """Return a shallow copy whose scripts take only a lock's hash, and use these connections.
+
+        A cluster needs this while it moves a slot, because a call may then name only one key.
+        """
+        single = copy.copy(self)
+        single.scripts = scripts_of(self.scripts.memory_seconds, keys=1)
+        single.connections = connections
+        return single
 
     def _use_channels(self, channels: str) -> None:
         self.channels: str = channels

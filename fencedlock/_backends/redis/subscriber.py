@@ -55,8 +55,8 @@ class Subscriber:
 
     So a notification wakes the thread that it is for without another thread in between, which would
     take as long as the way from the server. When the reader leaves, another sleeping thread becomes
-    the reader. A thread of the subscriber's own opens the connection, keeps it open, and reads it while
-    no thread sleeps.
+    the reader. A thread of the subscriber's own opens the connection, keeps it open, and reads it
+    while no thread sleeps.
 
     Every notification is ``claim token abandoned``. The message ``client/owner look`` asks a waiter
     to ask the server again. Messages between a cut and the reconnection are lost, so the listener
@@ -202,7 +202,7 @@ class Subscriber:
             self._sleepers.pop(wakeup, None)  # first, so that no Ctrl-C can come before it
             while not inside and self._turn._is_owned():
                 self._turn.release()  # Ctrl-C came between the acquisition and its try
-            wakeup.woken = False
+            wakeup.consume()
             if inside and self._stream is not None:
                 self._stream.wake()  # the reader that this has interrupted may have been woken
             if self._sleepers:
@@ -378,13 +378,14 @@ class _Stream:
         """
         try:
             while not self.cut:
-                wakeup.alarm = self.wake
+                wakeup.begin_poll(self.wake)
                 seconds = 0.0 if wakeup.woken else min(until, self._silent_at) - now_seconds()
                 # A poll object that is in use can't be used by a nested call.
                 poll = self._poll or make_poll(self.descriptor, self._kicked)
                 self._poll = None
                 ready = poll.poll(1000 * max(0.0, seconds))
-                wakeup.alarm, self._poll = None, poll
+                self._poll = poll
+                wakeup.end_poll()
                 for descriptor, _ in ready:
                     if descriptor == self.descriptor:
                         self._take_in()
@@ -403,7 +404,7 @@ class _Stream:
             logger.debug("the subscriber was cut: %s", error)
             self.cut = True
         finally:
-            wakeup.alarm = None
+            wakeup.end_poll()
 
     def wait_for_nothing(self) -> None:
         """Let no read or write on the connection wait, because an event loop reads it."""

@@ -210,6 +210,11 @@ class Wire:
         limit_waiting(self.sock, timeout_seconds)
         self.timeout_seconds = timeout_seconds
 
+    def replied(self, asked_at: float) -> None:
+        """Record that the request that was sent at this local time got its reply."""
+        self.used_at = asked_at
+        self.answered = True
+
     def wait_for_reply(self) -> None:
         """In the main thread, wait until a reply can be read. Raises TimeoutError.
 

@@ -181,7 +181,8 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
     pair.promote()
     with pair.replica.client() as new:
         inbox = f"fencedlock:inbox:{waiting.id}"
-        # A beat has reached the old master. Then the connections of calls and of the subscriber left it.
+        # A beat has reached the old master. Then the connections of calls and of the subscriber
+        # left it.
         eventually(lambda: new.pubsub_numsub(inbox)[0][1] == 1, 8)
         wanted.release()
         begun = time.monotonic()

@@ -82,12 +82,12 @@ class LockAtServer(RedisLock):
         backend_state, asked_at = claim.backend_state, now_seconds()
         before_us = backend_state.not_after_us
         not_after_us = int((asked_at + timeout_seconds) * 1e6 + self._server.ahead_us)
-        backend_state.not_after_us = max(not_after_us, before_us)
+        backend_state.sending(not_after_us, before_us)
         if claim.closed:
             return Gone()
         reply = yield self.pack_acquire(claim, not_after_us, mode_of(claim, join))
         if reply is not None:
-            backend_state.not_after_us = before_us
+            backend_state.settled(before_us)
         if reply:
             answer = self._server.read_claim_response(claim, reply, asked_at)
             if answer is not None:

@@ -254,8 +254,8 @@ class Ballot:
 def id_parts(claim_id: str, client_id: str, arrival_us: int) -> tuple[str, str]:
     """Return what stands before and after the number in the ids of a claim at single servers.
 
-    They tell when the claim was made. Messages for them come to the subscriber of the client, also if
-    the claim is that of an event loop, which has a client id of its own.
+    They tell when the claim was made. Messages for them come to the subscriber of the client, also
+    if the claim is that of an event loop, which has a client id of its own.
     """
     of_loop, owner, key = claim_id.split("/")
     return f"{client_id}/{owner}/{key}.{arrival_us:x}.", of_loop.removeprefix(client_id)
