@@ -47,7 +47,7 @@ class Server:
         """Compares each step with the model, if this is wanted."""
         self.starts: int = 0
         """The number of its starts. A connection belongs to one of them."""
-        self.inboxes: dict[str, list[Subscriber]] = {}
+        self.subscribers: dict[str, list[Subscriber]] = {}
         """The subscribers by their channels."""
         self.left_behind: list[Subscriber] = []
         """The subscribers that are still connected to the server before, which is a replica now.

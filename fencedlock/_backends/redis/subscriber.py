@@ -146,7 +146,7 @@ class Subscriber:
             self._let_go(stream)
 
     def close(self, timeout_seconds: float) -> None:
-        """Close the connection, and wait for the end of the subscriber's thread until the timeout."""
+        """Close the connection, and wait for the subscriber's thread until the timeout."""
         self._closed = True
         self._keeper.wake()
         stream = self._stream

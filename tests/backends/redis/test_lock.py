@@ -250,7 +250,7 @@ def test_a_hand_over_whose_answer_is_lost_is_a_release(
 
 
 class _Crowd:
-    """Waiters of one lock that exist only on the server. Some of them listen to their subscribers."""
+    """Waiters of one lock that exist only on the server. Some of them are subscribed."""
 
     def __init__(self, server: RedisServer, name: str) -> None:
         self.raw = server.client()

@@ -59,7 +59,7 @@ def test_nothing_stays_unread_while_nobody_waits(
     contender: NewContender,
     name: str,
 ) -> None:
-    """A node of a cluster sends each message also to the subscribers of the client at other nodes."""
+    """A node of a cluster also sends each message to the client's subscribers at other nodes."""
     idle = connect(server.url)
     waiter = contender("thread", idle)
     with client.RLock(name):
