@@ -25,7 +25,7 @@ from fencedlock._core.checks import (
 )
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._platform.process import in_child
+from fencedlock._platform.process import unlock_in_child
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 
 URL_VARIABLE = "FENCEDLOCK_URL"
@@ -38,7 +38,7 @@ MAX_UNPICKLED = 32
 """The number of clients made for unpickled locks that are kept when no handle uses them."""
 
 _mutex = make_mutex()
-in_child("mutexes", _mutex._at_fork_reinit)
+unlock_in_child(_mutex)
 _default: Client | None = None
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
 """The clients of this process that can be pickled, by origin.

@@ -47,7 +47,7 @@ from fencedlock._core.shared_locks import (
 )
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._platform.process import in_child
+from fencedlock._platform.process import in_child, unlock_in_child
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -165,7 +165,7 @@ class _Entry:
 _mutex = make_mutex()
 _entries: dict[tuple[str, str], dict[str, _Entry]] = {}
 """The locks by the name after ``memory://`` and the namespace, and then by their own names."""
-in_child("mutexes", _mutex._at_fork_reinit)
+unlock_in_child(_mutex)
 in_child("mutexes", _entries.clear)
 
 

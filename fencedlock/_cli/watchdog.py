@@ -42,9 +42,6 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-_PARENT = 1
-_SESSION = 3
-"""Fields of ``/proc/PID/stat`` after the name of the program: see proc(5)."""
 
 
 class Order(NamedTuple):
@@ -263,9 +260,9 @@ def _descendants() -> Iterator[_Process]:
     children: dict[int, list[_Process]] = {}
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError, LookupError):
-            status = liveness._status(int(folder.name))
-            process = _Process(int(folder.name), int(status[_SESSION]))
-            children.setdefault(int(status[_PARENT]), []).append(process)
+            status = liveness.process_status(int(folder.name))
+            process = _Process(int(folder.name), status.session)
+            children.setdefault(status.parent_pid, []).append(process)
     family = children.pop(os.getpid(), [])
     while family:
         process = family.pop(0)

@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Callable
 from operator import attrgetter, call, methodcaller
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 _T = TypeVar("_T")
 
@@ -101,33 +101,90 @@ def _passed_a_handler(trace: TracebackType | None) -> bool:
     return False
 
 
-class InterruptibleMutex:
-    """A reentrant mutex that a ``with`` statement never leaves taken.
+class Mutex(Protocol):
+    """A reentrant mutex, as :func:`make_mutex` returns it.
 
-    From Python 3.14 on, the interpreter runs signal handlers after the C code that enters a
-    ``with`` statement has returned, and before the statement is entered. An exception at that
-    moment leaves a ``threading.RLock`` taken for ever. This happened in two of three interruptions
-    of a loop.
+    See also :func:`is_owned` and :func:`reinit_after_fork`.
     """
 
-    __slots__ = ("__weakref__", "_at_fork_reinit", "_is_owned", "_lock", "acquire", "release")
+    def acquire(self, blocking: bool = ..., timeout: float = ...) -> bool:
+        """Acquire the mutex like ``threading.RLock.acquire``."""
+
+    def release(self) -> None:
+        """Release the mutex once."""
+
+    def __enter__(self) -> bool: ...
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+        /,
+    ) -> None: ...
+
+
+is_owned: Callable[[Mutex], bool] = methodcaller("_is_owned")
+"""Return True if the calling thread holds the mutex.
+
+This is the adapter for CPython's private ``RLock._is_owned``. It is not a Python function, because
+``finally`` blocks call it, and a signal handler can raise at the start of any Python function.
+"""
+
+reinit_after_fork: Callable[[Mutex], None] = methodcaller("_at_fork_reinit")
+"""Unlock a mutex in a forked child, which lacks the thread that may have held it.
+
+This is the adapter for CPython's private ``RLock._at_fork_reinit``.
+"""
+
+
+def _check_private_methods(mutex: Mutex) -> None:
+    """Raise ImportError if the mutex lacks a private method for which there is no fallback."""
+    for name in ("_is_owned", "_at_fork_reinit"):
+        if not hasattr(mutex, name):
+            raise ImportError(
+                f"fencedlock needs threading.RLock.{name}, which Python "
+                f"{sys.version.split()[0]} does not have: upgrade fencedlock"
+            )
+
+
+_check_private_methods(threading.RLock())
+
+
+def _depth_reader(lock: Mutex) -> Callable[[], int]:
+    """Return a function that counts how many times the calling thread has acquired the lock.
+
+    This is the adapter for CPython's private ``RLock._recursion_count``. It raises AttributeError
+    if the method is missing, and :func:`make_mutex` then falls back to a plain ``RLock``.
+    """
+    reader: Callable[[], int] = attrgetter("_recursion_count")(lock)
+    return reader
+
+
+class InterruptibleMutex:
+    """A reentrant mutex that an interrupted ``with`` statement never leaves locked.
+
+    From Python 3.14 on, the interpreter runs signal handlers after the C implementation of
+    ``__enter__`` has returned, but before the ``with`` block is entered. An exception at that
+    moment leaves a ``threading.RLock`` locked forever. In a tight loop, this happened in two of
+    three interruptions.
+    """
+
+    __slots__ = ("__weakref__", "_depth", "_lock", "acquire", "release")
 
     def __init__(self) -> None:
-        lock: Any = threading.RLock()
-        self._lock = lock
-        self.acquire: Callable[..., bool] = lock.acquire
-        self.release: Callable[[], None] = lock.release
-        self._is_owned: Callable[[], bool] = lock._is_owned
-        self._at_fork_reinit: Callable[[], None] = lock._at_fork_reinit
+        self._lock = threading.RLock()
+        self._depth = _depth_reader(self._lock)
+        self.acquire: Callable[..., bool] = self._lock.acquire
+        self.release: Callable[[], None] = self._lock.release
 
     def __enter__(self) -> bool:
-        lock = self._lock
-        before = lock._recursion_count()
+        before = self._depth()
         try:
-            lock.acquire()
+            self._lock.acquire()
         except BaseException:
-            if lock._recursion_count() > before:
-                lock.release()
+            if self._depth() > before:
+                self._lock.release()
             raise
         return True
 
@@ -136,28 +193,38 @@ class InterruptibleMutex:
         def __exit__(self, *error: object) -> None: ...
 
     else:
-        # This is the method of the C lock, because a function in Python could be interrupted at its
-        # beginning.
+        # These are the methods of the C lock, because a signal handler can raise at the start of
+        # a Python function. The adapters above call the last two.
         __exit__ = property(attrgetter("_lock.__exit__"))
+        _is_owned = property(attrgetter("_lock._is_owned"))
+        _at_fork_reinit = property(attrgetter("_lock._at_fork_reinit"))
 
 
-_needs_help = sys.version_info >= (3, 14)
-_mutexes: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+def _can_read_depth() -> bool:
+    try:
+        _depth_reader(threading.RLock())
+    except AttributeError:
+        return False
+    return True
+
+
+_use_interruptible = sys.version_info >= (3, 14) and _can_read_depth()
+
+_mutexes: weakref.WeakValueDictionary[int, Mutex] = weakref.WeakValueDictionary()
 """The mutexes that :func:`wait_without_mutexes` releases, by their ids."""
 
 
-def make_mutex(*, released_in_waits: bool = True) -> Any:
-    """Return a reentrant mutex that an interrupted ``with`` statement does not leave taken.
+def make_mutex(*, released_in_waits: bool = True) -> Mutex:
+    """Return a reentrant mutex that an interrupted ``with`` statement does not leave locked.
 
     Before Python 3.14 this is a ``threading.RLock``. The mutex is reentrant, because a destructor
-    or a signal handler may run in the middle of anything. It is for short steps, which neither wait
-    nor call the code of others. Otherwise it must not be ``released_in_waits``.
+    or a signal handler may run in the middle of any code that holds it.
+
+    Args:
+        released_in_waits: Whether :func:`wait_without_mutexes` releases the mutex. Pass False if
+            the code that holds the mutex may block or call user code.
     """
-    mutex: Any = (
-        InterruptibleMutex()
-        if _needs_help and hasattr(threading.RLock(), "_recursion_count")
-        else threading.RLock()
-    )
+    mutex = InterruptibleMutex() if _use_interruptible else threading.RLock()
     if released_in_waits:
         _mutexes[id(mutex)] = mutex
     return mutex
@@ -172,9 +239,9 @@ def wait_without_mutexes(wait: Callable[[], _T]) -> _T:
     """
     # No loop in Python looks through them, because a program may have thousands.
     mutexes = filter(None, map(call, _mutexes.valuerefs()))
-    held: list[Any] = []
-    for mutex in list(filter(methodcaller("_is_owned"), mutexes)):
-        while mutex._is_owned():
+    held: list[Mutex] = []
+    for mutex in list(filter(is_owned, mutexes)):
+        while is_owned(mutex):
             held.append(mutex)
             mutex.release()
     try:
@@ -257,4 +324,5 @@ class Event(threading.Event):
             self._sleepers.discard(sleeper)
 
     def _at_fork_reinit(self) -> None:
+        """Override the method of ``threading.Event``, which would use the missing mutex."""
         self._sleepers = set()

@@ -26,7 +26,7 @@ def identity() -> str:
     """
     pid = _deputy_pid or os.getpid()
     try:
-        return f"_{_place()}_{pid}_{int(_status(pid)[_START])}"
+        return f"_{_place()}_{pid}_{process_status(pid).start_ticks}"
     except (OSError, LookupError, ValueError) as error:
         raise_if_handlers(error)
         return ""
@@ -34,7 +34,8 @@ def identity() -> str:
 
 def neighbour_of(claim_id: str, client_id: str) -> Neighbour | None:
     """Return the process of a claim, if it is another one than the client's, in the same place."""
-    theirs, ours = _IDENTITY.match(claim_id), _IDENTITY.match(client_id)
+    theirs = _IDENTITY.match(claim_id)
+    ours = _IDENTITY.match(client_id)
     if theirs is None or ours is None or theirs[1] != ours[1] or theirs.groups() == ours.groups():
         return None
     return Neighbour(theirs[1], int(theirs[2]), int(theirs[3]))
@@ -69,16 +70,43 @@ class Neighbour(NamedTuple):
     def _exists(self) -> bool:
         if not self.has_pid():
             return False
-        status = _status(self.pid)
-        is_zombie = status[_STATE] == b"Z" and int(status[_THREADS]) <= 1
-        return int(status[_START]) == self.start and not is_zombie
+        status = process_status(self.pid)
+        is_zombie = status.state == b"Z" and status.threads <= 1
+        return status.start_ticks == self.start and not is_zombie
 
 
 _IDENTITY = re.compile(r"[0-9a-f]+_([0-9a-f]+)_(\d{1,9})_(\d+)")
 
 
-_STATE, _THREADS, _START = 0, 17, 19
-"""Fields of ``/proc/PID/stat`` after the name of the program: see proc(5)."""
+class ProcessStatus(NamedTuple):
+    """Some fields of ``/proc/PID/stat``. See proc(5)."""
+
+    state: bytes
+    """One letter, such as ``Z`` for a zombie."""
+    parent_pid: int
+    session: int
+    threads: int
+    start_ticks: int
+    """When the process started, in clock ticks since the boot."""
+
+
+def process_status(pid: int) -> ProcessStatus:
+    """Read the status of a process from ``/proc``.
+
+    Raises:
+        OSError: The process does not exist or is hidden, or the system has no ``/proc``.
+        LookupError: The file has too few fields.
+        ValueError: A field is not a number.
+    """
+    # The fields follow the name of the program, which may itself contain spaces and parentheses.
+    fields = _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+    return ProcessStatus(
+        state=fields[0],
+        parent_pid=int(fields[1]),
+        session=int(fields[3]),
+        threads=int(fields[17]),
+        start_ticks=int(fields[19]),
+    )
 
 
 def _read(path: str) -> bytes:
@@ -87,10 +115,6 @@ def _read(path: str) -> bytes:
         return os.read(descriptor, 1 << 18)
     finally:
         os.close(descriptor)
-
-
-def _status(pid: int) -> list[bytes]:
-    return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
 
 
 def _place() -> str:

@@ -14,11 +14,12 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from types import ModuleType
 from typing import Protocol
 
-from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.interrupts import Mutex, make_mutex, reinit_after_fork
 from fencedlock._platform.threads import forget_starting_threads
 
 ctypes: ModuleType | None = None
@@ -37,9 +38,9 @@ whatever call. Linux 4.14 and newer have it.
 class _Mark(Protocol):
     """A mark that tells whether this process is the one that set it: ``mark[0]`` is 0 in a copy."""
 
-    def __getitem__(self, place: int, /) -> int: ...
+    def __getitem__(self, index: int, /) -> int: ...
 
-    def __setitem__(self, place: int, value: int, /) -> None: ...
+    def __setitem__(self, index: int, value: int, /) -> None: ...
 
 
 class _MarkByPid:
@@ -48,10 +49,10 @@ class _MarkByPid:
     def __init__(self) -> None:
         self._pid = 0
 
-    def __getitem__(self, place: int, /) -> int:
+    def __getitem__(self, index: int, /) -> int:
         return int(self._pid == os.getpid())
 
-    def __setitem__(self, place: int, value: int, /) -> None:
+    def __setitem__(self, index: int, value: int, /) -> None:
         self._pid = os.getpid() if value else 0
 
 
@@ -81,9 +82,9 @@ _in_child: dict[str, list[Callable[[], object]]] = {
 """What is done in a child, by the part that it is about, in this order."""
 
 _in_child["mutexes"].append(forget_starting_threads)
-_becoming = make_mutex()
+_resetting = make_mutex()
 
-PATIENCE_SECONDS = 5.0
+RESET_TIMEOUT_SECONDS = 5.0
 """The longest time, in seconds, to wait for another thread of the copy that runs
 :func:`reset_if_forked`. It is limited, because the original may have held the mutex when it was
 copied, and then nobody releases it.
@@ -97,29 +98,34 @@ class CopiedProcessError(RuntimeError):
     """
 
 
-def in_child(part: str, action: Callable[[], object]) -> None:
+def in_child(stage: str, action: Callable[[], object]) -> None:
     """Have an action called in each forked child, after those of its part registered before.
 
     An action must not take a mutex that another thread may have held.
     """
-    _in_child[part].append(action)
+    _in_child[stage].append(action)
+
+
+def unlock_in_child(mutex: Mutex) -> None:
+    """Unlock a module-level mutex in each forked child, before any other action needs it."""
+    in_child("mutexes", partial(reinit_after_fork, mutex))
 
 
 def reset_if_forked() -> None:
     """Make this process one of its own, by the actions of :func:`in_child`, if it is a new copy."""
     if initialized[0]:
         return
-    taken = _becoming.acquire(timeout=PATIENCE_SECONDS)
+    taken = _resetting.acquire(timeout=RESET_TIMEOUT_SECONDS)
     try:
         if not initialized[0]:  # the hook of Python's fork was not called, so it was a fork in C
             _keep_threads()
-            _become_child()
+            _run_child_actions()
     finally:
         if taken:
-            _becoming.release()
+            _resetting.release()
 
 
-def _become_child() -> None:
+def _run_child_actions() -> None:
     for actions in _in_child.values():
         for action in actions:
             action()
@@ -135,17 +141,25 @@ def _keep_threads() -> None:
     """
     if ctypes is None:
         return
-    # These are all Thread objects, also of threads that have ended. threading.enumerate() would
-    # take a mutex.
-    for thread in list(getattr(threading, "_dangling", ())):
+    for thread in _all_thread_objects():
         # A list that refers to them would not do, because it would be emptied at exit.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(thread))
 
 
+def _all_thread_objects() -> list[threading.Thread]:
+    """Return all Thread objects, including those of threads that have ended.
+
+    This is the adapter for CPython's private ``threading._dangling``, and returns an empty list if
+    that set is missing. ``threading.enumerate()`` is no fallback: it omits the threads that have
+    ended, and takes a mutex that a thread of the parent may have held.
+    """
+    return list(getattr(threading, "_dangling", ()))
+
+
 def _after_fork_in_child() -> None:
     initialized[0] = 0  # it is 0 already if the kernel has emptied it
-    _becoming._at_fork_reinit()
-    _become_child()
+    reinit_after_fork(_resetting)
+    _run_child_actions()
 
 
 if hasattr(os, "register_at_fork"):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._platform.process import in_child
+from fencedlock._platform.process import unlock_in_child
 
 STATE_MUTEX = make_mutex()
 """Guards the small state changes that have no client at hand, or that span several objects:
@@ -18,4 +18,4 @@ Never wait, take another mutex or call user code while holding it. It is reentra
 garbage collector may run a destructor that uses a lock while the mutex is held.
 """
 
-in_child("mutexes", STATE_MUTEX._at_fork_reinit)
+unlock_in_child(STATE_MUTEX)

@@ -16,7 +16,7 @@ from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
 from fencedlock._core.owners import Owner
-from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.interrupts import make_mutex, reinit_after_fork
 from fencedlock._platform.process import in_child
 from fencedlock._runtime.owners import TaskOwner, ThreadOwner, current_owner
 
@@ -125,7 +125,7 @@ class _Collector:
 
     def become_child(self) -> None:
         """End the pause of a thread that the forked child does not have."""
-        self._mutex._at_fork_reinit()
+        reinit_after_fork(self._mutex)
         self._resume()
 
     def _resume(self) -> None:
@@ -144,8 +144,8 @@ def _read_stacks(idents: Collection[int]) -> dict[int, _Stack]:
     def read() -> dict[int, _Stack]:
         # Without the GIL, reading the frames of another thread can crash the interpreter.
         has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-        frames = sys._current_frames() if has_gil else {}
-        frames[threading.get_ident()] = sys._getframe(1)
+        frames = sys._current_frames() if has_gil else {}  # noqa: SLF001 - documented API
+        frames[threading.get_ident()] = sys._getframe(1)  # noqa: SLF001 - documented API
         return {
             ident: _Stack(list(_work_of_thread(ident, frame)), set(_joined_in(frame)))
             for ident, frame in frames.items()
@@ -194,7 +194,7 @@ def _joined_in(innermost: FrameType) -> Iterator[object]:
         elif hasattr(joined, "add_done_callback"):
             yield joined
         elif hasattr(joined, "_job"):
-            yield _PoolJob(joined._job)
+            yield _PoolJob(joined._job)  # noqa: SLF001 - this module is the adapter
 
 
 def _standard_frames(frame: FrameType | None) -> Iterator[FrameType]:

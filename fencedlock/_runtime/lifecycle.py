@@ -260,8 +260,18 @@ def _release_at_end_of_multiprocessing_child(state: ClientState) -> None:
         util = sys.modules.get(f"{package}.util")
         if processes is None or util is None:
             continue
-        if getattr(processes.current_process(), "_parent_pid", None) is not None:
+        if _is_child_process(processes.current_process()):
             util.Finalize(None, _release_if_alive, args=(weakref.ref(state),), exitpriority=100)
+
+
+def _is_child_process(process: object) -> bool:
+    """Return True if multiprocessing or billiard may have started this process.
+
+    This is the adapter for their private ``_parent_pid``; billiard has no ``parent_process()``. If
+    the attribute is missing, every process counts as a child. A main process then releases its
+    locks from multiprocessing's exit handler, which may run earlier than our own.
+    """
+    return getattr(process, "_parent_pid", "unknown") is not None
 
 
 def _release_if_alive(reference: weakref.ref[ClientState]) -> None:

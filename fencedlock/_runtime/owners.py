@@ -15,11 +15,16 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 from fencedlock._core.claims import Hold
 from fencedlock._core.owners import Owner
+from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.process import in_child
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 MAX_TASK_NAME = 40
 """The number of characters of a task's name that others are told."""
@@ -190,7 +195,7 @@ this_thread: _ThisThread = _ThisThread()
 """``this_thread.owner`` is the owner of the calling thread."""
 
 
-def _first_look() -> Any:
+def _first_look() -> AbstractEventLoop | None:
     """Return the running event loop of this thread. There is none until asyncio is imported.
 
     From then on, asyncio's own function takes the place of this one.
@@ -199,11 +204,29 @@ def _first_look() -> Any:
     if not hasattr(sys.modules.get("asyncio"), "run"):  # it may be half imported
         return None
     _current_task = sys.modules["asyncio.tasks"].current_task
-    _get_running_loop = sys.modules["asyncio.events"]._get_running_loop
+    _get_running_loop = _running_loop_getter(sys.modules["asyncio.events"])
     return _get_running_loop()
 
 
-_get_running_loop: Callable[[], Any] = _first_look
+def _running_loop_getter(events: ModuleType) -> Callable[[], AbstractEventLoop | None]:
+    """Return a function that returns the running event loop, or None if no loop runs.
+
+    This is the adapter for ``asyncio.events._get_running_loop``. The public function is only the
+    fallback, because it raises an exception if no loop runs, which would slow down every thread.
+    """
+
+    def fallback() -> AbstractEventLoop | None:
+        try:
+            loop: AbstractEventLoop = events.get_running_loop()
+        except RuntimeError as error:
+            raise_if_handlers(error)
+            return None
+        return loop
+
+    return getattr(events, "_get_running_loop", fallback)
+
+
+_get_running_loop: Callable[[], AbstractEventLoop | None] = _first_look
 _current_task: Callable[[Any], Any]
 _owners_of_tasks: weakref.WeakKeyDictionary[Any, Caller] = weakref.WeakKeyDictionary()
 """The owners of tasks of a class that takes no attributes."""
@@ -238,7 +261,7 @@ def _owner_of(task: Any) -> Caller:
 
 def _set_owner(task: Any, owner: Caller) -> None:
     try:
-        task._fencedlock_owner = owner
+        task._fencedlock_owner = owner  # noqa: SLF001 - our own attribute on the task
     except AttributeError:
         _owners_of_tasks[task] = owner
 

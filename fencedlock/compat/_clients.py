@@ -11,14 +11,14 @@ from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._platform.process import in_child
+from fencedlock._platform.process import unlock_in_child
 
 _OPTIONS = ("host", "port", "path", "db", "username", "password", "credential_provider", "ssl_")
 """How the names of the connection options begin that say which server is meant, and as whom."""
 
 _clients: dict[str, Client] = {}
 _mutex = make_mutex()
-in_child("mutexes", _mutex._at_fork_reinit)
+unlock_in_child(_mutex)
 
 
 def client_of(server: Any) -> Client:

@@ -152,7 +152,7 @@ class _ProcessFiles:
         multiprocessing.util.Finalize(None, self.flush, exitpriority=0)
 
     def _become_child(self) -> None:
-        self._mutex._at_fork_reinit()
+        interrupts.reinit_after_fork(self._mutex)
         self._written = dict.fromkeys(self._written, 0.0)  # the child counts from nothing
         self._due = interrupts.Event()
         self._writer = Worker(self._keep_writing, "fencedlock-prometheus")

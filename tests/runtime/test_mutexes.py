@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fencedlock._platform.interrupts import Event, InterruptibleMutex, make_mutex
+from fencedlock._platform.interrupts import Event, InterruptibleMutex, is_owned, make_mutex
 from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.waiting import eventually
 
@@ -63,7 +63,7 @@ def test_no_interrupt_leaves_a_mutex_taken(make: Callable[[], Any]) -> None:
                     leave()
             except TimeLimit:
                 interrupts += 1
-            assert not mutex._is_owned()
+            assert not is_owned(mutex)
     finally:
         ending.set()
         thread.join()
@@ -84,7 +84,7 @@ def test_no_place_of_its_entry_leaves_a_mutex_taken() -> None:
             interrupt.run(enter)
         except TimeLimit:
             pass
-        assert not mutex._is_owned()
+        assert not is_owned(mutex)
         if not interrupt.came:
             break
     assert number > 2
@@ -99,8 +99,8 @@ def test_a_mutex_keeps_others_out_and_lets_its_thread_in_again() -> None:
         thread.start()
         thread.join()
         assert thread_got == [False]
-        assert mutex._is_owned()
-    assert not mutex._is_owned()
+        assert is_owned(mutex)
+    assert not is_owned(mutex)
 
 
 def test_an_event_wakes_all_who_wait() -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
 import fencedlock
 from fencedlock._core.claims import Hold
-from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.interrupts import is_owned, make_mutex
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import queue_up
 
@@ -36,7 +37,8 @@ def test_mutexes_are_taken_in_one_order(
             self.name = name or sys._getframe(1).f_code.co_qualname.partition(".")[0]
             self.name += "" if released_in_waits else ".turn"
             self.lock = make_mutex()
-            self.release, self._is_owned = self.lock.release, self.lock._is_owned
+            self.release = self.lock.release
+            self._is_owned = partial(is_owned, self.lock)
             mutexes.append(self)
 
         def acquire(self, *arguments: Any, **options: Any) -> Any:

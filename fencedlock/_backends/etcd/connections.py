@@ -29,7 +29,7 @@ from fencedlock._backends.urls import Settings
 from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
-from fencedlock._platform.interrupts import make_mutex, raised_by_handler
+from fencedlock._platform.interrupts import is_owned, make_mutex, raised_by_handler
 from fencedlock._platform.process import CopiedProcessError, initialized
 
 _CHANNEL_OPTIONS: Final = (
@@ -153,7 +153,7 @@ def alone(mutex: Any, timeout_seconds: float, other: str, action: Callable[[], _
             raise BackendUnavailableError(f"etcd gave no answer in time to {other}")
         return action()
     finally:
-        if mutex._is_owned():  # an interrupt may come just before the mutex is taken, or just after
+        if is_owned(mutex):  # an interrupt may come just before the mutex is taken, or just after
             mutex.release()
 
 

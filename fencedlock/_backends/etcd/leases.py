@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -26,7 +25,7 @@ from fencedlock._backends.etcd.messages import messages
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.interrupts import Mutex, make_mutex
 
 _Result = TypeVar("_Result")
 
@@ -89,7 +88,7 @@ class Leases:
         self._namespace = namespace
         self.delay_seconds: int = math.ceil(lock_delay_seconds)
         """How much longer leases last on the server than this client counts on them."""
-        self._mutexes: dict[int, threading.RLock] = {}
+        self._mutexes: dict[int, Mutex] = {}
         self._by_length: dict[int, Lease] = {}
         self._shared: dict[int, tuple[int, float]] = {}
         """Maps the length of a period in seconds to the id of its present shared lease, and to the

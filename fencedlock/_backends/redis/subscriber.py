@@ -15,7 +15,13 @@ from fencedlock._core.backend import Listener
 from fencedlock._core.shared_locks import Allocation
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import Event, make_mutex, raise_if_handlers, raised_by_handler
+from fencedlock._platform.interrupts import (
+    Event,
+    is_owned,
+    make_mutex,
+    raise_if_handlers,
+    raised_by_handler,
+)
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
 
@@ -182,7 +188,7 @@ class Subscriber:
         Meanwhile, read for all sleeping threads if no other thread does.
         """
         until = now_seconds() + timeout_seconds
-        inside = self._turn._is_owned()
+        inside = is_owned(self._turn)
         try:
             self._sleepers[wakeup] = None
             while not wakeup.woken and (left := until - now_seconds()) > 0:
@@ -200,7 +206,7 @@ class Subscriber:
                     self._let_go(stream)
         finally:
             self._sleepers.pop(wakeup, None)  # first, so that no Ctrl-C can come before it
-            while not inside and self._turn._is_owned():
+            while not inside and is_owned(self._turn):
                 self._turn.release()  # Ctrl-C came between the acquisition and its try
             wakeup.consume()
             if inside and self._stream is not None:
