@@ -13,14 +13,13 @@ from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import report_notice
 
 MAX_SLEEP_SECONDS = 0.25
-"""A longer sleep could miss that ``renew`` has shortened the lease, or that the host was suspended.
-"""
+"""The longest sleep, because ``renew`` may shorten the lease or the host may be suspended."""
 
 
 class NoticeTimer:
-    """Watches the lease of one term.
+    """Watches the lease of one term of an election.
 
-    It has a thread of its own, because the heartbeat may be waiting for a request that hangs.
+    It has its own thread, because the heartbeat may be stuck in a request to a silent server.
     """
 
     def __init__(self, state: ClientState, hold: Hold) -> None:
@@ -37,7 +36,8 @@ class NoticeTimer:
             Worker(self._watch, "fencedlock-notice").start()
 
     def release(self) -> None:
-        """End the thread, because the term is over or its ``lost`` event was set."""
+        """End the thread. The ``lost`` event calls this too, because the timer is its ``Sleeper``.
+        """
         self._released.set()
 
     def _watch(self) -> None:
