@@ -14,6 +14,7 @@ from fencedlock._api.multi import MultiLock
 from fencedlock._api.pools import BoundedSemaphore, Permit, RWLock, Semaphore
 from fencedlock._core.info import Holder, LockInfo, Waiter
 from fencedlock._decorators import assert_held, exclusive, limited, requires
+from fencedlock._exports import claim_names as _claim_names
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._token import FencingToken
 from fencedlock.errors import (
@@ -69,6 +70,8 @@ __all__ = [
     "limited",
     "requires",
 ]
+
+_claim_names(__name__, __all__, globals())
 
 if TYPE_CHECKING:
     from fencedlock import asyncio as asyncio

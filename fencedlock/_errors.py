@@ -1,23 +1,46 @@
-"""The errors as this library raises and catches them.
+"""The private twins of the public exceptions, which are what the library raises and catches.
 
-Each is a subclass of the error of the same name that users know, which is in ``errors.py``.
+A signal handler can raise any exception in the middle of our code, even a
+``fencedlock.LockLostError`` from the program's own watchdog. That exception belongs to the program
+and must leave the library unchanged. It does, because the library catches only the subclasses in
+this module.
 
-A signal handler may raise anything in the middle of our code. That exception belongs to the
-program, and has to leave the library unchanged, even if it is a ``fencedlock.LockLostError`` of a
-watchdog. It does, because it is no instance of the classes that the library catches.
-
-There is one exception: a handler that calls this library, and lets the error of that call pass. The
-call that it has interrupted may take the error for its own.
+That fails in one case: a handler calls this library and lets the error of that call escape. The
+interrupted call may then mistake the error for its own.
 """
+
+import copy
+import copyreg
+from collections.abc import Callable
 
 from fencedlock import errors as public_errors
 from fencedlock._token import FencingToken
 
 StaleTokenError = public_errors.StaleTokenError
-"""This is the public class, because a program's own store raises it too."""
+"""This error has no private twin, because a program's own store raises it too."""
 
 
-class FencedLockError(public_errors.FencedLockError):
+class _Twin(type):
+    """The metaclass of the twins. It makes each one appear as its public class to users.
+
+    A traceback shows the public module, so that nobody learns to import from here.
+    """
+
+    def __init__(cls, *arguments: object) -> None:
+        if hasattr(public_errors, cls.__name__):
+            cls.__module__ = public_errors.__name__
+
+
+def _reduce_to_public(twin: _Twin) -> tuple[Callable[[type], type], tuple[type]]:
+    """Pickle a twin as its nearest public base class."""
+    public = [base for base in twin.__mro__ if not isinstance(base, _Twin)]
+    return copy.copy, (public[0],)  # copying a class returns the class itself
+
+
+copyreg.pickle(_Twin, _reduce_to_public)
+
+
+class FencedLockError(public_errors.FencedLockError, metaclass=_Twin):
     """The base class of all errors that this library raises."""
 
     def add_context(
@@ -65,11 +88,11 @@ class KindConflictError(ConfigurationError):
 
 
 class BackendError(FencedLockError, public_errors.BackendError):
-    """The server answered with an error."""
+    """The server responded with an error."""
 
 
 class BackendUnavailableError(BackendError, public_errors.BackendUnavailableError):
-    """The server gave no answer in time, or can't serve requests now."""
+    """The server did not respond in time, or can't serve requests now."""
 
     def record_attempt(self, *, sent: bool, asked_at: float | None = None) -> None:
         """Record whether the request may have reached the server, and when the call began."""

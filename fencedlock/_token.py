@@ -37,11 +37,11 @@ def split_slot(lock: str) -> NameAndSlot:
 
 @dataclass(frozen=True, slots=True)
 class FencingToken:
-    """The number of one outermost hold of a lock; it is greater than all issued before it.
+    """A number that identifies one hold of a lock, and is greater than that of every earlier hold.
 
-    ``lock`` is the lock's name, ``value`` the number. Tokens of one lock can be ordered. Ordering
-    tokens of two locks (``<``, ``<=``, ``>``, ``>=``) raises ``TypeError``, because the numbers of
-    two locks are unrelated. The truth value of a token is always True.
+    ``lock`` is the name of the lock, and ``value`` is the number. Tokens of one lock can be
+    ordered. Ordering tokens of two locks (``<``, ``<=``, ``>``, ``>=``) raises ``TypeError``,
+    because the numbers of two locks are unrelated. The truth value of a token is always True.
 
     ``str(token)`` is the text form, such as ``1795217931444040@orders/42``, and :meth:`parse` reads
     it. The name is percent-encoded, so the text is ASCII without blanks or quotes. Use it in JSON,

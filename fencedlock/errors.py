@@ -3,7 +3,7 @@
 ::
 
     FencedLockError
-    ├── NotOwnedError            (also RuntimeError)     this thread does not hold the lock
+    ├── NotOwnedError            (also RuntimeError)     the caller does not hold the lock
     ├── LockLostError            (also RuntimeError)     the lease ended before the release
     ├── StaleTokenError                                  a store has seen a newer token
     ├── AcquireCancelledError                            a Cancellation ended the acquisition
@@ -11,7 +11,7 @@
     ├── WouldDeadlockError       (also RuntimeError)     it would wait for its own thread
     ├── ConfigurationError       (also ValueError)       a setting is missing or wrong
     └── BackendError                                     the server refused
-        ├── BackendUnavailableError (also ConnectionError)  the server gave no answer
+        ├── BackendUnavailableError (also ConnectionError)  the server did not respond
         └── BackendMisconfiguredError                    the server's settings or rights are wrong
 
 Every error has the attributes ``lock`` (the lock's name), ``token`` and ``owner`` (the claim's id),
@@ -20,17 +20,35 @@ which are None where they do not apply. Every error can be pickled.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from fencedlock._token import FencingToken
+from fencedlock._token import FencingToken
+
+__all__ = [
+    "AcquireCancelledError",
+    "AcquireTimeoutError",
+    "BackendError",
+    "BackendMisconfiguredError",
+    "BackendUnavailableError",
+    "ConfigurationError",
+    "FencedLockError",
+    "LockLostError",
+    "NotOwnedError",
+    "StaleTokenError",
+    "WouldDeadlockError",
+]
 
 
 class FencedLockError(Exception):
     """The base class of all errors that this library raises.
 
-    ``lock`` is the lock's name, ``token`` the :class:`~fencedlock.FencingToken` of the hold, and
-    ``owner`` the id of the claim. Each is None where it does not apply.
+    Args:
+        message: What has happened, and what to do about it.
+        lock: The name of the lock.
+        token: The :class:`~fencedlock.FencingToken` of the hold.
+        owner: The id of the claim.
+
+    ``lock``, ``token`` and ``owner`` are also attributes. Each is None where it does not apply.
     """
 
     def __init__(
@@ -70,13 +88,14 @@ class NotOwnedError(FencedLockError, RuntimeError):
 class LockLostError(FencedLockError, RuntimeError):
     """The lease ended before the holder released the lock.
 
-    Somebody else may have held the lock meanwhile. What the holder has written without checking its
-    token at a fence may conflict with the writes of the other one. What was committed together with
-    such a check is done, and must not be repeated.
+    Somebody else may have held the lock in the meantime, so writes that did not pass a fence may
+    conflict with that holder's writes. Writes that were committed together with a successful check
+    of the token are valid, and must not be repeated.
 
-    A release logs this, and does not raise it, if a fence of this process has accepted the token.
+    If a fence in this process has accepted the token, ``release`` logs this error instead of
+    raising it.
 
-    The owner has to release a lost lock before it can acquire it anew.
+    The owner must release a lost lock before it can acquire the lock again.
     """
 
 
@@ -110,23 +129,24 @@ class AcquireCancelledError(FencedLockError):
 class AcquireTimeoutError(FencedLockError, TimeoutError):
     """The lock was not free in time.
 
-    :meth:`RLock.within` and :func:`exclusive` raise it, where ``acquire`` returns False. Its
-    attributes are None if the lock is free by now, or if the server did not tell them in time.
+    :meth:`RLock.within` and :func:`exclusive` raise it in the cases where ``acquire`` returns
+    False. Its attributes are None if the lock has become free, or if the server did not respond in
+    time.
     """
 
     holder: str | None = None
     """The host, process id and native thread id of the holder."""
     held_since: float | None = None
-    """When its hold began, in seconds since 1970."""
+    """When the holder acquired the lock, in seconds since 1970."""
     waiters: int | None = None
-    """The number of others that wait."""
+    """The number of other waiters."""
 
 
 class WouldDeadlockError(FencedLockError, RuntimeError):
     """The caller would wait for a lock that its own thread holds, so nobody could ever release it.
 
-    The holder is another task of the event loop that runs in this thread, or this thread itself by
-    another client of the same server.
+    The holder is another task of the event loop that runs in this thread, or this thread itself
+    through another client of the same server.
     """
 
 
@@ -135,11 +155,11 @@ class ConfigurationError(FencedLockError, ValueError):
 
 
 class BackendError(FencedLockError):
-    """The server answered with an error; the message quotes it."""
+    """The server responded with an error, which the message quotes."""
 
 
 class BackendUnavailableError(BackendError, ConnectionError):
-    """The server gave no answer in time, or can't serve requests now.
+    """The server did not respond in time, or can't serve requests now.
 
     ``sent`` is False if nothing was sent to the server, so that the call can't have had any effect.
     ``asked_at`` is the local time, in seconds of this library's clock, at which the call began, or

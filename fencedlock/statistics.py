@@ -5,6 +5,9 @@ and the description of each metric. To export the metrics, see :mod:`fencedlock.
 and :mod:`fencedlock.contrib.opentelemetry`.
 """
 
+from fencedlock._exports import claim_names as _claim_names
 from fencedlock._runtime.statistics import BOUNDS, METRICS, Event, Sample, Statistics
 
 __all__ = ["BOUNDS", "METRICS", "Event", "Sample", "Statistics"]
+
+_claim_names(__name__, __all__, globals())

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
 import pickle
 import subprocess
 import sys
+import traceback
 
 import pytest
 
@@ -98,3 +100,28 @@ def test_import_opens_no_socket_starts_no_thread_and_imports_nothing_optional() 
         [sys.executable, "-W", "error", "-c", IMPORT], capture_output=True, text=True
     )
     assert done.stdout == "clean\n", done.stderr
+
+
+@pytest.mark.parametrize("name", ["fencedlock", "fencedlock.asyncio", "fencedlock.statistics"])
+def test_public_names_report_no_private_module(name: str) -> None:
+    package = importlib.import_module(name)
+    modules = {getattr(getattr(package, each), "__module__", name) for each in package.__all__}
+    assert modules <= {name, "fencedlock.errors"}
+
+
+@pytest.mark.parametrize("name", [name for name in fencedlock.__all__ if name.endswith("Error")])
+def test_both_public_paths_lead_to_the_same_error(name: str) -> None:
+    assert getattr(importlib.import_module("fencedlock.errors"), name) is getattr(fencedlock, name)
+
+
+def test_a_raised_error_is_shown_and_pickled_as_the_public_class() -> None:
+    with fencedlock.connect("memory://") as client, pytest.raises(RuntimeError) as raised:
+        client.RLock("x").release()
+    (last_line,) = traceback.format_exception_only(raised.value)
+    assert last_line.startswith("fencedlock.errors.NotOwnedError: ")
+    # Celery pickles the class of an error as well as the error.
+    packed = pickle.dumps((raised.type, raised.value, FencingToken("x", 1)))
+    assert b"fencedlock._" not in packed
+    cls, error, _ = pickle.loads(packed)
+    assert cls is type(error) is fencedlock.NotOwnedError
+    assert (str(error), error.lock) == (str(raised.value), "x")

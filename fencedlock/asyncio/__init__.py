@@ -1,5 +1,6 @@
 """The locks of this library for tasks. They are one lock with the blocking ones of their name."""
 
+from fencedlock._exports import claim_names as _claim_names
 from fencedlock.asyncio._election import Election, Term
 from fencedlock.asyncio._locks import FairLock, Lock, MultiLock, RLock
 from fencedlock.asyncio._pools import BoundedSemaphore, Permit, RWLock, Semaphore
@@ -16,3 +17,5 @@ __all__ = [
     "Semaphore",
     "Term",
 ]
+
+_claim_names(__name__, __all__, globals())

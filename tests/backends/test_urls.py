@@ -91,7 +91,7 @@ def everything_told(error: BaseException) -> str:
     It includes those that a traceback leaves out.
     """
     told = "".join(traceback.format_exception(error)) + repr(error) + str(vars(error))
-    told = told.split("fencedlock._errors.")[-1]  # omits the lines of this test's code
+    told = told.split("fencedlock.errors.")[-1]  # omits the lines of this test's code
     while error.__cause__ or error.__context__:
         error = error.__cause__ or error.__context__  # type: ignore[assignment]
         told += repr(error) + str(vars(error))
