@@ -26,7 +26,7 @@ class _Twin(type):
     A traceback shows the public module, so that nobody learns to import from here.
     """
 
-    def __init__(cls, *arguments: object) -> None:
+    def __init__(cls, *_arguments: object) -> None:
         if hasattr(public_errors, cls.__name__):
             cls.__module__ = public_errors.__name__
 

@@ -7,9 +7,9 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 from fencedlock import FencedLockError, __version__
 
@@ -23,9 +23,20 @@ EXAMPLES = """examples, with FENCEDLOCK_URL=redis://host:6379/0 or --url:
   fencedlock doctor
   fencedlock demo"""
 
+
+class Command(NamedTuple):
+    """A subcommand: the function that runs it, and its help."""
+
+    module: str
+    function: str
+    summary: str
+    details: str
+
+
 COMMANDS = {
-    "run": (
-        "run.run",
+    "run": Command(
+        "run",
+        "run",
         "run a command while a lock is held",
         (
             "The command is stopped if the lock is lost, and finds the token in FENCEDLOCK_TOKEN. "
@@ -33,21 +44,29 @@ COMMANDS = {
             "errors; 126 or 127 if the command can't be run."
         ),
     ),
-    "ls": ("locks.ls", "list the locks that are held or waited for", ""),
-    "show": ("locks.show", "tell who holds a lock, and who waits", "Exit status 1 if it is free."),
-    "top": ("locks.top", "watch the locks, the busiest first", "Press q to quit."),
-    "break": ("locks.break_", "take a lock from its holder", "Exit status 1 if nothing was done."),
-    "wait": ("locks.wait", "wait until a lock is free", "Exit status 75 after the timeout."),
-    "doctor": (
-        "doctor.main",
-        "look at a lock server, and tell what has to be mended",
+    "ls": Command("locks", "ls", "list the locks that are held or waited for", ""),
+    "show": Command(
+        "locks", "show", "show who holds a lock, and who waits", "Exit status 1 if it is free."
+    ),
+    "top": Command("locks", "top", "watch the locks, the busiest first", "Press q to quit."),
+    "break": Command(
+        "locks", "break_", "take a lock from its holder", "Exit status 1 if nothing was done."
+    ),
+    "wait": Command(
+        "locks", "wait", "wait until a lock is free", "Exit status 75 after the timeout."
+    ),
+    "doctor": Command(
+        "doctor",
+        "main",
+        "check a lock server, and report what needs fixing",
         (
             "Uses a lock from two clients, and reads the settings. Exit status 1 if something "
-            "has to be mended, and 2 if the server can't be reached."
+            "needs fixing, and 2 if the server can't be reached."
         ),
     ),
-    "demo": (
-        "demo.main",
+    "demo": Command(
+        "demo",
+        "main",
         "show what locks and fences do while processes fail",
         (
             "Processes update one account, while one holder is frozen past its lease and one is "
@@ -55,7 +74,7 @@ COMMANDS = {
         ),
     ),
 }
-"""The function and the help of each command. Only the module of the chosen one is imported."""
+"""The subcommands. Only the module of the chosen one is imported, so that it starts quickly."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -67,10 +86,10 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"fencedlock {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    parsers = {
-        name: commands.add_parser(name, help=text, description=f"{text.capitalize()}. {more}")
-        for name, (_, text, more) in COMMANDS.items()
-    }
+    parsers = {}
+    for name, command in COMMANDS.items():
+        description = f"{command.summary.capitalize()}. {command.details}"
+        parsers[name] = commands.add_parser(name, help=command.summary, description=description)
 
     def add(to: str, flags: str, text: str, **how: Any) -> None:
         for name in to.split():
@@ -83,8 +102,8 @@ def _parser() -> argparse.ArgumentParser:
     add("ls show top break wait doctor", "--json", "print JSON", action="store_true")
     add("ls top", "prefix", "how the names begin", nargs="?", default="")
     add("show break wait", "name", "the name of the lock")
-    add("top", "--interval", "seconds between two looks (default: 1)", default=1, **time)
-    add("top", "--count", "end after so many looks", type=int, metavar="N")
+    add("top", "--interval", "seconds between two updates (default: 1)", default=1, **time)
+    add("top", "--count", "end after this many updates", type=int, metavar="N")
     add("break", "--token", "only the hold with this token", type=int)
     add("break", "-y --yes", "do not ask", action="store_true")
     add("run", "names", "the locks, all of which are held", nargs="+", metavar="NAME")
@@ -129,19 +148,21 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def seconds(text: str) -> float:
-    """Return the time that an option gives. Raises ValueError."""
+    """Parse the value of an option that is a duration, or raise ValueError."""
     if not 0 <= float(text) < 1e9:
         raise ValueError(text)
     return float(text)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command, and return its exit status.
+    """Run the ``fencedlock`` command.
 
-    It is 0 if the job is done, 1 if the job found damage, 2 if it could not run, and 130 if it was
-    interrupted.
+    Returns:
+        The exit status. Unless the help of a subcommand says otherwise, it is 0 on success, 1 if a
+        problem was found, 2 if the subcommand could not run, and 130 if it was interrupted.
     """
-    parser, words = _parser(), list(sys.argv[1:] if arguments is None else arguments)
+    parser = _parser()
+    words = list(sys.argv[1:] if arguments is None else arguments)
     end = words.index("--") if "--" in words and words[0] == "run" else len(words)
     if words[:1] == ["run"] and not words[end + 1 :] and not {"-h", "--help"} & set(words):
         parser.error("put -- before the command: fencedlock run NAME -- COMMAND")
@@ -158,28 +179,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
         advice = "pass --url or set FENCEDLOCK_URL: redis://host, or embedded:// for one host"
         print(f"fencedlock: {wrong}; {advice}", file=sys.stderr)
         return 125 if options.command == "run" else 2
-    module, _, function = COMMANDS[options.command][0].partition(".")
-    command = getattr(import_module(f"{__name__}.{module}"), function)
-    # The commands themselves say what the log would warn of.
+    chosen = COMMANDS[options.command]
+    command = getattr(import_module(f"{__name__}.{chosen.module}"), chosen.function)
+    # The subcommands report problems themselves, so the log would only repeat them.
     logging.getLogger("fencedlock").addHandler(logging.NullHandler())
     return int(command(options)) if options.command == "run" else _guarded(command, options)
 
 
-def _guarded(command: Any, options: argparse.Namespace) -> int:
-    """Run a command, and turn its errors into words."""
+def _guarded(command: Callable[[argparse.Namespace], int], options: argparse.Namespace) -> int:
+    """Run a subcommand, and turn its exceptions into a message and an exit status."""
     if sys.stdout is None:
         print("fencedlock: the standard output is closed", file=sys.stderr)
         return 2
-    # These signals must not end the process at once, because its workers have to be ended first.
+    # These signals raise an exception, so that a subcommand can end its child processes first.
     before = {
         number: signal.signal(number, _interrupt) for number in (signal.SIGTERM, signal.SIGHUP)
     }
     try:
-        return int(command(options))
+        return command(options)
     except FencedLockError as error:
         print(f"fencedlock: {error}", file=sys.stderr)
         return 2
-    except OSError as error:  # nobody reads what we print any more
+    except OSError as error:  # the reader has closed our standard output
         sys.stdout = None
         print(f"fencedlock: {error}", file=sys.stderr)
         return 2
@@ -192,7 +213,7 @@ def _guarded(command: Any, options: argparse.Namespace) -> int:
 
 
 def _parse(parser: argparse.ArgumentParser, arguments: Sequence[str] | None) -> argparse.Namespace:
-    """Return the options. A help that nobody reads to its end is no error."""
+    """Parse the options. A closed pipe, as in ``fencedlock --help | head``, is not an error."""
     try:
         try:
             return parser.parse_args(arguments)

@@ -30,14 +30,18 @@ UPDATES = 25
 
 TTL_SECONDS = 1.0
 OUTAGE_SECONDS = 5.0
-"""How long the demo waits for a lock server that does not answer."""
+"""How long the demo waits for a lock server that does not respond."""
 
 PR_SET_PDEATHSIG = 1
 
-PAUSE, STOP = "pause", "stop"
-"""What the parent tells a worker, which obeys after it has read the balance."""
+PAUSE = "pause"
+STOP = "stop"
+"""The parent's orders to a worker, which acts on them after it has read the balance."""
 
-PAUSED, WROTE, REFUSED, ENDED = "paused", "wrote", "refused", "ended"
+PAUSED = "paused"
+WROTE = "wrote"
+REFUSED = "refused"
+ENDED = "ended"
 
 _spawn = multiprocessing.get_context("spawn")
 _say = partial(print, flush=True)
@@ -121,7 +125,8 @@ class _Workers:
         for _ in range(WORKERS):
             ours, theirs = _spawn.Pipe()
             process = _spawn.Process(target=work, args=(theirs, *arguments), daemon=True)
-            with _ignored(signal.SIGINT):  # the worker inherits this, because its parent ends it
+            # the worker inherits this, so that only its parent ends it
+            with _ignored(signal.SIGINT):
                 process.start()
                 self.processes[ours] = process
             theirs.close()
@@ -151,7 +156,7 @@ class _Workers:
     def kill(self, connection: Connection) -> int | None:
         """Kill a worker, and return its process id."""
         process = self.processes[connection]
-        process.kill()  # SIGKILL ends a frozen one too
+        process.kill()  # SIGKILL also ends a frozen process
         process.join()
         del self.processes[connection]
         return process.pid
@@ -164,7 +169,7 @@ class _Workers:
 
     @staticmethod
     def _tell(connection: Connection, order: str) -> None:
-        with suppress(BrokenPipeError):  # it has failed, and its report says why
+        with suppress(BrokenPipeError):  # the worker has failed, and its report says why
             connection.send(order)
 
     def _next_report(self) -> Report:
@@ -207,7 +212,7 @@ class Report(NamedTuple):
 
 
 class Account:
-    """A balance in a SQLite file. Its fence refuses a token if it has seen a greater one."""
+    """A balance in an SQLite file, with a fence that refuses tokens older than the newest seen."""
 
     def __init__(self, path: Path, *, check_tokens: bool) -> None:
         self._database = sqlite3.connect(path, timeout=60, isolation_level=None)
@@ -248,11 +253,11 @@ class Account:
 
 
 def work(parent: Connection, url: str, lock_name: str, path: Path, check_tokens: bool) -> None:
-    """Add 1 to the balance under the lock, again and again, until the parent says STOP."""
+    """Repeatedly add 1 to the balance under the lock, until the parent sends STOP."""
     with suppress(AttributeError, OSError):  # only Linux has this
         # If the parent is killed, this process is killed too, even while it is frozen.
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    logging.getLogger("fencedlock").setLevel(logging.CRITICAL)  # the parent tells of lost locks
+    logging.getLogger("fencedlock").setLevel(logging.CRITICAL)  # the parent reports lost locks
     with suppress(BrokenPipeError, ConnectionResetError, EOFError):  # the parent is gone
         try:
             with (

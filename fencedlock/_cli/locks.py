@@ -1,4 +1,4 @@
-"""``ls``, ``show``, ``top``, ``break`` and ``wait``: the commands of an operator."""
+"""The subcommands for operators: ``ls``, ``show``, ``top``, ``break`` and ``wait``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from fencedlock._errors import BackendUnavailableError, ConfigurationError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._runtime.takeover import take_over
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 
 
 def ls(options: argparse.Namespace) -> int:
@@ -49,7 +49,7 @@ def show(options: argparse.Namespace) -> int:
 
 
 def top(options: argparse.Namespace) -> int:
-    """Print the locks again and again, those with the most waiters first."""
+    """Print the locks repeatedly, starting with those that have the most waiters."""
     with connect(options.url) as client, _keyboard() as keyboard:
         for turn in itertools.count(1):
             began_at = now_seconds()
@@ -83,7 +83,7 @@ def top(options: argparse.Namespace) -> int:
 
 
 def _scan(client: Client, prefix: str) -> list[LockInfo]:
-    """Return the locks in use. On a terminal, show that a long search goes on."""
+    """Return the locks in use. On a terminal, show the progress of a long scan."""
     found: list[LockInfo] = []
     done = threading.Event()
 
@@ -109,13 +109,13 @@ def _scan(client: Client, prefix: str) -> list[LockInfo]:
 
 
 def _pause_after(began_at: float, least_seconds: float) -> float:
-    """Return how long to pause after a look, so that the server works at most a tenth for it."""
+    """Return the pause before the next poll, which keeps the server at least 90 % idle."""
     return max(least_seconds, 10 * (now_seconds() - began_at))
 
 
 @contextmanager
 def _keyboard() -> Iterator[int | None]:
-    """Yield the terminal's file descriptor, from which single keys can be read. None without it."""
+    """Yield a file descriptor from which single keys can be read, or None without a terminal."""
     if not (os.isatty(1) and _is_in_foreground(0)):
         yield None
         return
@@ -130,13 +130,13 @@ def _keyboard() -> Iterator[int | None]:
 
 def _is_in_foreground(terminal: int) -> bool:
     """Return False for a background job, which is suspended if it reads or changes the terminal."""
-    with suppress(OSError):  # it is no terminal, or has hung up
+    with suppress(OSError):  # it is not a terminal, or the terminal has hung up
         return os.tcgetpgrp(terminal) == os.getpgrp()
     return False
 
 
 def _quits_within(keyboard: int | None, seconds: float) -> bool:
-    """Wait for so many seconds. Return True as soon as the user has pressed q."""
+    """Wait for this many seconds. Return True at once if the user presses q."""
     if keyboard is None or not _is_in_foreground(keyboard):
         time.sleep(seconds)
         return False
@@ -150,7 +150,7 @@ def _quits_within(keyboard: int | None, seconds: float) -> bool:
 
 
 def break_(options: argparse.Namespace) -> int:
-    """Take a lock from the holders that the user has seen."""
+    """End the holds that the user has been shown, but not a hold that has begun since."""
     with connect(options.url) as client:
         info = client.inspect(options.name)
         if info.locked and not options.yes:
@@ -167,7 +167,7 @@ def break_(options: argparse.Namespace) -> int:
         print(json.dumps({"name": options.name, "broken": broken}))
     elif broken:
         print(*(f"ended the hold with token {token}" for token in broken), sep="\n")
-        print("A living holder works on until its next beat. A fence refuses its writes once")
+        print("A living holder works on until its next renewal. A fence refuses its writes once")
         print("it has seen the next holder's token.")
     else:
         print("nothing was broken: there is no such hold")
@@ -181,9 +181,10 @@ def wait(options: argparse.Namespace) -> int:
         while True:
             began_at = now_seconds()
             take_over(client._state, client._state.backend.bind_lock(options.name))
-            if not ((info := client.inspect(options.name)).locked and deadline.left()):
+            info = client.inspect(options.name)
+            if not (info.locked and deadline.left()):
                 break
-            time.sleep(min(_pause_after(began_at, LOOK_SECONDS), 1.0, deadline.left()))
+            time.sleep(min(_pause_after(began_at, POLL_SECONDS), 1.0, deadline.left()))
     if options.json or info.locked:
         print(json.dumps(_plain(info)) if options.json else _details(info))
     return 75 if info.locked else 0
@@ -195,16 +196,19 @@ def _plain(info: LockInfo) -> dict[str, Any]:
 
 
 def _table(found: Sequence[LockInfo]) -> list[str]:
-    """Return a line for each lock. A name is never cut, so a long one has a line of its own."""
+    """Return the lines of a table of locks. A long name gets its own line instead of being cut."""
     if not found:
         return ["no lock is held or waited for"]
     columns = max(80, shutil.get_terminal_size().columns)
     width = min(max(4, *(len(info.name) for info in found)), (columns - 28) // 2)
     lines = [f"{'NAME':{width}}  {'STATE':10} {'FOR':>6} {'WAIT':>5}  HOLDER"]
     for info in found:
-        name, holder, room = _safe(info.name), _safe(info.holder or "-"), columns - width - 27
+        name = _safe(info.name)
+        holder = _safe(info.holder or "-")
+        room = columns - width - 27
         if len(name) > width:
-            lines, name = [*lines, name], ""
+            lines.append(name)
+            name = ""
         holder = holder if len(holder) <= room else f"{holder[: room - 3]}..."
         lines.append(
             f"{name:{width}}  {_state(info):10} {_age(info):>6} {len(info.waiters):5}  {holder}"
@@ -215,11 +219,11 @@ def _table(found: Sequence[LockInfo]) -> list[str]:
 def _details(info: LockInfo) -> str:
     lines = [f"{info.name} ({info.kind}): {_state(info)}"]
     for each in info.holders:
-        more = (
-            f", slots {list(each.slots)}"
-            if each.slots
-            else f", depth {info.count}" * (info.count > 1)
-        )
+        more = ""
+        if each.slots:
+            more = f", slots {list(each.slots)}"
+        elif info.count > 1:
+            more = f", depth {info.count}"
         lines.append(f"  holder   {each.holder} (host/process/thread)")
         lines.append(
             f"{'':11}token {each.token}, for {_age(each)}, lease {each.remaining:.0f}s{more}"
@@ -228,17 +232,20 @@ def _details(info: LockInfo) -> str:
     return "\n".join(map(_safe, lines))
 
 
-def _state(info: LockInfo) -> str:
+def _state(info: LockInfo) -> str:  # noqa: PLR0911 - one return for each state
     if info.limit is not None:
         return f"{sum(len(each.slots) for each in info.holders)} of {info.limit}"
     if not info.locked:
         return "free"
     if info.holders[0].permits == READ:
         return f"{len(info.holders)} reading"
-    of_lock = "detached" if info.detached else KEPT if info.owner == KEPT else "held"
-    if of_lock == "held" and f" {LABEL}" in (info.holder or ""):
+    if info.detached:
+        return "detached"
+    if info.owner == KEPT:
+        return KEPT
+    if f" {LABEL}" in (info.holder or ""):
         return "leading"
-    return "writing" if info.kind == "rwlock" else of_lock
+    return "writing" if info.kind == "rwlock" else "held"
 
 
 def _age(held: LockInfo | Holder) -> str:
@@ -252,5 +259,5 @@ def _age(held: LockInfo | Holder) -> str:
 
 
 def _safe(text: str) -> str:
-    """Return the text without characters that would command a terminal."""
+    """Escape control characters, which a terminal would interpret."""
     return text if text.isprintable() else repr(text)[1:-1]

@@ -1,7 +1,8 @@
-"""``fencedlock run``: holds locks while a command runs.
+"""``fencedlock run``, which holds locks while a command runs.
 
-This process is the *holder*. A forked watchdog (``watchdog.py``) runs the command, and stops it
-with all that it has started if the lease is about to end, or if the holder ends.
+This process is the *holder*. It forks a watchdog (``watchdog.py``), which runs the command. The
+watchdog stops the command and all its descendants if the lease is about to end, or if the holder
+ends.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from fencedlock._api.handle import hurry_releases, seconds_to_wait
 from fencedlock._api.multi import MultiLock
 from fencedlock._cli import watchdog
 from fencedlock._cli.signals import Signals
-from fencedlock._cli.watchdog import LOOK_SECONDS, PASSED_SIGNALS, News, Order, Result, say
+from fencedlock._cli.watchdog import PASSED_SIGNALS, POLL_SECONDS, News, Order, Result, say
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep
 from fencedlock._errors import (
@@ -44,13 +45,13 @@ FAILED = 125
 """The exit status after any other error, as for env(1)."""
 
 GRACE_SECONDS = 5.0
-"""The default of ``--grace``, unless a third of the lease is less."""
+"""The default of ``--grace``. It is reduced to a third of the lease if that is shorter."""
 
 ANNOUNCE_SECONDS = 1.0
-"""The length of a wait after which a user at a terminal is told of it."""
+"""After a wait of this length, a user at a terminal sees who holds the lock."""
 
 HELD_VARIABLE = "FENCEDLOCK_HELD"
-"""Has a line for each lock of the runs around a command: the holder's process id, and the lock."""
+"""Lists the locks of all enclosing runs, one on each line, after its holder's process id."""
 
 
 def run(options: argparse.Namespace) -> int:
@@ -113,7 +114,8 @@ def _lock(client: Client, name: str, ttl: float, options: argparse.Namespace) ->
     if options.side:
         return getattr(client.RWLock(name, ttl=ttl), options.side)
     lock = client.Lock(name, ttl=ttl)
-    if options.candidate is not None:  # it needs no Term, because --grace is its notice
+    # no Term is needed, because --grace gives the command its notice
+    if options.candidate is not None:
         label_as_candidate(lock, options.candidate)
     return lock
 
@@ -121,7 +123,7 @@ def _lock(client: Client, name: str, ttl: float, options: argparse.Namespace) ->
 def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socket) -> int:
     held = _held_with_ours(client, options)
     ttl = client._state.ttl
-    if ttl < 10 * LOOK_SECONDS:
+    if ttl < 10 * POLL_SECONDS:
         raise ConfigurationError(
             "the lease is too short to stop a command in: pass --ttl 0.5 or more"
         )
@@ -159,7 +161,11 @@ def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socke
 
 
 def _held_with_ours(client: Client, options: argparse.Namespace) -> list[str]:
-    """Return the lines of ``HELD_VARIABLE``. Raises ConfigurationError for a wait without end."""
+    """Return the lines of ``HELD_VARIABLE`` for the command.
+
+    Raises:
+        ConfigurationError: An enclosing run holds the lock, so waiting for it would never end.
+    """
     lines = [line for line in os.environ.get(HELD_VARIABLE, "").splitlines() if _is_around(line)]
     above = [line.partition(" ")[2] for line in lines]
     ours = [f"{client.realm} {name!r}" for name in options.names]
@@ -170,7 +176,10 @@ def _held_with_ours(client: Client, options: argparse.Namespace) -> list[str]:
 
 
 def _is_around(line: str) -> bool:
-    """Return False if that run has ended, or if this is a daemon, for which it does not wait."""
+    """Return True if the run in this line of ``HELD_VARIABLE`` is waiting for this process.
+
+    It is not if it has ended, or if this process has become a daemon in another session.
+    """
     try:
         return os.getsid(int(line.partition(" ")[0])) == os.getsid(0)
     except (OSError, ValueError):
@@ -179,7 +188,7 @@ def _is_around(line: str) -> bool:
 
 @contextmanager
 def _announced_wait(client: Client, names: list[str]) -> Iterator[None]:
-    """Tell a user at a terminal what the body waits for, if it takes long."""
+    """If the ``with`` body takes long, show a user at a terminal what it is waiting for."""
     timer = threading.Timer(ANNOUNCE_SECONDS, _announce, (client, names))
     timer.daemon = True
     if os.isatty(2):
@@ -216,7 +225,7 @@ def _acquire(together: MultiLock, locks: list[Any], timeout: float, ttl: float) 
 
 
 def _stand_by(acquire: Callable[[], None], name: str) -> None:
-    """Campaign through all errors of the server, which would end all candidates at once."""
+    """Retry the campaign after server errors, so that an outage does not end every candidate."""
     retries = Retries(name, say)
     while True:
         try:
@@ -228,7 +237,7 @@ def _stand_by(acquire: Callable[[], None], name: str) -> None:
 
 
 def _deadline(locks: list[Any]) -> float:
-    """Return the local time at which the first lease ends. It has passed if a lock was lost."""
+    """Return when the first lease ends. That time has passed if a lock was lost."""
     return float(now_seconds() + min(lock.remaining() for lock in locks))
 
 
@@ -241,15 +250,16 @@ def _cause_of_stop(locks: list[Any]) -> str:
 
 
 def _attend(to_watchdog: socket.socket, locks: list[Any], order: Order) -> int | None:
-    """Tell the watchdog of deadlines and signals. Return the status, or None after a loss."""
+    """Send deadlines and signals to the watchdog. Return the exit status, or None after a loss."""
     watchdog.adopt_orphans()
     with closing(Signals()) as signals, suppress(OSError):
         watchdog.handle(PASSED_SIGNALS, signals.add)
         watchdog.send(to_watchdog, order)
-        while not select.select([to_watchdog], [], [], LOOK_SECONDS)[0]:
+        while not select.select([to_watchdog], [], [], POLL_SECONDS)[0]:
             received = signals.take() or ()
             watchdog.send(to_watchdog, News(_deadline(locks), *received))
         return Result(*watchdog.receive(to_watchdog)).status
-    while watchdog.reap({}):  # the watchdog was killed, so its processes are ours now
+    # the watchdog was killed, and this process has adopted its descendants
+    while watchdog.reap({}):
         watchdog.signal_all(signal.SIGKILL)
     return -signal.SIGKILL

@@ -1,10 +1,12 @@
-"""Tells a signal to ``fencedlock run`` alone from one that its command has received too.
+"""Finds out whether a signal was sent only to ``fencedlock run``, or to its command as well.
 
-A terminal, timeout(1), systemd and CI runners signal all processes of a job. Passing such a signal
-on would deliver it twice, and programs such as Terraform take the second one as an order to skip
-their cleanup. A receiver can't tell how a signal was addressed. So a *witness* runs beside the
-command: a ``cat`` that waits for input, and that dies of any signal to the whole job. The watchdog
-could not be the witness, because ``pkill -f fencedlock`` reaches it but not the command.
+Terminals, timeout(1), systemd and CI runners signal all processes of a job. Forwarding such a
+signal would deliver it twice, and programs such as Terraform treat a second signal as an order to
+skip their cleanup.
+
+A receiver cannot see how a signal was addressed. So a *witness* runs next to the command: a ``cat``
+that waits for input, and dies of any signal that is sent to the whole job. The watchdog cannot
+serve as the witness, because ``pkill -f fencedlock`` reaches the watchdog but not the command.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from typing import NamedTuple
 from fencedlock._platform.clock import now_seconds
 
 SPREAD_SECONDS = 0.1
-"""The time that a sender has to reach the other processes. systemd begins with the first one."""
+"""How long a sender may take to signal the other processes. systemd signals them one by one."""
 
 
 class Received(NamedTuple):
@@ -35,7 +37,7 @@ class _Pending(NamedTuple):
 
 
 class Signals:
-    """Collects the signals of this process, and finds out to whom each was sent."""
+    """Collects the signals that this process receives, and finds out to whom each was sent."""
 
     def __init__(self) -> None:
         self._pending: deque[_Pending] = deque()
@@ -48,17 +50,18 @@ class Signals:
         self._pending.append(_Pending(number, now_seconds()))
 
     def take(self) -> Received | None:
-        """Return the oldest signal whose sender has had its time, if there is one."""
+        """Return the oldest signal if ``SPREAD_SECONDS`` have passed since it arrived, or None."""
         if not self._pending or now_seconds() < self._pending[0].received_at + SPREAD_SECONDS:
             return None
         number, received_at = self._pending.popleft()
         self.close()
         self._start_witness()
-        # One death explains all earlier signals of its number: timeout(1) sends two at once.
+        # One death of the witness covers all earlier signals of that number, because timeout(1)
+        # sends two at once.
         return Received(number, received_at <= self._witnessed_at.get(number, -math.inf))
 
     def close(self) -> None:
-        """End the witness by the end of its input, and record the signal that came before that."""
+        """End the witness by closing its input. If a signal has already killed it, record that."""
         if self._witness is not None:
             self._witness.send_signal(signal.SIGCONT)  # it may have been suspended with the job
             self._witness.communicate()
@@ -67,7 +70,7 @@ class Signals:
             self._witness = None
 
     def _start_witness(self) -> None:
-        with suppress(OSError):  # without a shell, each signal is passed on
+        with suppress(OSError):  # without a shell there is no witness, so every signal is forwarded
             self._witness = subprocess.Popen(
                 ["/bin/sh", "-c", "ulimit -c 0; PATH=$PATH:/bin:/usr/bin exec cat"],
                 stdin=subprocess.PIPE,

@@ -1,8 +1,8 @@
-"""The process of ``fencedlock run`` that starts the command, and stops it before the lock is free.
+"""The child of ``fencedlock run`` that starts the command, and stops it if the lock is lost.
 
-The *holder* (``run.py``) sends it an :class:`Order`, and then :class:`News` twenty times a second.
-The watchdog has no thread and no connection to the server. So it stops the command in time even if
-the holder is killed or suspended.
+The *holder* process (``run.py``) sends the watchdog an :class:`Order`, followed by :class:`News`
+twenty times a second. The watchdog has no threads and no connection to the server, so it stops the
+command in time even if the holder is killed or suspended.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NOT_EXECUTABLE = 126
 NOT_FOUND = 127
 """The exit statuses of env(1) for a command that can't be run."""
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 
 PASSED_SIGNALS = (
     signal.SIGHUP,
@@ -45,7 +45,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 class Order(NamedTuple):
-    """How the command is to be run."""
+    """The holder's first message, which says how to run the command."""
 
     environment: dict[str, str]
     deadline: float
@@ -55,7 +55,7 @@ class Order(NamedTuple):
 
 
 class News(NamedTuple):
-    """What the holder knows while the command runs."""
+    """The holder's regular message while the command runs."""
 
     deadline: float
     signal: int = 0
@@ -64,14 +64,16 @@ class News(NamedTuple):
 
 
 class Result(NamedTuple):
-    """How the command has ended."""
+    """The watchdog's only message, which says how the command has ended."""
 
     status: int | None
-    """Negative for a signal. None if it was stopped, or never started, for lack of a lease."""
+    """The exit status, or the negative number of a signal. None if the command was stopped, or was
+    never started, because the lease was running out.
+    """
 
 
 def send(other: socket.socket, message: Order | News | Result) -> None:
-    """Send a message to the other process. Raises OSError if that has ended."""
+    """Send a message to the other process. Raises OSError if that process has ended."""
     other.sendall(json.dumps(message).encode() + b"\n")
 
 
@@ -86,7 +88,7 @@ def receive(other: socket.socket) -> list[Any]:
 
 
 def handle(numbers: Iterable[int], handler: Callable[[int], object]) -> None:
-    """Have a function called for these signals, except for those that are ignored, as by nohup."""
+    """Install a handler for each of these signals, unless it is being ignored, as under nohup."""
     for number in numbers:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda received, _frame: handler(received))
@@ -113,7 +115,7 @@ def watch(holder: socket.socket, program: list[str]) -> None:
 
 
 def say(text: str) -> None:
-    """Print a message for the user of the command, if anybody still reads the standard error."""
+    """Print a message to standard error, unless that has been closed."""
     with suppress(OSError):
         os.write(2, f"fencedlock: {text}\n".encode(errors="backslashreplace"))
 
@@ -126,7 +128,7 @@ def _start(
         for number in PASSED_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, signal.SIG_DFL)
-            if number in received:  # it was sent to the group before the command was in it
+            if number in received:  # it was sent to the process group before the command existed
                 signal.raise_signal(number)
 
     try:
@@ -139,12 +141,12 @@ def _start(
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise
-    # A script without "#!" is one of the shell, as for flock(1).
+    # Like flock(1), run a script without a "#!" line with the shell.
     return _start(["/bin/sh", "-c", 'exec "$@"', "sh", *program], environment, received)
 
 
 class _Supervision:
-    """Looks after one command, and the processes that it starts."""
+    """Supervises one command and the processes that it starts."""
 
     def __init__(self, holder: socket.socket, pid: int, order: Order) -> None:
         self._holder = holder
@@ -155,22 +157,22 @@ class _Supervision:
         self._was_asked_to_stop = False
         self._statuses: dict[int, int] = {}
         self._ended_at = math.inf
-        """The local time at which the command itself has ended."""
+        """When the command itself ended."""
         self._kill_at = math.inf
-        """The local time for SIGKILL, once SIGTERM has been sent to all processes."""
+        """When to send SIGKILL. It is set when SIGTERM is sent to all processes."""
         self._was_stopped = False
 
     def wait(self) -> int | None:
-        """Return the ``status`` of the :class:`Result`."""
+        """Wait until the command has ended, and return the ``status`` for the :class:`Result`."""
         woken, waker = socket.socketpair()
         waker.setblocking(False)
         signal.set_wakeup_fd(waker.fileno())
         while reap(self._statuses) and not self._act(now_seconds()):
             sources = [woken, self._holder] if self._has_holder else [woken]
-            ready = select.select(sources, [], [], LOOK_SECONDS / 2)[0]
+            ready = select.select(sources, [], [], POLL_SECONDS / 2)[0]
             if woken in ready:
                 woken.recv(4096)
-            # After a suspension, only the latest deadline counts.
+            # Read all messages, because after a suspension only the latest deadline counts.
             while self._has_holder and select.select([self._holder], [], [], 0)[0]:
                 self._read_news()
         signal.set_wakeup_fd(-1)
@@ -185,17 +187,17 @@ class _Supervision:
         self._deadline = news.deadline
         self._was_asked_to_stop |= news.signal in _STOP_SIGNALS
         if news.signal and self._pid not in self._statuses:
-            with suppress(OSError):  # it may be another user's now
+            with suppress(OSError):  # the command may have switched to another user
                 self._pass_on(news)
 
     def _pass_on(self, news: News) -> None:
-        """Send a signal to the command, unless it has received that signal itself."""
+        """Forward a signal to the command, unless the command has already received it."""
         is_in_group = os.getpgid(self._pid) == os.getpgrp()
         if not (news.was_sent_to_group and is_in_group):
             os.kill(self._pid, news.signal)
 
     def _act(self, now: float) -> bool:
-        """Send the signals that are due. Return True if the remaining processes may run on."""
+        """Send the signals that are due. Return True if the remaining processes may live on."""
         if self._pid in self._statuses:
             self._ended_at = min(self._ended_at, now)
         if self._kill_at < math.inf:
@@ -209,11 +211,11 @@ class _Supervision:
         return False
 
     def _must_stop(self, now: float) -> bool:
-        stop_at = self._deadline - LOOK_SECONDS - self._order.grace_seconds
+        stop_at = self._deadline - POLL_SECONDS - self._order.grace_seconds
         return now >= stop_at or not self._has_holder
 
     def _settle_leftovers(self, now: float) -> bool:
-        """Deal with what the command has left running. Return True if that may run on."""
+        """Handle processes that outlive the command. Return True if they may be left running."""
         if self._statuses[self._pid] < 0 or self._was_asked_to_stop or self._must_stop(now):
             self._stop(now)
             return False
@@ -233,14 +235,14 @@ class _Supervision:
     def _stop(self, now: float) -> None:
         """Send SIGTERM to all processes, and choose the time for SIGKILL."""
         self._kill_at = now + self._order.grace_seconds
-        last_moment = self._deadline - LOOK_SECONDS
-        if now < last_moment:  # otherwise the lock is lost already, and haste would not undo that
+        last_moment = self._deadline - POLL_SECONDS
+        if now < last_moment:  # if the lock is already lost, a shorter grace period would not help
             self._kill_at = min(self._kill_at, last_moment)
         signal_all(signal.SIGTERM, self._pid)
 
 
 def reap(statuses: dict[int, int]) -> bool:
-    """Note the statuses of the children that have ended. Return True if there are others."""
+    """Add the statuses of ended children to ``statuses``. Return True if any child is left."""
     with suppress(ChildProcessError):
         while True:
             pid, status = os.waitpid(-1, os.WNOHANG)
@@ -278,7 +280,7 @@ def signal_all(number: int, *known: int) -> None:
 
 
 def adopt_orphans() -> None:
-    """Become the parent of descendants whose parents end. Only Linux has that."""
+    """Become the parent of any descendant whose own parent ends. Only Linux supports this."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 

@@ -36,8 +36,7 @@ class NoticeTimer:
             Worker(self._watch, "fencedlock-notice").start()
 
     def release(self) -> None:
-        """End the thread. The ``lost`` event calls this too, because the timer is its ``Sleeper``.
-        """
+        """End the thread. The ``lost`` event calls this too, as the timer is its ``Sleeper``."""
         self._released.set()
 
     def _watch(self) -> None:

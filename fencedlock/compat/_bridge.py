@@ -282,7 +282,7 @@ class AsyncBridge(Bridge):
         table = self._client._state
         seconds = table.backend.request_timeout_seconds
         result: _T = await session_of(table).in_thread(
-            self._bound(), operation, *arguments, seconds
+            self._bound(), partial(operation, *arguments, seconds)
         )
         return result
 

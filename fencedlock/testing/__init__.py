@@ -134,7 +134,8 @@ def shared_fixture(
     def share(request: pytest.FixtureRequest) -> Any:
         return Run.of(request.config).shared(request, function, pickles=pickle)
 
-    Run.has_shared_fixtures, share.__doc__ = True, function.__doc__
+    Run.shared_fixture_defined()
+    share.__doc__ = function.__doc__
     return pytest.fixture(share, scope="session", name=name or function.__name__, autouse=autouse)
 
 

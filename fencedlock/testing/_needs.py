@@ -1,27 +1,28 @@
-"""Which resources a test needs, and which of them stay held for the rest of its class or module."""
+"""Works out which resources a test needs, and which stay held for its whole class or module."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest
 
 from fencedlock._api.pools import MAX_VALUE, Reader, Writer, checked_count
 from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._errors import ConfigurationError, FencedLockError
+from fencedlock.testing._pytest_internals import fixtures_of
 
 SHARED = Reader._permit_request
 ALONE = Writer._permit_request
 
 MARK_ERRORS = (FencedLockError, TypeError, ValueError)
-"""What the arguments of a mark may raise."""
+"""The exceptions that wrong arguments of a mark can cause."""
 
 
 class Need(NamedTuple):
-    """What a test has to hold. All tests take their needs in the order of the names."""
+    """A lock that a test has to hold. All tests acquire their locks in the order of the names."""
 
     name: str
     permit_request: PermitRequest
@@ -29,29 +30,45 @@ class Need(NamedTuple):
 
     @classmethod
     def permit(cls, name: str, count: int, timeout: float | None) -> Need:
-        """Return the need for one of so many. The plain name is that of a read-write lock."""
+        """Return the need for one of ``count`` permits.
+
+        The semaphore gets a name of its own, because the plain name is used for a read-write lock.
+        """
         permit_request = PermitRequest(1, Limit(checked_count("permits", count, 1, MAX_VALUE)))
         return cls(f"{name} (1 of {count})", permit_request, timeout)
 
 
 def fencedlock(
-    *names: str, shared: Any = (), permits: Any = None, timeout: Any = None
+    *names: str,
+    shared: bool | str | Collection[str] = (),
+    permits: int | Mapping[str, int] | None = None,
+    timeout: float | None = None,
 ) -> list[Need]:
-    """Return the needs of the mark with these arguments."""
-    readers = [shared] if isinstance(shared, str) else names if shared is True else shared or ()
-    counts = permits if isinstance(permits, Mapping) else dict.fromkeys(names, permits)
-    counts = {} if permits is None else counts
-    every = [*names, *readers, *counts]
-    if not every or not all(isinstance(name, str) for name in every):
+    """Return the needs of a mark. It has the mark's name, so that a TypeError shows that name."""
+    readers: Collection[str]
+    if isinstance(shared, str):
+        readers = [shared]
+    elif shared is True:
+        readers = names
+    else:
+        readers = shared or ()
+    counts: Mapping[str, int]
+    if permits is None:
+        counts = {}
+    elif isinstance(permits, Mapping):
+        counts = permits
+    else:
+        counts = dict.fromkeys(names, permits)
+    shared_names = [*readers, *counts]
+    all_names = [*names, *shared_names]
+    if not all_names or not all(isinstance(name, str) for name in all_names):
         raise ConfigurationError("name the resources: @pytest.mark.fencedlock('db', 'gpu')")
-    return [
-        *(Need(name, SHARED if name in (*readers, *counts) else ALONE, timeout) for name in every),
-        *(Need.permit(name, count, timeout) for name, count in counts.items()),
-    ]
+    needs = [Need(name, SHARED if name in shared_names else ALONE, timeout) for name in all_names]
+    return needs + [Need.permit(name, count, timeout) for name, count in counts.items()]
 
 
 def in_order(needs: Iterable[Need]) -> list[Need]:
-    """Sort needs by name. Of two needs for one name, the exclusive one comes first, and counts."""
+    """Sort needs by name. If a name occurs twice, the exclusive need comes first and wins."""
     return sorted(needs, key=lambda need: (need.name, need.permit_request.permits))
 
 
@@ -63,7 +80,7 @@ def is_skipped(item: pytest.Item) -> bool:
 
 def needs_of(item: pytest.Item) -> list[Need]:
     """Return the needs of a test's marks and of its ``one_of`` fixtures. Raises MARK_ERRORS."""
-    choices = [getattr(each.func, "fencedlock_need", None) for each in _fixtures_of(item)]
+    choices = [getattr(each.func, "fencedlock_need", None) for each in fixtures_of(item)]
     return [*filter(None, choices), *_needs_of_marks(item.iter_markers("fencedlock"))]
 
 
@@ -71,13 +88,8 @@ def _needs_of_marks(marks: Iterable[pytest.Mark]) -> list[Need]:
     return [need for mark in marks for need in fencedlock(*mark.args, **mark.kwargs)]
 
 
-def _fixtures_of(item: pytest.Item) -> list[Any]:
-    by_name = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {})
-    return [each for definitions in by_name.values() for each in definitions]
-
-
 class Scopes:
-    """The needs that last from the set-up of a marked class or module until its teardown."""
+    """Finds the needs that last from the setup of a marked class or module until its teardown."""
 
     def __init__(self, items: Iterable[pytest.Item]) -> None:
         self._items: dict[pytest.Collector, list[pytest.Item]] = defaultdict(list)
@@ -103,14 +115,14 @@ class Scopes:
     def _find_needs(self, scope: pytest.Collector) -> list[Need]:
         items = [each for each in self._items[scope] if not is_skipped(each)]
         lifetimes = {"class", "module"} if isinstance(scope, pytest.Module) else {"class"}
-        if not any(each.scope in lifetimes for item in items for each in _fixtures_of(item)):
-            return []  # nothing is set up for several tests, so others may run between them
+        if not any(each.scope in lifetimes for item in items for each in fixtures_of(item)):
+            return []  # the tests share no fixture, so other workers may run between them
         last = in_order(_needs_of_marks(_own_marks(scope)))[-1]
-        # Names are taken in their order, which rules out deadlocks between workers. So whatever
-        # any of the tests needs before the scope's own names has to be taken at the beginning.
+        # Acquiring locks in the order of their names prevents deadlocks between workers. So if any
+        # test needs a name that sorts before those of the scope, it is acquired at the beginning.
         needs = []
         for item in items:
-            with suppress(*MARK_ERRORS):  # it fails its own test
+            with suppress(*MARK_ERRORS):  # a wrong mark fails only its own test
                 needs += [need for need in needs_of(item) if need.name <= last.name]
         strongest = {need.name: need for need in reversed(in_order(needs))}
         # The timeout of a single test must not fail the others.

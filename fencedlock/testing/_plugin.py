@@ -1,8 +1,9 @@
-"""The hooks and fixtures for pytest. ``run.py`` does the work.
+"""The hooks and fixtures of the pytest plugin. ``_run.py`` does the work.
 
-This file is installed as the module ``pytest_fencedlock``, because pytest loads it in every project
-of the environment. An import of fencedlock at that time would precede gevent's patches. For the
-same reason this file has to load under any version of pytest, and do nothing until it is used.
+pytest loads every installed plugin in every project of an environment. This file is therefore
+installed as the separate module ``pytest_fencedlock``: importing fencedlock that early would come
+before gevent's monkey patches. For the same reason, this file must load under any version of
+pytest, and must do nothing until it is used.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _clients: dict[pytest.Config, Client] = {}
 
 
 def _wrapper(*, tryfirst: bool = False) -> Callable[[Callable[..., object]], Any]:
-    """Declare a hook wrapper. Under a pluggy that has none, the hook is left out."""
+    """Declare a hook wrapper, or omit the hook if pluggy is too old to support wrappers."""
     if not _IS_SUPPORTED:
         return lambda _function: None
     return pytest.hookimpl(wrapper=True, tryfirst=tryfirst)
@@ -58,7 +59,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Declare the mark, and name the run. xdist passes the options to its workers."""
+    """Register the mark, and choose the run id. xdist passes the options on to its workers."""
     config.addinivalue_line(
         "markers",
         "fencedlock(*names, shared=(), permits={}, timeout=None): take turns for these resources",
@@ -71,7 +72,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Count as a worker of the run, before xdist gives anybody a test."""
+    """Register this worker with the run, before xdist starts any test."""
     if _is_used() and session.items and not session.config.option.collectonly:
         _run(session.config).join()
 
@@ -80,7 +81,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 def pytest_runtest_protocol(
     item: pytest.Item, nextitem: pytest.Item | None
 ) -> Generator[None, object, object]:
-    """Hold the resources of a test. Time limits and durations begin after the wait."""
+    """Hold the resources of a test. The wait does not count towards timeouts and durations."""
     if not (_is_used() or item.get_closest_marker("fencedlock")):
         return (yield)
     run = _run(item.config)
@@ -130,19 +131,19 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.fixture(scope="session")
 def fencedlock_url(pytestconfig: pytest.Config) -> str:
-    """The URL of the lock server. All who connect to it share their locks."""
+    """The URL of the lock server. All clients that connect to it share their locks."""
     return str(pytestconfig.option.fencedlock_url)
 
 
 @pytest.fixture(scope="session")
 def fencedlock_run_id(pytestconfig: pytest.Config) -> str:
-    """A text that all workers of this run have, and no other run."""
+    """An id that all workers of this run share, and that no other run has."""
     return str(pytestconfig.option.fencedlock_run_id)
 
 
 @pytest.fixture(scope="session")
 def fencedlock_namespace() -> str:
-    """The namespace of ``fencedlock_client``: this worker's own. Override it to share one."""
+    """The namespace of ``fencedlock_client``, unique to this worker. Override it to share locks."""
     return f"test-{uuid.uuid4().hex}"
 
 
@@ -150,7 +151,7 @@ def fencedlock_namespace() -> str:
 def fencedlock_client(
     fencedlock_url: str, fencedlock_namespace: str, pytestconfig: pytest.Config
 ) -> Iterator[Client]:
-    """A client of the lock server, which is the default client here and in child processes."""
+    """A connected client, which is also the default client of this process and its children."""
     from fencedlock._api.connecting import configure
 
     with (

@@ -1,7 +1,8 @@
-"""What one process of a pytest run holds: the resources of its test, and its shared fixtures.
+"""The locks that one process of a pytest run holds for its tests and for shared fixtures.
 
-The value of a shared fixture is the note of a hold of its maker. So it needs no other storage, and
-it is gone when its maker is.
+The worker that creates a shared fixture (its *maker*) holds a lock, and stores the value of the
+fixture in the note of that hold. The value therefore needs no other storage, and disappears when
+the maker does.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import cache, cached_property, partial  # noqa: TID251 - for the main thread only
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import pytest
 
@@ -41,9 +42,10 @@ from fencedlock.testing._needs import (
     is_skipped,
     needs_of,
 )
+from fencedlock.testing._pytest_internals import definition_of, parameters_of_test, tear_down
 
-LOOK_SECONDS = 0.05
-"""The interval at which the maker of a fixture looks whether the others are done."""
+POLL_SECONDS = 0.05
+"""The interval at which the maker of a fixture checks whether the other workers are done."""
 
 OUTAGE_SECONDS = 10.0
 MAX_VALUE_CHARACTERS = 100_000
@@ -53,15 +55,25 @@ class _Hold(Permit):
     _part = "pytest"  # so that lose() and assert_held() of the tests do not see it
 
 
+class _Borrowed(NamedTuple):
+    maker_token: int
+    request: pytest.FixtureRequest
+
+
 @cache
 def _stash_key() -> pytest.StashKey[Run]:
     return pytest.StashKey()  # not at the import, which has to work under pytest 6
 
 
 class Run:
-    """One worker's part of a run."""
+    """The state of one worker in a pytest run. Only the main thread uses it."""
 
-    has_shared_fixtures: ClassVar[bool] = False
+    _has_shared_fixtures: ClassVar[bool] = False
+
+    @classmethod
+    def shared_fixture_defined(cls) -> None:
+        """Record that the suite has a shared fixture, so that workers must announce themselves."""
+        cls._has_shared_fixtures = True
 
     @classmethod
     def of(cls, config: pytest.Config) -> Run:
@@ -73,21 +85,22 @@ class Run:
         if not hasattr(config.option, "fencedlock_url"):
             raise pytest.UsageError("the plugin of fencedlock is not loaded: pass -p fencedlock")
         self.held: dict[str, Permit] = {}
-        self._config, self._pid = config, os.getpid()
+        self._config = config
+        self._pid = os.getpid()
         self._prefix = f"runs/{config.option.fencedlock_run_id}"
         self._handles: dict[str, Permit] = {}
         self._item: pytest.Item | None = None
         self._failure = ""
         self._choosers: dict[str, str | None] = {}
         self._presence: Permit | None = None
-        self._borrowed: dict[str, tuple[int, Any]] = {}
-        """The shared fixtures of other workers, with the maker's token and our request."""
+        self._borrowed: dict[str, _Borrowed] = {}
+        """The shared fixtures that other workers have made, by the name of their lock."""
         self._scopes: Scopes | None = None
         xdist_run = getattr(config, "workerinput", {}).get("testrunuid")
         self._stop_name = xdist_run and f"runs/{xdist_run} (stop)"
         """The name that a worker holds when it ends early. None without xdist."""
         self._stop: Permit | None = None
-        self._next_look = Deadline(0)
+        self._next_poll = Deadline(0)
 
     @cached_property
     def _client(self) -> Client:
@@ -110,15 +123,15 @@ class Run:
         return hold
 
     def _living(self, name: str) -> LockInfo:
-        """Return the state of a name, without the holders on this host that have died."""
+        """Return the state of a lock, after ending the holds of dead processes on this host."""
         table = self._client._state
         take_over(table, table.backend.bind_lock(name))
         return self._client.inspect(name)
 
     def join(self) -> None:
-        """Keep all shared fixtures of the run alive, until this worker has had its last test."""
-        if self.has_shared_fixtures:
-            with suppress(FencedLockError):  # the tests that need the server tell what is wrong
+        """Keep all shared fixtures of the run alive until this worker has run its last test."""
+        if self._has_shared_fixtures:
+            with suppress(FencedLockError):  # the tests that need the server report the error
                 self._presence = self._hold(self._prefix, SHARED, OUTAGE_SECONDS)
 
     def close(self) -> None:
@@ -129,8 +142,9 @@ class Run:
     # --- the resources of a test
 
     def before(self, item: pytest.Item) -> None:
-        """Wait for what the test needs. An error is kept for :meth:`set_up`."""
-        self._item, self._failure = item, ""
+        """Acquire what the test needs. An error is kept, so that :meth:`set_up` can report it."""
+        self._item = item
+        self._failure = ""
         if is_skipped(item):
             return
         self._scopes = self._scopes or Scopes(item.session.items)
@@ -141,13 +155,13 @@ class Run:
             self._failure = f"this test did not get its resources: {error}"
 
     def take(self, need: Need, test: str) -> Permit:
-        """Hold this until the end of the test."""
+        """Hold a lock until the end of the test."""
         if need.name not in self.held:
             self.held[need.name] = self._hold(*need, note=test[:200])
         return self.held[need.name]
 
     def choose(self, need: Need, request: pytest.FixtureRequest) -> int:
-        """Return the number of the test's choice."""
+        """Return the index of the ``one_of`` choice that this test gets."""
         first = self._choosers.setdefault(need.name, request.fixturename)
         if first != request.fixturename:
             raise ConfigurationError(
@@ -157,15 +171,15 @@ class Run:
         return self.take(need, request.node.nodeid).slot
 
     def set_up(self, item: pytest.Item) -> None:
-        """Fail if the test lacks a resource. Forget its shared fixtures whose makers have died."""
+        """Fail the test if it lacks a resource. Discard shared fixtures whose makers have died."""
         if self._item is None or (self._failure and getattr(item, "execution_count", 1) > 1):
-            self.before(item)  # it is run again
+            self.before(item)  # a plugin is running the test again
         if self._failure:
             pytest.fail(self._failure, pytrace=False)
         for name, (token, request) in self._borrowed.copy().items():
             is_used = request.fixturename in getattr(item, "fixturenames", ())
             if is_used and self._living(name).token != token:
-                request._fixturedef.finish(request)
+                tear_down(request)
 
     def ensure_held(self) -> None:
         """Raise LockLostError if the test has lost a resource."""
@@ -195,25 +209,27 @@ class Run:
     # shared fixture waits for the other workers, so they have to be told through the lock server.
 
     def _stop_other_workers(self) -> None:
-        """Have the other workers of this run of xdist end after their present tests."""
+        """Make the other xdist workers stop after their current tests."""
         if self._stop_name is not None:
             with suppress(FencedLockError):
                 self._stop = self._hold(self._stop_name, SHARED, OUTAGE_SECONDS)
 
     def _has_other_worker_stopped(self) -> bool:
-        if self._stop_name is None or self._presence is None or self._next_look.left():
+        if self._stop_name is None or self._presence is None or self._next_poll.left():
             return False
         try:
-            self._next_look = Deadline(LOOK_SECONDS)
+            self._next_poll = Deadline(POLL_SECONDS)
             return self._client.inspect(self._stop_name).locked
         except FencedLockError:
-            self._next_look = Deadline(6 * OUTAGE_SECONDS)  # so that tests seldom wait for it
+            self._next_poll = Deadline(6 * OUTAGE_SECONDS)  # so that tests seldom wait for it
             return False
 
     # --- shared fixtures
 
-    def shared(self, request: Any, function: Callable[..., Any], *, pickles: bool) -> Any:
-        """Return the value of a shared fixture, after making it if nobody has."""
+    def shared(
+        self, request: pytest.FixtureRequest, function: Callable[..., Any], *, pickles: bool
+    ) -> Any:
+        """Return the value of a shared fixture, creating it if no other worker has."""
         if os.getpid() != self._pid:
             pytest.fail(
                 "a shared fixture would end with its test: leave out --forked", pytrace=False
@@ -226,8 +242,9 @@ class Run:
             if maker is None:
                 note = self._make(name, request, function, pickles)
             else:
-                note, use = maker.candidate, self._hold(f"{name} {int(maker.token)}", SHARED)
-                self._borrowed[name] = int(maker.token), request
+                note = maker.candidate
+                use = self._hold(f"{name} {int(maker.token)}", SHARED)
+                self._borrowed[name] = _Borrowed(int(maker.token), request)
                 request.addfinalizer(partial(self._borrowed.pop, name, None))
                 request.addfinalizer(partial(_release, use))
         outcome, _, text = note.partition(" ")
@@ -239,7 +256,9 @@ class Run:
             pytest.fail(f"the set-up of {request.fixturename!r} failed:\n{text}", pytrace=False)
         return pickle.loads(base64.b64decode(text)) if pickles else json.loads(text)  # noqa: S301
 
-    def _make(self, name: str, request: Any, function: Callable[..., Any], pickles: bool) -> str:
+    def _make(
+        self, name: str, request: pytest.FixtureRequest, function: Callable[..., Any], pickles: bool
+    ) -> str:
         teardown = ExitStack()
         try:
             parameters = inspect.signature(function).parameters.values()
@@ -248,7 +267,7 @@ class Run:
                 each: request if each == "request" else request.getfixturevalue(each)
                 for each in wanted
             }
-            _refuse_parameters(request, [request.fixturename, *wanted])
+            _refuse_parameters(request, [str(request.fixturename), *wanted])
             note = "made " + _written(
                 teardown.enter_context(_fixture(function, arguments)), pickles
             )
@@ -265,8 +284,8 @@ class Run:
         return note
 
     def _take_down(self, session: pytest.Session, made: Permit, teardown: ExitStack) -> None:
-        """Wait until all workers are done, without keeping any of them from that."""
-        # This runs in the teardown of the last test, whose time limits are not meant for it.
+        """Tear down a shared fixture once all workers are done, without blocking any of them."""
+        # This runs during the teardown of the last test, whose timeouts should not apply to it.
         cancel_timer = getattr(self._config.hook, "pytest_timeout_cancel_timer", None)
         if cancel_timer is not None and self._item is not None:
             cancel_timer(item=self._item)
@@ -286,19 +305,20 @@ class Run:
                     if not self._living(users).locked:
                         break
                     turn.close()
-                time.sleep(LOOK_SECONDS)
+                time.sleep(POLL_SECONDS)
             _release(made)
             teardown.close()
 
 
-def _refuse_parameters(request: Any, names: list[str]) -> None:
+def _refuse_parameters(request: pytest.FixtureRequest, names: list[str]) -> None:
     """Raise ConfigurationError if one of these fixtures, or one that it uses, has a parameter."""
-    given = getattr(getattr(request._pyfuncitem, "callspec", None), "params", {})
-    for name in names:
-        fixture = request._fixture_defs.get(name)
-        if name in given or getattr(fixture, "params", None):
+    given = parameters_of_test(request)
+    for name in names:  # the list grows while it is being read
+        fixture = definition_of(request, name)
+        if name in given or (fixture is not None and fixture.params):
             raise ConfigurationError(f"{name!r} has parameters: write a shared fixture for each")
-        names += set(getattr(fixture, "argnames", ())) - set(names)
+        if fixture is not None:
+            names += set(fixture.argnames) - set(names)
 
 
 def _release(hold: Permit) -> None:
