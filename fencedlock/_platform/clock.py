@@ -1,4 +1,4 @@
-"""The only clock of this library: it counts a suspended machine's time, and nobody can set it."""
+"""The library's only clock. It keeps running while the machine is suspended and cannot be set."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ are never compared.
 
 
 class Deadline:
-    """The point in time by which several waits together must be over."""
+    """A point in time by which a series of waits must have finished."""
 
     __slots__ = ("_seconds", "at")
 
@@ -27,7 +27,7 @@ class Deadline:
         self.at: float = now_seconds() + seconds
 
     def restart(self) -> None:
-        """Count the time from now on, because the work makes progress."""
+        """Start the full timeout again, because the work is making progress."""
         self.at = now_seconds() + self._seconds
 
     def left(self) -> float:

@@ -1,14 +1,13 @@
-"""Mutexes and events that an exception of a signal handler can't break, and how to tell it.
+"""Mutexes and events that survive exceptions from signal handlers, and ways to detect those.
 
-Python runs signal handlers in the main thread, between any two steps of the code that runs there.
-``threading.Event`` and ``threading.Condition`` are written in Python. If they are interrupted at a
-bad moment, they keep their mutex, and every other thread that uses them waits for ever.
+Python runs signal handlers in the main thread, in the middle of whatever code is running there.
+``threading.Event`` and ``threading.Condition`` are written in Python. If an exception interrupts
+them at a bad moment, they keep their mutex, and every other thread that uses them blocks forever.
 
-Time limits of job queues (Celery's, RQ's, ``signal.alarm``) raise an ordinary ``Exception``,
-sometimes a ``TimeoutError``, from a signal handler. They may do so in the middle of anything that
-the main thread does, including a socket call. Only an exception that the socket call itself raised
-is an I/O error. An exception that a handler raised belongs to the program, and has to leave the
-library unchanged.
+The time limits of job queues (Celery, RQ, ``signal.alarm``) raise an ordinary ``Exception``,
+sometimes a ``TimeoutError``, from a signal handler. That can happen during a socket call, where it
+looks like an I/O error. An exception from a handler belongs to the application, so the library must
+recognize it and let it propagate unchanged.
 """
 
 from __future__ import annotations
@@ -25,14 +24,15 @@ _T = TypeVar("_T")
 
 
 def raised_by_handler(error: BaseException) -> BaseException | None:
-    """Return the exception of a signal handler behind this error, or None if there is none.
+    """Return the signal handler's exception that caused this error, or None if there is none.
 
-    It is this error itself, or one that a library in between has turned into this error.
+    The result is either the error itself or an exception that another library has wrapped in it.
     """
     if _passed_a_handler(error.__traceback__):
         return error
-    # An exception that was already being handled when our call began is a context of the error too.
-    # It was caught in a frame that is further out than all frames that the error has passed.
+    # An exception that was already being handled when our call began is also a context of the
+    # error. It can be recognized because it was caught outside all frames that the error has passed
+    # through.
     frames = _frames(error.__traceback__)
     seen = {id(error)}
     found = error.__cause__ or error.__context__
@@ -42,23 +42,23 @@ def raised_by_handler(error: BaseException) -> BaseException | None:
             return None
         if _passed_a_handler(found.__traceback__):
             return found
-        frames += _frames(found.__traceback__)  # a library may turn it into another one twice
+        frames += _frames(found.__traceback__)  # The exception may have been wrapped twice.
         found = found.__cause__ or found.__context__
     return None
 
 
 def raise_if_handlers(error: BaseException) -> None:
-    """Raise the exception of a signal handler behind this error, if there is one.
+    """Re-raise the signal handler's exception that caused this error, if there is one.
 
-    Whoever handles an error of a socket or of a thread's start calls this first. The errors of this
-    library need no such question: see :mod:`fencedlock._errors`.
+    Code that handles an error from a socket or from starting a thread must call this first. The
+    library's own errors need no such check: see :mod:`fencedlock._errors`.
     """
     raised = raised_by_handler(error)
     if raised is not None:
         try:
             raise raised
         finally:
-            # An error in a variable of a frame that it has passed keeps all frames alive.
+            # Break the reference cycle between the exception and this frame.
             del raised, error
 
 
@@ -72,8 +72,8 @@ def innermost_module(error: BaseException) -> str:
     return str(trace.tb_frame.f_globals.get("__name__", ""))
 
 
-# There is no generator here, because Python drops the exception of a signal handler that comes when
-# a generator that was left early is freed.
+# This is not a generator, because Python discards an exception that a signal handler raises while
+# an unfinished generator is being finalized.
 def _frames(trace: TracebackType | None) -> list[FrameType]:
     frames = []
     while trace is not None:
@@ -83,16 +83,16 @@ def _frames(trace: TracebackType | None) -> list[FrameType]:
 
 
 def _passed_a_handler(trace: TracebackType | None) -> bool:
-    """Return True if one of the frames is that of a signal handler.
+    """Return True if the traceback contains the frame of a signal handler.
 
-    Python calls a handler with the frame that it interrupted, so that frame is among the local
-    variables of the handler. It is the last frame of Python code before the handler. Frames of
-    compiled code may stand between the two, so all earlier frames are compared.
+    Python passes the interrupted frame to the handler, so that frame is among the handler's local
+    variables. It is the last Python frame before the handler, but frames of compiled code may lie
+    between the two, so all earlier frames are compared.
     """
     before: set[int] = set()
     for frame in _frames(trace):
-        # The first frame handles the error. Until Python 3.13, a look at its local variables would
-        # leave a copy of them there, which would keep the error and all its frames alive.
+        # Skip the first frame, which is handling the error. Before Python 3.13, reading its local
+        # variables would store a copy of them, which would keep the error and all its frames alive.
         for value in frame.f_locals.values() if before else ():
             items = value if isinstance(value, tuple) else (value,)
             if not before.isdisjoint([id(item) for item in items]):
@@ -231,13 +231,13 @@ def make_mutex(*, released_in_waits: bool = True) -> Mutex:
 
 
 def wait_without_mutexes(wait: Callable[[], _T]) -> _T:
-    """Call a function that waits for other threads, and release our mutexes meanwhile.
+    """Call a function that waits for other threads, with the caller's mutexes released.
 
-    Only a signal handler or a destructor waits while its thread holds mutexes, those of the code
-    that it has interrupted. The threads for which it waits may need them, and so may those that
-    renew leases. ``threading.Condition.wait`` releases its mutex in the same way.
+    A thread waits while holding mutexes only in a signal handler or a destructor, where the mutexes
+    belong to the interrupted code. The threads that it waits for may need those mutexes, and so may
+    the threads that renew leases. ``threading.Condition.wait`` releases its mutex in the same way.
     """
-    # No loop in Python looks through them, because a program may have thousands.
+    # The search runs in C, because a program may have thousands of mutexes.
     mutexes = filter(None, map(call, _mutexes.valuerefs()))
     held: list[Mutex] = []
     for mutex in list(filter(is_owned, mutexes)):
@@ -247,7 +247,8 @@ def wait_without_mutexes(wait: Callable[[], _T]) -> _T:
     try:
         return wait()
     finally:
-        # Others may take them in another order. So whoever does not get them all gives them back.
+        # Other threads may acquire the mutexes in a different order. To avoid a deadlock, release
+        # them all if one is not available, and try again.
         while held:
             held[0].acquire()
             taken = 1
@@ -261,14 +262,17 @@ def wait_without_mutexes(wait: Callable[[], _T]) -> _T:
 
 
 class Sleeper(Protocol):
-    """Waits for an event: the lock that a thread has acquired twice, or anything like it."""
+    """Something that waits for an :class:`Event`, such as a lock on which a thread is blocked."""
 
     def release(self) -> None:
-        """Wake whoever waits."""
+        """Wake the waiter."""
 
 
 class Event(threading.Event):
-    """A ``threading.Event`` without a mutex. No interrupted ``wait()`` can make ``set()`` hang."""
+    """A ``threading.Event`` without a mutex, so an interrupted ``wait()`` cannot block ``set()``.
+
+    Any thread may call any method. Each change is one assignment or one operation on a set.
+    """
 
     def __init__(self) -> None:
         self._flag = False
@@ -289,19 +293,19 @@ class Event(threading.Event):
             try:
                 sleeper.release()
             except RuntimeError as error:
-                raise_if_handlers(error)  # it was woken already
+                raise_if_handlers(error)  # Otherwise the sleeper had already been woken.
 
     def clear(self) -> None:
         self._flag = False
 
     def call(self, sleeper: Sleeper) -> None:
-        """Call ``sleeper.release()`` when the event is set, at once if it is set already."""
+        """Call ``sleeper.release()`` when the event is set, or immediately if it already is."""
         self._sleepers.add(sleeper)
         if self._flag:
             sleeper.release()
 
     def call_no_more(self, sleeper: Sleeper) -> None:
-        """Forget a sleeper that was given to :meth:`call`."""
+        """Remove a sleeper that was passed to :meth:`call`."""
         self._sleepers.discard(sleeper)
 
     def wait(self, timeout: float | None = None) -> bool:

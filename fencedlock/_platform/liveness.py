@@ -1,4 +1,4 @@
-"""Tells whether another process on this host has ended."""
+"""Detects whether another process on this host has ended."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ _deputy_pid: int = 0
 
 
 def appoint_deputy(pid: int) -> None:
-    """Let the end of that process, instead of this one, free the locks of later clients."""
+    """Make the locks of later clients depend on the given process instead of the current one.
+
+    Other processes then take over those locks when the given process has ended.
+    """
     global _deputy_pid
     _deputy_pid = pid
 
 
 def identity() -> str:
-    """Return by what other processes of this host can see that this one has ended.
+    """Return a string by which other processes on this host can detect that this one has ended.
 
-    It is ``_place_pid_start``, or empty if the system does not tell that. Only Linux does.
+    The format is ``_place_pid_start``. The string is empty on systems other than Linux.
     """
     pid = _deputy_pid or os.getpid()
     try:
@@ -33,7 +36,10 @@ def identity() -> str:
 
 
 def neighbour_of(claim_id: str, client_id: str) -> Neighbour | None:
-    """Return the process of a claim, if it is another one than the client's, in the same place."""
+    """Return the process that made a claim, if it is a neighbour of the client's process.
+
+    Return None if both are the same process, or if they do not share a host and a PID namespace.
+    """
     theirs = _IDENTITY.match(claim_id)
     ours = _IDENTITY.match(client_id)
     if theirs is None or ours is None or theirs[1] != ours[1] or theirs.groups() == ours.groups():
@@ -42,26 +48,26 @@ def neighbour_of(claim_id: str, client_id: str) -> Neighbour | None:
 
 
 class Neighbour(NamedTuple):
-    """A process whose id means the same to it and to us."""
+    """Another process on this host and in this PID namespace, so that we can check its PID."""
 
     place: str
     pid: int
     start: int
-    """When it began, in ticks since the boot. A later process may get the same id."""
+    """When the process started, in clock ticks since the boot. It detects a reused PID."""
 
     def has_ended(self) -> bool:
-        """Return True only if that is certain."""
+        """Return True if the process has certainly ended, and False if in doubt."""
         try:
-            # The place is read again, because this machine may be a resumed copy by now.
+            # Read the place again, because this machine may have been resumed from a snapshot.
             return not self._exists() and _place() == self.place
         except (OSError, LookupError, ValueError) as error:
             raise_if_handlers(error)
             return False
 
     def has_pid(self) -> bool:
-        """Return True if any process has this id, even if it is another one or has ended."""
+        """Return True if any process has this PID, even a different process or a zombie."""
         try:
-            os.kill(self.pid, 0)  # /proc may hide the processes of other users
+            os.kill(self.pid, 0)  # /proc may hide the processes of other users.
         except OSError as error:
             raise_if_handlers(error)
             return not isinstance(error, ProcessLookupError)
@@ -110,7 +116,7 @@ def process_status(pid: int) -> ProcessStatus:
 
 
 def _read(path: str) -> bytes:
-    descriptor = os.open(path, os.O_RDONLY)  # a file object would warn after an interrupt
+    descriptor = os.open(path, os.O_RDONLY)  # An interrupted file object would emit a warning.
     try:
         return os.read(descriptor, 1 << 18)
     finally:
@@ -118,7 +124,7 @@ def _read(path: str) -> bytes:
 
 
 def _place() -> str:
-    """Return a digest of the host, its boot, and the namespaces of process ids and of time."""
+    """Return a digest of the host name, the boot, and the PID and time namespaces."""
     if int(Path("/proc/self").readlink().name) != os.getpid():
         raise LookupError("/proc is that of another namespace")
     time_namespace = Path("/proc/self/ns/time")

@@ -1,9 +1,9 @@
-"""The detection that this process is a copy of another one, however the copy was made.
+"""Detects that this process was forked, and resets the library's state in the child.
 
-A copy has the same client ids, the same sockets and the same holds as its original, but none of its
-threads. Python's own ``os.fork`` calls a hook of ours. A fork in C does not: uWSGI forks its
-workers that way by default. So all code that makes a claim or sends a call reads ``initialized[0]``
-first, and calls :func:`reset_if_forked` if it is 0.
+A child inherits the client ids, sockets and holds of its parent, but none of its threads.
+``os.fork`` calls a hook that resets them. A fork from C does not, and that is how uWSGI forks its
+workers by default. All code that creates a claim or sends a request therefore reads
+``initialized[0]`` first, and calls :func:`reset_if_forked` if it is 0.
 """
 
 from __future__ import annotations
@@ -23,20 +23,18 @@ from fencedlock._platform.interrupts import Mutex, make_mutex, reinit_after_fork
 from fencedlock._platform.threads import forget_starting_threads
 
 ctypes: ModuleType | None = None
-# Python 3.13 and newer need ctypes after a fork in C. It is imported here, because no call of this
-# library imports anything.
+# Python 3.13 and newer need ctypes after a fork from C. It is imported here, because the library
+# never imports modules in the middle of an operation.
 if hasattr(_thread, "_ThreadHandle"):
     with suppress(ImportError):
         ctypes = import_module("ctypes")
 
 _MADV_WIPEONFORK = 18
-"""The ``madvise`` option for memory that the kernel empties in a child, whoever forks and by
-whatever call. Linux 4.14 and newer have it.
-"""
+"""The ``madvise`` option (Linux 4.14 and newer) that zeroes memory in a child after any fork."""
 
 
 class _Mark(Protocol):
-    """A mark that tells whether this process is the one that set it: ``mark[0]`` is 0 in a copy."""
+    """A flag that a fork clears: ``mark[0]`` is 0 in the child of the process that set it."""
 
     def __getitem__(self, index: int, /) -> int: ...
 
@@ -44,7 +42,7 @@ class _Mark(Protocol):
 
 
 class _MarkByPid:
-    """A mark for systems without memory that the kernel empties. It compares the process id."""
+    """A mark for systems without ``MADV_WIPEONFORK``. It compares process ids instead."""
 
     def __init__(self) -> None:
         self._pid = 0
@@ -66,42 +64,42 @@ def _make_mark() -> _Mark:
 
 
 initialized: _Mark = _make_mark()
-"""``initialized[0]`` is 0 while this process is a copy that has not become a process of its own
-yet.
+"""``initialized[0]`` is 0 in a forked child until the library's state has been reset.
 
-Reading it takes 20 ns. A call of ``os.getpid()`` takes 160 ns.
+Reading it takes 20 ns, whereas ``os.getpid()`` takes 160 ns.
 """
 initialized[0] = 1
 
 _in_child: dict[str, list[Callable[[], object]]] = {
-    "mutexes": [],  # first, because what follows may enter them
+    "mutexes": [],  # First, because the later stages may acquire them.
     "owners": [],
     "transports": [],
-    "clients": [],  # last, because clients claim anew, for new owners and by new transports
+    "clients": [],  # Last, because clients make new claims, which need new owners and transports.
 }
-"""What is done in a child, by the part that it is about, in this order."""
+"""The actions that reset a forked child, by stage, in the order in which they run."""
 
 _in_child["mutexes"].append(forget_starting_threads)
 _resetting = make_mutex()
 
 RESET_TIMEOUT_SECONDS = 5.0
-"""The longest time, in seconds, to wait for another thread of the copy that runs
-:func:`reset_if_forked`. It is limited, because the original may have held the mutex when it was
-copied, and then nobody releases it.
+"""The longest time to wait for another thread that is running :func:`reset_if_forked`.
+
+The wait is limited because the parent may have held the mutex during the fork, in which case nobody
+will release it.
 """
 
 
 class CopiedProcessError(RuntimeError):
-    """A call was about to use what this process inherited from its original.
+    """An operation was about to use a connection or a claim inherited from the parent process.
 
-    This is a connection or a claim. The error never leaves the library.
+    The library always handles this error itself.
     """
 
 
 def in_child(stage: str, action: Callable[[], object]) -> None:
-    """Have an action called in each forked child, after those of its part registered before.
+    """Register an action to run in each forked child, after the earlier actions of its stage.
 
-    An action must not take a mutex that another thread may have held.
+    The action must not acquire a mutex that another thread of the parent may have held.
     """
     _in_child[stage].append(action)
 
@@ -112,12 +110,12 @@ def unlock_in_child(mutex: Mutex) -> None:
 
 
 def reset_if_forked() -> None:
-    """Make this process one of its own, by the actions of :func:`in_child`, if it is a new copy."""
+    """Run the actions of :func:`in_child` if this process was forked and has not run them yet."""
     if initialized[0]:
         return
     taken = _resetting.acquire(timeout=RESET_TIMEOUT_SECONDS)
     try:
-        if not initialized[0]:  # the hook of Python's fork was not called, so it was a fork in C
+        if not initialized[0]:  # Python's fork hook was not called, so this was a fork from C.
             _keep_threads()
             _run_child_actions()
     finally:
@@ -133,16 +131,16 @@ def _run_child_actions() -> None:
 
 
 def _keep_threads() -> None:
-    """Keep Python's Thread objects for the threads of the original alive for ever.
+    """Keep the Thread objects of the parent's threads alive forever.
 
     From Python 3.13 on, the destructor of a Thread object detaches a thread that nobody has joined.
-    Python's own fork tells the objects that their threads do not exist any more. After a fork in C,
-    detaching such a thread reads memory that is gone, and kills the process.
+    ``os.fork`` marks those threads as gone, but a fork from C does not. Detaching one of them then
+    reads invalid memory and crashes the process.
     """
     if ctypes is None:
         return
     for thread in _all_thread_objects():
-        # A list that refers to them would not do, because it would be emptied at exit.
+        # Keeping them in a list is not enough, because the list would be freed at exit.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(thread))
 
 
@@ -157,7 +155,7 @@ def _all_thread_objects() -> list[threading.Thread]:
 
 
 def _after_fork_in_child() -> None:
-    initialized[0] = 0  # it is 0 already if the kernel has emptied it
+    initialized[0] = 0  # It is already 0 if the kernel has wiped the page.
     reinit_after_fork(_resetting)
     _run_child_actions()
 

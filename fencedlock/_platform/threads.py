@@ -1,4 +1,4 @@
-"""Background threads that an exception from a signal handler can't keep from running."""
+"""Background threads that start reliably even if a signal handler raises an exception."""
 
 from __future__ import annotations
 
@@ -20,32 +20,32 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 _T = TypeVar("_T")
 
 _starting: set[threading.Lock] = set()
-"""A mutex for each thread that was asked for and does not run yet. The thread releases it."""
+"""One lock for each thread that has been requested but is not running yet, released when it runs.
+"""
 
 START_SECONDS: float = 5.0
-"""The longest time, in seconds, that the end of the interpreter waits for a thread to begin."""
+"""The longest time for which the exiting interpreter waits for threads to start."""
 
 
 _ending: bool = False
-"""True once the exit handlers of the interpreter run. No thread starts from then on."""
+"""True once the interpreter runs its exit handlers. No thread is started after that."""
 
 
 def interpreter_ends() -> bool:
-    """Return True if no thread can be started any more, because the interpreter is about to end.
+    """Return True if the interpreter is shutting down, so that no more threads can be started.
 
-    Whoever takes a lock in an exit handler then does the work of the background threads, or goes
-    without it.
+    Code that acquires a lock in an exit handler must then do the work of the background threads
+    itself, or do without it.
     """
     return _ending
 
 
 def wait_for_starting_threads() -> None:
-    """Wait until each worker that was asked for runs, because the interpreter is about to end.
+    """Prevent new workers from starting, and wait until all requested workers are running.
 
-    From now on, no worker starts, because the interpreter might end while it begins.
-
-    Early patch releases of Python 3.11, such as Debian's 3.11.2, free the memory of a thread that
-    has not begun, and the thread uses it when it begins. Then the process is killed by SIGSEGV.
+    This is called when the interpreter shuts down. Early patch releases of Python 3.11, such as
+    Debian's 3.11.2, free the state of a thread that has not started yet. The thread then uses that
+    memory, and the process is killed by SIGSEGV.
     """
     global _ending
     _ending = True
@@ -55,17 +55,17 @@ def wait_for_starting_threads() -> None:
 
 
 def forget_starting_threads() -> None:
-    """Forget the threads that the original of this process was about to start, and its end."""
+    """In a forked child, forget the parent's starting threads and whether it was shutting down."""
     global _ending
     _ending = False
     _starting.clear()
 
 
 def _may_write(_record: logging.LogRecord) -> bool:
-    """Drop what a daemon thread logs while the interpreter is about to end.
+    """Drop the log records of daemon threads while the interpreter is shutting down.
 
-    Such a thread is stopped anywhere. If that is in the middle of a line to ``sys.stderr``, the
-    interpreter can't close that file, and aborts with "could not acquire lock at interpreter
+    A daemon thread can be stopped at any point. If it is writing to ``sys.stderr`` then, the
+    interpreter cannot close that file and aborts with "could not acquire lock at interpreter
     shutdown".
     """
     return not (_ending and threading.current_thread().daemon)
@@ -77,9 +77,12 @@ logging.getLogger("fencedlock").addFilter(_may_write)
 class Worker:
     """A background thread that starts when it is first needed.
 
-    ``threading.Thread.start()`` waits for its thread by an event. If it is interrupted there, the
-    thread never begins. So that call is made in another thread, which runs no signal handlers, and
-    which the interpreter starts in one step.
+    ``threading.Thread.start()`` waits on an event for the new thread. If it is interrupted there,
+    the thread never runs. The worker therefore calls it from a helper thread, which runs no signal
+    handlers and which the interpreter starts in a single step.
+
+    Any thread may call :meth:`start`. There is no mutex: only the helper thread that acquires
+    ``_role`` and the worker thread itself change ``_thread``, ``_run`` and ``running``.
     """
 
     def __init__(self, run: Callable[[], object], name: str) -> None:
@@ -89,15 +92,17 @@ class Worker:
         self._role = threading.Lock()
         self._thread: threading.Thread | None = None
         self.running: bool = False
-        """True once ``run`` has begun. It stays true after the end of ``run``."""
+        """True once ``run`` has been called. It stays true after ``run`` has returned."""
         self.ended: Event = Event()
         """An event that is set when ``run`` has ended."""
 
     def start(self) -> None:
-        """Start the thread, unless it was started before.
+        """Start the thread, unless it has already been started.
 
-        This may be called again after an exception from a signal handler. Raises RuntimeError if
-        the system, or an interpreter that ends, starts no thread.
+        It is safe to call this again after an exception from a signal handler.
+
+        Raises:
+            RuntimeError: The system cannot start a thread, or the interpreter is shutting down.
         """
         global _ending
         if not self._asked:
@@ -110,11 +115,12 @@ class Worker:
                 _thread.start_new_thread(self._begin, (started,))
             except BaseException as error:
                 _starting.discard(started)
-                # Python 3.12 and newer refuse it in all exit handlers, also in those before ours.
+                # Python 3.12 and newer refuse new threads in all exit handlers, including those
+                # that run before ours.
                 _ending = _ending or "interpreter shutdown" in str(error)
                 raise
-            # If an interrupt comes before this line, the next call starts a second thread, which
-            # finds the role taken and ends.
+            # If an interrupt arrives before this line, the next call starts a second helper thread,
+            # which fails to acquire the role and exits.
             self._asked = True
 
     @property
@@ -138,10 +144,10 @@ class Worker:
         try:
             if not done:
                 self._thread = threading.Thread(target=self._work, name=self._name, daemon=True)
-                self._thread.start()  # returns when the thread runs
+                self._thread.start()  # This returns when the thread is running.
                 done = True
         except RuntimeError:
-            pass  # no second thread can be started now, so this one does the work
+            pass  # No second thread can be started, so the helper thread does the work.
         finally:
             _starting.discard(started)
             started.release()
@@ -153,16 +159,17 @@ class Worker:
         try:
             self._run()
         finally:
-            self._run = _do_nothing  # so that what it belongs to is freed without a collection
+            self._run = _do_nothing  # Let the owner be freed without the garbage collector.
             self.ended.set()
 
 
 class ThreadPool:
-    """Background threads that make calls, the oldest first. All of them start with the first call.
+    """A fixed number of threads that run calls in FIFO order. They all start with the first call.
 
-    A pool of ``concurrent.futures`` would refuse calls once the main thread has ended, although
-    other threads still work. And if a signal handler raises an exception in its ``submit()``, a
-    mutex may stay taken, and then no pool of the process makes any call.
+    ``concurrent.futures.ThreadPoolExecutor`` is unsuitable for two reasons. It refuses calls once
+    the main thread has ended, although other threads may still be working. And if a signal handler
+    raises an exception in its ``submit()``, a global mutex may stay locked, which blocks every
+    executor in the process.
     """
 
     def __init__(self, count: int, name: str) -> None:
@@ -171,9 +178,10 @@ class ThreadPool:
         self._closed = False
 
     def begin(self, call: Callable[[], object]) -> None:
-        """Have a thread make a call that raises nothing.
+        """Run a call in one of the threads. The call must not raise an exception.
 
-        Raises RuntimeError, and does nothing, if the pool is closed or a thread can't be started.
+        Raises:
+            RuntimeError: The pool is closed or a thread cannot be started. The call is not made.
         """
         if self._closed:
             raise RuntimeError("the pool is closed")
@@ -184,9 +192,10 @@ class ThreadPool:
             self._finish()
 
     def submit(self, call: Callable[[], _T]) -> Callable[[], _T]:
-        """Have a thread make a call. Return a function that waits for its result, or its error.
+        """Run a call in one of the threads, and return a function that waits for its outcome.
 
-        Raises what :meth:`begin` raises. No signal handler may interrupt this.
+        This raises the same errors as :meth:`begin`. It is not safe against exceptions from signal
+        handlers.
         """
         future: Future[_T] = Future()
 
@@ -200,7 +209,7 @@ class ThreadPool:
         return future.result
 
     def close(self) -> None:
-        """End the threads once all calls have been made. Waits for nothing."""
+        """Let the threads exit once all calls have been made, without waiting for them."""
         self._closed = True
         self._calls.put(_do_nothing)
 
@@ -210,19 +219,19 @@ class ThreadPool:
         self._finish()
 
     def _finish(self) -> None:
-        """Make the calls that are left, and wake the next thread, which does the same."""
+        """Run the remaining calls, and wake the next thread so that it exits too."""
         while not self._calls.empty():
-            with suppress(Empty):  # another thread was faster
+            with suppress(Empty):  # Another thread was faster.
                 self._calls.get_nowait()()
         self._calls.put(_do_nothing)
 
 
 def _do_nothing() -> None:
-    """Do nothing. It wakes a thread of a pool that was closed, and replaces what has run."""
+    """Do nothing. This wakes the threads of a closed pool, and replaces a worker's finished job."""
 
 
 class SharedWeakSet(weakref.WeakSet[_T]):
-    """A weak set to which one thread may add while another one goes through it."""
+    """A weak set to which one thread may add while another thread iterates over it."""
 
     data: set[weakref.ref[_T]]
 
