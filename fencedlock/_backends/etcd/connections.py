@@ -19,7 +19,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 from fencedlock._backends.etcd.grpc_process import (
     Gate,
     core,
-    forkables,
     is_disconnected,
     load_grpc,
     make_interruptible,
@@ -181,17 +180,18 @@ class Connections:
         self._proxies: set[int] = set()
         self._forks = 0
         self._has_failed = False
-        forkables.add(self)
+        core.register(self)
         raise_if_patched_too_late()
-        visit, inside = object(), self._gate.inside
+        visit = object()
+        gate = self._gate
         try:
             # If a child is forked while another thread of its parent imports a module, the child
             # waits for that thread forever. Inside the gate, the import keeps forks waiting.
-            self._gate.admit(visit)
+            gate.admit(visit)
             self._grpc = load_grpc()
             messages()
         finally:
-            inside.pop(visit, None)
+            gate.leave(visit, None)
 
     # --- calls
 
@@ -321,9 +321,10 @@ class Connections:
         also while the responses are read.
         """
         index = self._index
-        visit, inside = object(), self._gate.inside
+        visit = object()
+        gate = self._gate
         try:
-            self._gate.admit(visit)
+            gate.admit(visit)
             auth_token = self._authenticated(index, STREAM_OPENING_SECONDS)
             metadata = (*self._metadata(), ("hasleader", "true"))
             stream = self._callable(index, method)(
@@ -346,7 +347,7 @@ class Connections:
         except ValueError as error:
             raise BackendUnavailableError("the connection to etcd was closed") from error
         finally:
-            inside.pop(visit, None)
+            gate.leave(visit, None)
 
     def _next_endpoint(self, failed_index: int) -> None:
         """Use the next endpoint from now on, unless another thread has already changed it.
@@ -376,7 +377,7 @@ class Connections:
         give_up_at = began_at + timeout_seconds * attempts
         tries = max(attempts, len(self._settings.endpoints))
         sent = 0
-        inside = self._gate.inside
+        gate = self._gate
         while True:
             index, auth_token, forks = self._index, self._auth_token, self._forks
             visit = object()
@@ -384,7 +385,7 @@ class Connections:
             try:
                 if not initialized[0]:
                     raise CopiedProcessError  # the channels belong to the original process
-                self._gate.admit(visit, give_up_at)
+                gate.admit(visit, give_up_at)
                 now = now_seconds()
                 seconds = max(MIN_TRY_SECONDS, (give_up_at - now) / tries)
                 if seconds > PROBE_SECONDS and now - self._used_at.get(index, now) > STALE_SECONDS:
@@ -407,7 +408,7 @@ class Connections:
                 if forks == self._forks:
                     raise BackendUnavailableError("the connection to etcd was closed") from error
             finally:
-                inside.pop(visit, None)
+                gate.leave(visit, None)
 
     def _has_changed(self, error: Any, auth_token: str | None, forks: int) -> bool:
         """Return True if an expired token or a fork made the call fail.
@@ -645,7 +646,7 @@ class Connections:
 
     def forget(self) -> None:
         """In a forked child, drop the channels of the parent and start without any."""
-        core.kept += [*self._channels.values(), *(channel for _, channel in self._retired)]
+        core.keep_inherited([*self._channels.values(), *(channel for _, channel in self._retired)])
         self._channels, self._calls, self._streams, self._retired = {}, {}, {}, []
         self._mutex = make_mutex()
         self._authenticating = make_mutex()
@@ -677,6 +678,14 @@ def is_ready_client(target: Any) -> bool:
     ) and hasattr(target, "channel")
 
 
+def _endpoint_of(client: object) -> str:
+    """Return the address of an etcd3 client, for error messages.
+
+    This is the adapter for etcd3's private ``_url``.
+    """
+    return str(getattr(client, "_url", "etcd3's endpoint"))
+
+
 class ReadyConnections(Connections):
     """Makes calls through the channel of an ``etcd3.client()``.
 
@@ -684,7 +693,7 @@ class ReadyConnections(Connections):
     """
 
     def __init__(self, client: Any, pid: int) -> None:
-        super().__init__(Settings((str(getattr(client, "_url", "etcd3's endpoint")),)))
+        super().__init__(Settings((_endpoint_of(client),)))
         self._client = client
         self._pid = pid
         self._known_channel: Any = None

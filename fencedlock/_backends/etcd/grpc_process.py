@@ -1,4 +1,8 @@
-"""gRPC in this process: how it survives signal handlers, greenlets and forks."""
+"""Makes gRPC safe to use together with signal handlers, greenlets and forks.
+
+This is the only module that uses private names of gRPC. Each name is used in one function, which
+has a fallback for a release of gRPC that no longer has the name.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +11,12 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from fencedlock._errors import (
     BackendMisconfiguredError,
@@ -23,20 +28,22 @@ from fencedlock._platform.interrupts import Event, make_mutex
 from fencedlock._platform.process import in_child
 from fencedlock._platform.threads import SharedWeakSet
 
-if TYPE_CHECKING:
-    from fencedlock._backends.etcd.connections import Connections
-
 TASKS = Path("/proc/self/task")
-"""Where Linux lists the threads of this process."""
+"""The directory in which Linux lists the threads of this process."""
 
 SHUTDOWN_SECONDS = 2.5 if TASKS.exists() else 0.25
-"""The longest time that a fork waits until gRPC's threads have ended. That takes milliseconds, or
-more on a busy machine, or as long as an attempt to connect to a silent server. All calls of the
-process wait as long, within their timeouts.
+"""The longest time that a fork waits for gRPC's threads to end.
+
+The threads usually end within milliseconds. They take longer on a busy machine, and they outlast
+any attempt to connect to a server that does not respond. All etcd calls of the process are held
+back during the wait, each up to its own timeout.
 """
 
 SHORT_SHUTDOWN_SECONDS = 0.25
-"""The same after a fork for which they did not end. Other code in this process uses gRPC then."""
+"""The limit of that wait when the threads are not expected to end.
+
+If they did not end before an earlier fork, other code in this process probably uses gRPC too.
+"""
 
 GRPC_THREADS: Final = (
     "event_engine",
@@ -46,7 +53,7 @@ GRPC_THREADS: Final = (
     "default-execut",
     "resolver-execu",
 )
-"""The prefixes of the names of gRPC's own threads."""
+"""The prefixes of the names that gRPC gives its own threads."""
 
 
 # --- signal handlers and greenlets
@@ -55,75 +62,101 @@ GRPC_THREADS: Final = (
 class _InterruptibleCondition(threading.Condition):
     """A condition whose ``with`` statement runs no Python code of its own.
 
-    gRPC guards each channel with a ``threading.Condition``. A signal handler that raises at the
-    entry of that class's ``__exit__`` leaves the mutex taken, and every later call of the channel,
-    in every thread, waits forever. In this class both methods are those of the lock in C.
+    gRPC guards each channel with a ``threading.Condition``. If a signal handler raises an exception
+    at the start of ``Condition.__exit__``, the mutex stays locked, and every later call on the
+    channel blocks forever, in every thread. This class uses the C methods of the underlying lock
+    instead.
     """
 
     __enter__ = property(attrgetter("_lock.__enter__"))
     __exit__ = property(attrgetter("_lock.__exit__"))
 
 
-def is_disconnected(channel: Any) -> bool:
-    """Return True if the channel is known to have no connection. Does not connect it.
+def _cython_channel(channel: object) -> Any:
+    """Return the object of gRPC's Cython layer behind a channel, or None if there is none.
 
-    The public ``subscribe()`` would start a thread that stays inside gRPC during a fork.
+    This is the adapter for gRPC's private ``Channel._channel``.
+    """
+    return getattr(channel, "_channel", None)
+
+
+def is_disconnected(channel: object) -> bool:
+    """Return True if the channel is known to have no connection. This does not start to connect.
+
+    The public ``subscribe()`` is not used, because it starts a thread that would still be inside
+    gRPC during a fork.
     """
     try:
-        return bool(channel._channel.check_connectivity_state(False) != _CHANNEL_READY)
+        return bool(_cython_channel(channel).check_connectivity_state(False) != _CHANNEL_READY)
     except (AttributeError, ValueError):
-        return False  # the channel is of another class, or its owner has closed it
+        return False  # The channel is of an unknown class, or it has been closed.
 
 
 _CHANNEL_READY = 2
 """``GRPC_CHANNEL_READY`` of gRPC's C interface."""
 
 
-def make_interruptible(channel: Any) -> None:
-    """Make sure that an exception of a signal handler can't leave the channel's mutex taken.
+def make_interruptible(channel: object) -> None:
+    """Prevent an exception from a signal handler from leaving the channel's mutex locked.
 
-    Does nothing if this version of gRPC does not store the mutex where the known versions do.
+    This does nothing if gRPC does not store the mutex where the known versions do.
     """
-    for state in gc.get_referents(getattr(channel, "_channel", None)):
-        for part in gc.get_referents(state):
-            if type(part) is threading.Condition:
-                part.__class__ = _InterruptibleCondition
+    for state in gc.get_referents(_cython_channel(channel)):
+        for member in gc.get_referents(state):
+            if type(member) is threading.Condition:
+                member.__class__ = _InterruptibleCondition
 
 
 def _unlock_observability() -> None:
-    """Replace the mutex under which all calls of a process look up gRPC's plugin for statistics.
+    """Remove the mutex under which every gRPC call looks up the observability plugin.
 
-    A call looks the plugin up in the ``with`` statement of a generator. If it is interrupted at the
-    end of that statement, the mutex stays taken. The mutex only guards against the registration of
-    a second plugin, so calls do not need it.
+    The lookup is a generator with a ``with`` statement. If a signal handler raises an exception at
+    the end of the lookup, the mutex stays locked. The mutex only prevents the registration of a
+    second plugin, so calls do not need it.
+
+    This is the adapter for gRPC's private ``_plugin_lock``. It does nothing if there is no such
+    name.
     """
-    module = sys.modules.get("grpc._observability")
+    module: Any = sys.modules.get("grpc._observability")
     if hasattr(module, "_plugin_lock"):
-        module._plugin_lock = nullcontext()  # type: ignore[union-attr]
+        module._plugin_lock = nullcontext()  # noqa: SLF001 - this function is its adapter
 
 
-_LOADED_LATER = ("grpc._channel", "grpc._simple_stubs", "grpc.experimental")
-"""The modules that gRPC imports when it makes its first channel."""
+_LAZY_MODULES = ("grpc._channel", "grpc._simple_stubs", "grpc.experimental")
+"""The modules that gRPC imports when it creates its first channel."""
 
 
-def _load_the_rest() -> None:
-    """Import the modules that calls would otherwise import later.
+def _import_lazy_modules() -> None:
+    """Import the modules that gRPC would otherwise import during a call.
 
-    If an exception of a signal handler ends an import, the lock of the module may stay taken. Every
-    other thread that needs the module then waits forever, and keeps whatever it has taken.
+    If an exception from a signal handler aborts an import, the module's import lock may stay
+    locked. Every other thread that needs the module then blocks forever.
     """
-    for name in _LOADED_LATER:
+    for name in _LAZY_MODULES:
         try:
             import_module(name)
         except ImportError:
-            pass  # this version of gRPC has no such module
+            pass  # This version of gRPC has no such module.
+
+
+def _init_gevent() -> None:
+    """Make gRPC cooperate with gevent, unless the application has already done so.
+
+    Otherwise each call would block all greenlets until its response arrives. This is the adapter
+    for gRPC's private ``g_gevent_activated``. Without that flag, gRPC is initialized again.
+    """
+    if not getattr(sys.modules.get("grpc._cython.cygrpc"), "g_gevent_activated", False):
+        import_module("grpc.experimental.gevent").init_gevent()
 
 
 def load_grpc() -> Any:
-    """Import the package ``grpc`` and return it, prepared for signal handlers and for gevent.
+    """Import and return the ``grpc`` package, prepared for signal handlers and for gevent.
 
-    It is prepared for gevent only if gevent has patched the standard library. Raises
-    ConfigurationError under eventlet, or if gRPC can't be imported.
+    gRPC is prepared for gevent only if gevent has patched the standard library.
+
+    Raises:
+        ConfigurationError: If eventlet has patched the standard library, or gRPC cannot be
+            imported.
     """
     eventlet_patcher = sys.modules.get("eventlet.patcher")
     if eventlet_patcher is not None and eventlet_patcher.is_monkey_patched("socket"):
@@ -138,14 +171,11 @@ def load_grpc() -> Any:
             "gRPC can't be loaded here, for example because this is not the process's main "
             f"interpreter: {error}"
         ) from error
-    _load_the_rest()
+    _import_lazy_modules()
     _unlock_observability()
     gevent_monkey = sys.modules.get("gevent.monkey")
     if gevent_monkey is not None and gevent_monkey.is_module_patched("socket"):
-        cython = import_module("grpc._cython.cygrpc")
-        # Without this, each call would stop all greenlets until it is answered.
-        if not getattr(cython, "g_gevent_activated", False):
-            import_module("grpc.experimental.gevent").init_gevent()
+        _init_gevent()
     return grpc
 
 
@@ -153,27 +183,35 @@ def load_grpc() -> Any:
 
 
 class Gate:
-    """Records the calls that are under way, and can be closed to new ones, so that a fork can wait.
+    """Tracks the calls in progress, and holds back new calls during a fork.
 
-    Each visit is an entry of a dictionary. A visitor removes its entry in one step of the
-    interpreter, so no interrupt can leave an entry behind.
+    Each call is a visit, which is an entry of :attr:`inside`. The calling thread adds the entry
+    with :meth:`admit` and removes it with :attr:`leave`. Both changes are single dictionary
+    operations, so they need no mutex. A forking thread calls :meth:`close` and :meth:`open`, which
+    change the other fields under the gate's own mutex.
     """
 
     def __init__(self) -> None:
         self.inside: dict[object, int] = {}
         """Maps each visit to the ident of its thread."""
+        self.leave: Callable[[object, None], object] = self.inside.pop
+        """``leave(visit, None)`` ends a visit, whether or not it was admitted.
+
+        This is the dictionary's own method, because a signal handler could raise at the start of a
+        method that is written in Python.
+        """
         self._mutex = make_mutex()
         self._closings = 0
-        """The number of threads that keep the gate closed. More than one may fork at a time."""
+        """The number of threads that keep the gate closed. Several threads may fork at once."""
         self._opened = Event()
         self._opened.set()
 
     def admit(self, visit: object, give_up_at: float = float("inf")) -> None:
-        """Enter as soon as the gate is open.
+        """Begin a visit as soon as the gate is open. The caller ends it with :attr:`leave`.
 
-        The caller removes the visit from :attr:`inside` when it leaves. Raises
-        BackendUnavailableError if the gate is still closed at ``give_up_at``, or is closed while
-        this thread has another visit inside.
+        Raises:
+            BackendUnavailableError: If the gate is still closed at ``give_up_at``, or if it is
+                closed while this thread is already inside.
         """
         me = threading.get_ident()
         while True:
@@ -181,13 +219,13 @@ class Gate:
             if not self._closings:
                 return
             self.inside.pop(visit, None)
-            # The thread that closed the gate waits until this thread has left.
+            # A thread that is already inside must not wait, because the fork waits for it.
             if me in self.inside.values() or not self._opened.wait(give_up_at - now_seconds()):
                 raise BackendUnavailableError("the process is being forked")
 
     @property
     def closed(self) -> bool:
-        """True during a fork that Python knows of (not one that C code makes by itself)."""
+        """True during a fork that runs Python's fork hooks. A fork by C code does not."""
         return self._closings > 0
 
     def close(self) -> None:
@@ -203,43 +241,54 @@ class Gate:
 
     def wait_until_empty(self, timeout_seconds: float) -> None:
         """Wait until no other thread is inside, or until the timeout."""
-        give_up_at, me = now_seconds() + timeout_seconds, threading.get_ident()
+        give_up_at = now_seconds() + timeout_seconds
+        me = threading.get_ident()
         while (
             any(ident != me for ident in list(self.inside.values())) and now_seconds() < give_up_at
         ):
             time.sleep(0.001)
 
 
-forkables: SharedWeakSet[Connections] = SharedWeakSet()
-"""All connections of this process."""
+class Forkable(Protocol):
+    """An owner of gRPC channels, which must close them while the process forks."""
+
+    def before_fork(self) -> bool:
+        """End all calls and hold back new ones. Return True if any channel had to be closed."""
+
+    def after_fork_in_parent(self) -> None:
+        """Allow calls again."""
 
 
 class Core:
-    """What this process knows of gRPC's own state, which outlives the channels for a while.
+    """What this process knows about gRPC Core, the C library with its threads and global state.
 
-    This state is gRPC's threads and the data that they share.
+    gRPC Core starts with the first channel and shuts down shortly after the last one is closed.
+
+    Only the methods of this class change its fields. Any thread may call them, and there is no
+    mutex, because each change is a single assignment or a single call of a built-in container.
     """
 
     def __init__(self) -> None:
         self.is_used: bool = False
-        """True after a channel was made in this process."""
-        self.forking: set[int] = set()
-        """The idents of the threads that are in a fork that Python makes. Before such a fork,
-        everything that gRPC does is ended.
-        """
+        """True after a channel was created in this process."""
         self.is_broken: bool = False
-        """True in a process that was forked in C after gRPC was used."""
-        self.shutdown_seconds: float = SHUTDOWN_SECONDS
-        """The longest time that the next fork waits until gRPC's threads have ended."""
-        self.kept: list[Any] = []
-        """Channels that the original process had open. They are kept because gRPC, to close them,
-        would wait for threads that do not exist in this process.
-        """
+        """True in a process that was forked by C code after gRPC had been used."""
+        self._forkables: SharedWeakSet[Forkable] = SharedWeakSet()
+        self._forking_threads: set[int] = set()
+        """The idents of the threads that are inside ``os.fork()``, and have stopped gRPC for it."""
+        self._shutdown_seconds = SHUTDOWN_SECONDS
+        """The longest time that the next fork waits for gRPC's threads to end."""
+        self._inherited_channels: list[object] = []
+
+    def register(self, forkable: Forkable) -> None:
+        """Notify ``forkable`` of every fork for as long as it exists."""
+        self._forkables.add(forkable)
 
     def use(self) -> None:
         """Record that a channel is about to be used.
 
-        Raises BackendMisconfiguredError if gRPC does not work in this process.
+        Raises:
+            BackendMisconfiguredError: If gRPC does not work in this process.
         """
         if self.is_broken:
             raise BackendMisconfiguredError(
@@ -249,50 +298,58 @@ class Core:
             )
         self.is_used = True
 
-    def become_child(self) -> None:
-        """In a forked child, find out if gRPC works here."""
-        if threading.get_ident() in self.forking:
+    def keep_inherited(self, channels: Iterable[object]) -> None:
+        """In a forked child, keep the parent's open channels from ever being destroyed.
+
+        To close such a channel, gRPC would wait for threads that do not exist in the child.
+        """
+        self._inherited_channels.extend(channels)
+
+    def before_fork(self) -> None:
+        """Close all channels, and wait for gRPC Core to shut down."""
+        self._forking_threads.add(threading.get_ident())
+        had_channels = [forkable.before_fork() for forkable in self._forkables]
+        if any(had_channels):
+            self._wait_for_shutdown()
+
+    def _wait_for_shutdown(self) -> None:
+        give_up_at = now_seconds() + self._shutdown_seconds
+        while _grpc_is_alive():
+            if now_seconds() >= give_up_at:
+                self._shutdown_seconds = SHORT_SHUTDOWN_SECONDS
+                return
+            time.sleep(0.001)
+
+    def after_fork_in_parent(self) -> None:
+        """Allow calls again. Each call opens the channel that it needs."""
+        self._forking_threads.discard(threading.get_ident())
+        for forkable in self._forkables:
+            forkable.after_fork_in_parent()
+
+    def after_fork_in_child(self) -> None:
+        """Record whether gRPC works in this child, which depends on who made the fork."""
+        if threading.get_ident() in self._forking_threads:
             self.is_used = False
         elif self.is_used:
             self.is_broken = True
-        self.forking.clear()
-
-
-core: Core = Core()
-in_child("transports", core.become_child)
-
-
-def _before_fork() -> None:
-    core.forking.add(threading.get_ident())
-    were_open = [connections.before_fork() for connections in forkables]
-    if any(were_open):
-        give_up_at = now_seconds() + core.shutdown_seconds
-        while _grpc_is_alive():
-            if now_seconds() >= give_up_at:
-                core.shutdown_seconds = SHORT_SHUTDOWN_SECONDS
-                break
-            time.sleep(0.001)
+        self._forking_threads.clear()
 
 
 def _grpc_is_alive() -> bool:
-    """Return True while gRPC has threads, or if the threads can't be listed.
+    """Return True while gRPC has threads, or if the threads cannot be listed.
 
-    Without channels, gRPC ends its threads a moment later. A fork before that leaves the child with
-    half of gRPC.
+    gRPC ends its threads shortly after its last channel is closed. If the process forks during that
+    shutdown, the child inherits a half-destroyed gRPC and may hang.
     """
     try:
         return any(
             task.joinpath("comm").read_text().startswith(GRPC_THREADS) for task in TASKS.iterdir()
         )
-    except OSError:  # this is not Linux, or a thread has just ended: look again
+    except OSError:  # This is not Linux, or a thread has just ended.
         return True
 
 
-def _after_fork_in_parent() -> None:
-    core.forking.discard(threading.get_ident())
-    for connections in forkables:
-        connections.after_fork_in_parent()
-
-
+core: Core = Core()
+in_child("transports", core.after_fork_in_child)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
+    os.register_at_fork(before=core.before_fork, after_in_parent=core.after_fork_in_parent)

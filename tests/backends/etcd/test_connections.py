@@ -251,7 +251,7 @@ def test_a_fork_knows_of_a_channel_that_was_opened_while_it_waited(
         inside.set()
         assert waits.wait(20)
         connection._channel(0)
-        del connection._gate.inside[visit]
+        connection._gate.leave(visit, None)
 
     monkeypatch.setattr(connection._gate, "wait_until_empty", tell_and_wait)
     thread = threading.Thread(target=call)
@@ -300,7 +300,7 @@ client = fencedlock.connect(sys.argv[1], socket_timeout=0.3)
 try:
     client.RLock("x").acquire(False)
 except fencedlock.BackendUnavailableError:
-    grpc_process._before_fork()
+    grpc_process.core.before_fork()
     sys.exit(grpc_process._grpc_is_alive())
 """
 
