@@ -13,7 +13,7 @@ from typing import Any, TypedDict, Unpack
 
 from fencedlock._api.client import Client, Recipe
 from fencedlock._api.handle import find_default_client_by
-from fencedlock._backends.targets import backend_factory
+from fencedlock._backends.registry import backend_factory
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import (

@@ -20,7 +20,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock._backends import embedded
+from fencedlock._backends.embedded import server as embedded
 from tests.support.fixture_types import Connect
 from tests.support.servers import any_redis_server, find_redis_server
 from tests.support.waiting import eventually

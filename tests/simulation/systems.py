@@ -120,7 +120,7 @@ class EtcdSystem(System):
         return cluster
 
     def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:  # noqa: ARG002
-        from fencedlock._backends.urls import Settings
+        from fencedlock._backends.etcd.settings import Settings
 
         members: list[str] = [f"member:{member.number}" for member in server.members]
         process.world.rng.shuffle(members)

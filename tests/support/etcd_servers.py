@@ -16,7 +16,7 @@ import pytest
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.keys import after, locks_prefix
 from fencedlock._backends.etcd.messages import messages, put
-from fencedlock._backends.urls import Settings
+from fencedlock._backends.etcd.settings import Settings
 from fencedlock._core.info import Waiter
 from fencedlock._errors import BackendError
 from tests.support.servers import (

@@ -24,7 +24,7 @@ from fencedlock._backends.etcd.grpc_process import (
     make_interruptible,
 )
 from fencedlock._backends.etcd.messages import messages
-from fencedlock._backends.urls import Settings
+from fencedlock._backends.etcd.settings import Settings
 from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late

@@ -19,7 +19,7 @@ from fencedlock._backends.etcd import connections as wire
 from fencedlock._backends.etcd.connections import Connections, LeaseGoneError
 from fencedlock._backends.etcd.grpc_process import TASKS
 from fencedlock._backends.etcd.messages import CREATE, EQUAL, messages
-from fencedlock._backends.urls import Settings
+from fencedlock._backends.etcd.settings import Settings
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import NewEtcd
 from tests.support.servers import free_port

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencedlock import BackendError, ConfigurationError
+from fencedlock._backends.etcd.connect import settings_of
 from fencedlock._backends.etcd.keys import (
     FloorHistory,
     Holder,
@@ -22,7 +23,8 @@ from fencedlock._backends.etcd.keys import (
     read_holder,
 )
 from fencedlock._backends.etcd.messages import messages
-from fencedlock._backends.urls import Settings, parsed, settings_of
+from fencedlock._backends.etcd.settings import Settings
+from fencedlock._backends.urls import parsed
 
 names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=50)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from fencedlock._backends import guardian
+from fencedlock._backends.embedded import guardian
 from fencedlock._errors import BackendUnavailableError, ConfigurationError
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import make_mutex

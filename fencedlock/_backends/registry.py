@@ -9,16 +9,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from fencedlock._backends.urls import (
-    Address,
-    Host,
+from fencedlock._backends.etcd.connect import settings_of
+from fencedlock._backends.redis.clients import (
     client_of,
     master_of,
     nodes_of,
     nodes_of_client,
     servers_of,
-    settings_of,
 )
+from fencedlock._backends.urls import Address, Host
 from fencedlock._core.backend import Backend, BackendFactory, BackendSettings
 from fencedlock._errors import ConfigurationError
 
@@ -141,7 +140,7 @@ def _embedded(address: Address, settings: BackendSettings) -> BackendFactory:
             "embedded:///absolute/folder with three slashes"
         )
     settings.refuse_replicas("the embedded server")
-    from fencedlock._backends.embedded import EmbeddedServer
+    from fencedlock._backends.embedded.server import EmbeddedServer
 
     url = f"embedded://{quote(address.path)}"
     EmbeddedServer(url)  # raises ConfigurationError now instead of at the first use
@@ -156,7 +155,7 @@ def _embedded(address: Address, settings: BackendSettings) -> BackendFactory:
 def _memory(address: Address, settings: BackendSettings) -> BackendFactory:
     address.refuse_other_options((), "it has no server")
     settings.refuse_replicas("memory://")
-    from fencedlock._backends.memory import MemoryBackend
+    from fencedlock._backends.memory.backend import MemoryBackend
 
     return partial(MemoryBackend, f"{address.hosts}{address.path}", settings)
 

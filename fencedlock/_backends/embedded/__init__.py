@@ -1,0 +1,1 @@
+"""The ``embedded://`` backend: the Redis backend, on a server that the library starts itself."""
