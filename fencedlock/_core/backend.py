@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.diagnosis import Diagnosis
 from fencedlock._core.responses import (
     ClaimResponse,
     ReleaseResponse,
@@ -244,6 +245,10 @@ class Backend(ABC):
         return []
 
     @abstractmethod
+    def diagnose(self, timeout_seconds: float) -> Diagnosis:
+        """Return the checks that ``fencedlock doctor`` runs on this server, without I/O."""
+
+    @abstractmethod
     def close(self, timeout_seconds: float) -> None:
         """Close all connections, which also ends the waiting for messages.
 
@@ -298,4 +303,12 @@ class BackendSettings(NamedTuple):
         if self.min_replicas:
             raise ConfigurationError(
                 f"min_replicas is for a Redis server with replicas, and not for {server}"
+            )
+
+    def refuse_quarantine(self) -> None:
+        """Raise ConfigurationError if ``quarantine`` is set. Only a quorum supports it."""
+        if self.quarantine_seconds is not None:
+            raise ConfigurationError(
+                "quarantine is for a quorum of independent Redis servers, and not for a single "
+                "one: leave it out"
             )

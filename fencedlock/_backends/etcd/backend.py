@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from fencedlock._backends.etcd.claim_state import EtcdClaimState, Places, claim_state_of
 from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
+from fencedlock._backends.etcd.diagnose import EtcdDiagnosis
 from fencedlock._backends.etcd.keys import after, lock_keys, locks_prefix, name_of
 from fencedlock._backends.etcd.leases import Lease, Leases
 from fencedlock._backends.etcd.lock import EtcdLock, release_answer
@@ -188,6 +189,9 @@ class EtcdBackend(Backend):
         self.connections.call(
             RANGE, messages().RangeRequest(key=locks_prefix(self._namespace, "")), timeout_seconds
         )
+
+    def diagnose(self, timeout_seconds: float) -> EtcdDiagnosis:
+        return EtcdDiagnosis(self.connections, timeout_seconds)
 
     def check_settings(self, timeout_seconds: float) -> list[str]:
         try:

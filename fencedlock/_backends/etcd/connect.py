@@ -2,17 +2,57 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
+from fencedlock._backends.etcd.connections import Connections, ReadyConnections, is_ready_client
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._backends.urls import Address
+from fencedlock._core.backend import BackendFactory, BackendSettings
 from fencedlock._errors import ConfigurationError
 
 ETCD_PORT = 2379
 
 
 _FILES = ("ca", "cert", "key")
+
+
+def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
+    """Return a function that creates the backend of one client for an etcd URL.
+
+    Raises:
+        ConfigurationError: The URL is invalid, a setting applies only to other backends, or the
+            packages for etcd are not installed.
+    """
+    settings.refuse_quarantine()
+    return _factory(partial(Connections, settings_of(address)), settings)
+
+
+def accepts(client: object) -> bool:
+    """Return True if :func:`from_client` can use this object."""
+    return is_ready_client(client)
+
+
+def from_client(client: object, settings: BackendSettings) -> BackendFactory:
+    """Like :func:`from_url`, for a client of the package etcd3."""
+    settings.refuse_quarantine()
+    return _factory(partial(ReadyConnections, client, os.getpid()), settings)
+
+
+def _factory(connect: Callable[[], Connections], settings: BackendSettings) -> BackendFactory:
+    if settings.token_memory_seconds is not None:
+        raise ConfigurationError(
+            "token_memory is for Redis: leave it out with etcd, whose tokens are the revision of "
+            "the cluster and need no memory for each lock"
+        )
+    settings.refuse_replicas("etcd, where a majority of the members confirms each grant")
+    # Not at the top, because accepts() is also called for the clients of other backends.
+    from fencedlock._backends.etcd.backend import EtcdBackend
+
+    return lambda _client_id: EtcdBackend(connect(), settings)
 
 
 def settings_of(address: Address) -> Settings:

@@ -12,6 +12,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
@@ -192,6 +193,15 @@ class Connections:
             messages()
         finally:
             gate.leave(visit, None)
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The configured endpoints, each as ``host:port``."""
+        return self._settings.endpoints
+
+    def only_to(self, endpoint: str) -> Connections:
+        """Return new connections to a single endpoint. The caller must close them."""
+        return Connections(replace(self._settings, endpoints=(endpoint,)))
 
     # --- calls
 

@@ -16,6 +16,7 @@ from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from fencedlock._backends.memory.diagnose import MemoryDiagnosis
 from fencedlock._core.backend import Backend, BackendSettings, Listener, SleepOn
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.checks import checked_name
@@ -358,7 +359,7 @@ class MemoryBackend(Backend):
     )
     leases_expire: bool = False
 
-    def __init__(self, world: str, settings: BackendSettings, _client_id: str) -> None:
+    def __init__(self, world: str, settings: BackendSettings) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = settings.lock_delay_seconds
         self.max_lease_seconds: float = math.inf
@@ -389,6 +390,9 @@ class MemoryBackend(Backend):
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         return iter([name for name in list(self.entries) if name.startswith(prefix)])
+
+    def diagnose(self, timeout_seconds: float) -> MemoryDiagnosis:
+        return MemoryDiagnosis()
 
     def check_settings(self, timeout_seconds: float) -> list[str]:
         return []

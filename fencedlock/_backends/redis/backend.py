@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.connections import left_of
+from fencedlock._backends.redis.diagnose import ServerDiagnosis
 from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, released_or_not
 from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
@@ -135,6 +136,9 @@ class RedisBackend(RedisServer, Backend):
 
     def ping(self, timeout_seconds: float) -> None:
         self.connections.ask(pack("PING"), timeout_seconds)
+
+    def diagnose(self, timeout_seconds: float) -> ServerDiagnosis:
+        return ServerDiagnosis(self, timeout_seconds)
 
     def check_settings(self, timeout_seconds: float) -> list[str]:
         found = self._clock_warnings(timeout_seconds / 4)

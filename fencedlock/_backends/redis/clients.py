@@ -6,7 +6,7 @@ import inspect
 import re
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import quote, urlencode
 
 from fencedlock._backends.urls import Address, Host
@@ -17,16 +17,44 @@ REDIS_PORT = 6379
 SENTINEL_PORT = 26379
 
 
-_OF_SENTINELS = "sentinel_"
+_SENTINEL_PREFIX = "sentinel_"
 """The beginning of the options of a URL that are for the connections to sentinels."""
 
 
-Place = tuple[str, int]
+_CLUSTER_CLASSES = {("redis.cluster", "RedisCluster"), ("valkey.cluster", "ValkeyCluster")}
+"""The modules and names of the cluster clients. Comparing names avoids importing the packages."""
+
+RedisClient: TypeAlias = Any
+"""A client of redis-py or valkey-py. The two packages have no common base class."""
+
+Place: TypeAlias = tuple[str, int]
+"""A host and a port, as redis-py writes the address of a node."""
+
+
+class ClusterSeeds(NamedTuple):
+    """What is needed to discover the nodes of a cluster."""
+
+    places: list[Place]
+    """The nodes to contact first."""
+    make_client: Callable[[Place], RedisClient]
+    """Creates a client for any node of the cluster."""
+    remap: Callable[[Place], Place] | None = None
+    """Translates the address that a node announces to the address at which it can be reached."""
+
+
+def is_cluster_client(client: object) -> bool:
+    """Return True for a ``RedisCluster``, a ``ValkeyCluster``, or an instance of a subclass."""
+    return any((cls.__module__, cls.__name__) in _CLUSTER_CLASSES for cls in type(client).__mro__)
+
+
+def is_sentinel_client(client: object) -> bool:
+    """Return True for a client that finds its server through sentinels."""
+    return hasattr(getattr(client, "connection_pool", None), "sentinel_manager")
 
 
 def client_of(
     address: Address, timeout_seconds: float, pool_class: Any = None, **pool_arguments: Any
-) -> Any:
+) -> RedisClient:
     """Return a client of redis-py for a ``redis://``, ``rediss://`` or ``unix://`` URL.
 
     Raises ConfigurationError if the URL names several hosts, and for anything else in it that
@@ -72,7 +100,7 @@ def client_of(
     return redis.Redis(connection_pool=pool)
 
 
-def master_of(address: Address, timeout_seconds: float) -> Any:
+def master_of(address: Address, timeout_seconds: float) -> RedisClient:
     """Return a client of redis-py for the master of a ``redis+sentinel://`` URL.
 
     The user, the password and the options are those of the master. An option of the sentinels
@@ -88,25 +116,27 @@ def master_of(address: Address, timeout_seconds: float) -> Any:
         raise address.error(
             "names no service: write redis+sentinel://host1:26379,host2:26379/service/0"
         )
-    of_master, of_sentinels = {}, {}
+    master_options = {}
+    sentinel_options = {}
     for name, value in address.options.items():
-        if name.startswith(_OF_SENTINELS):
-            of_sentinels[name.removeprefix(_OF_SENTINELS)] = value
+        if name.startswith(_SENTINEL_PREFIX):
+            sentinel_options[name.removeprefix(_SENTINEL_PREFIX)] = value
         else:
-            of_master[name] = value
+            master_options[name] = value
     manager = sentinel.Sentinel([])
-    manager.sentinels = [
-        client_of(
-            Address(
-                scheme, (host._replace(port=host.port or SENTINEL_PORT),), "", "", "", of_sentinels
-            ),
-            timeout_seconds,
+    for host in address.hosts:
+        hosts = (host._replace(port=host.port or SENTINEL_PORT),)
+        sentinel_address = Address(
+            scheme, hosts, path="", user="", password="", options=sentinel_options
         )
-        for host in address.hosts
-    ]
+        manager.sentinels.append(client_of(sentinel_address, timeout_seconds))
     return client_of(
         replace(
-            address, scheme=scheme, hosts=(Host("", None),), path=f"/{database}", options=of_master
+            address,
+            scheme=scheme,
+            hosts=(Host("", None),),
+            path=f"/{database}",
+            options=master_options,
         ),
         timeout_seconds,
         sentinel.SentinelConnectionPool,
@@ -120,22 +150,20 @@ def master_of(address: Address, timeout_seconds: float) -> Any:
     )
 
 
-def nodes_of(
-    address: Address, timeout_seconds: float
-) -> tuple[list[Place], Callable[[Place], Any]]:
+def nodes_of(address: Address, timeout_seconds: float) -> ClusterSeeds:
     """Return the nodes of a ``redis+cluster://`` URL, and a function that makes a node's client.
 
     Raises what :func:`client_of` raises. Only Valkey 9 has other databases than 0 in a cluster.
     """
 
-    def client_at(place: Place) -> Any:
+    def client_at(place: Place) -> RedisClient:
         return servers_of(replace(address, hosts=(Host(*place),)), timeout_seconds)[0]
 
     places = [(host.name or "localhost", host.port or REDIS_PORT) for host in address.hosts]
-    return places, client_at
+    return ClusterSeeds(places, client_at)
 
 
-def nodes_of_client(cluster: Any) -> tuple[list[Place], Callable[[Place], Any]]:
+def nodes_of_client(cluster: RedisClient) -> ClusterSeeds:
     """Return the same for a ready ``redis.cluster.RedisCluster``, whose settings are used."""
     manager = cluster.nodes_manager
     make = getattr(manager, "create_redis_node", None) or manager.create_valkey_node
@@ -147,14 +175,20 @@ def nodes_of_client(cluster: Any) -> tuple[list[Place], Callable[[Place], Any]]:
     prepare = getattr(cluster, "user_on_connect_func", None)
     if prepare is not None:
         (name,) = cluster.get_connection_kwargs().keys() - settings.keys()
-        settings[name] = lambda connection: (connection.on_connect(), prepare(connection))
+
+        def on_connect(connection: Any) -> None:
+            connection.on_connect()
+            prepare(connection)
+
+        settings[name] = on_connect
     # With dynamic_startup_nodes=False, these are names that stay while addresses change.
     nodes = (*cluster.get_nodes(), *manager.startup_nodes.values())
     places = list(dict.fromkeys((node.host, node.port) for node in nodes))
-    return places, lambda place: make(*place, **settings)
+    remap = getattr(manager, "address_remap", None)
+    return ClusterSeeds(places, lambda place: make(*place, **settings), remap)
 
 
-def servers_of(address: Address, timeout_seconds: float) -> list[Any]:
+def servers_of(address: Address, timeout_seconds: float) -> list[RedisClient]:
     """Return a client for each host of the URL.
 
     Raises what :func:`client_of` raises.

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from fencedlock._backends.redis.backend import CHUNK, RedisBackend
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.diagnose import ClusterDiagnosis
 from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock
 from fencedlock._backends.redis.loop_calls import SubscriberLoopCalls
@@ -652,6 +653,9 @@ class ClusterBackend(Backend):
     def ping(self, timeout_seconds: float) -> None:
         for node in self.masters():
             node.ping(timeout_seconds)
+
+    def diagnose(self, timeout_seconds: float) -> ClusterDiagnosis:
+        return ClusterDiagnosis(self.masters, timeout_seconds)
 
     def check_settings(self, timeout_seconds: float) -> list[str]:
         found = [

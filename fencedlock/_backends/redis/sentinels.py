@@ -76,6 +76,10 @@ class Sentinels:
         self.on_switch: Callable[[], object] = lambda: None
         """Called when another server has become the master, in any thread."""
 
+    def clients(self) -> tuple[Any, ...]:
+        """Return a redis-py client for each sentinel, for diagnostic commands."""
+        return tuple(self._clients)
+
     @property
     def where(self) -> str:
         """The service and its sentinels as they may be shown."""

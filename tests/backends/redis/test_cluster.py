@@ -20,7 +20,7 @@ from redis.crc import key_slot
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import ConfigurationError
-from fencedlock._cli import doctor, main
+from fencedlock._cli import main
 from fencedlock._cli.doctor import examine
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import Deadline
@@ -328,7 +328,7 @@ def test_each_database_of_a_valkey_cluster_has_its_own_locks(
     url = own_server("cluster/valkey", cluster_databases="2").url.removesuffix("/0")
     with connect(url).Lock("x"), connect(f"{url}/1").Lock("x").within(0):
         assert connect(f"{url}/1").inspect("x").locked
-    assert "it has 2 databases" in str(doctor._describe(connect(url)._state.backend))
+    assert "it has 2 databases" in str(connect(url)._state.backend.diagnose(10).describe())
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="database of this number"):
         connect(f"{url}/2").Lock("x").acquire()
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.diagnose import QuorumDiagnosis
 from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
 from fencedlock._backends.redis.quorum.lock import (
@@ -329,6 +330,9 @@ class QuorumBackend(Backend):
             self._nodes,
             self._ask_nodes(lambda _, node: node.ping(timeout_seconds), timeout_seconds),
         )
+
+    def diagnose(self, timeout_seconds: float) -> QuorumDiagnosis:
+        return QuorumDiagnosis(self._nodes, timeout_seconds)
 
     def check_settings(self, timeout_seconds: float) -> list[str]:
         found = []

@@ -1,0 +1,23 @@
+"""Creates the in-memory backend from a ``memory://`` URL."""
+
+from __future__ import annotations
+
+from fencedlock._backends.memory.backend import MemoryBackend
+from fencedlock._backends.urls import Address
+from fencedlock._core.backend import BackendFactory, BackendSettings
+
+
+def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
+    """Return a function that creates the backend of one client.
+
+    Clients share their locks if their URLs have the same text after ``memory://``. The function is
+    called again in a forked child, so everything is validated here and nothing is opened.
+
+    Raises:
+        ConfigurationError: The URL has an option, or a setting applies only to other backends.
+    """
+    settings.refuse_quarantine()
+    address.refuse_other_options((), "it has no server")
+    settings.refuse_replicas("memory://")
+    store_name = f"{address.hosts}{address.path}"
+    return lambda _client_id: MemoryBackend(store_name, settings)

@@ -1,0 +1,108 @@
+"""Creates the backend for one Redis server, Sentinel, a cluster or a quorum.
+
+A URL is first turned into redis-py clients (``clients.py``), so URLs and the user's own client
+objects take the same path from there on. The modules for clusters and quorums are imported only
+when they are used.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from fencedlock._backends.redis.backend import RedisBackend
+from fencedlock._backends.redis.clients import (
+    ClusterSeeds,
+    RedisClient,
+    client_of,
+    is_cluster_client,
+    is_sentinel_client,
+    master_of,
+    nodes_of,
+    nodes_of_client,
+    servers_of,
+)
+from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.sentinels import SentinelConnector
+from fencedlock._backends.urls import Address
+from fencedlock._core.backend import BackendFactory, BackendSettings
+from fencedlock._core.capabilities import Feature
+from fencedlock._errors import ConfigurationError
+
+MIN_SERVERS = 3
+"""The smallest number of servers in a quorum."""
+
+
+def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
+    """Return a function that creates the backend of one client for a Redis URL.
+
+    Raises:
+        ConfigurationError: The URL is invalid, or its topology does not support a setting.
+    """
+    topology = address.scheme.partition("+")[2]
+    timeout_seconds = settings.socket_timeout_seconds
+    if topology == "quorum":
+        return _quorum(servers_of(address, timeout_seconds), settings)
+    settings.refuse_quarantine()
+    if topology == "cluster":
+        return _cluster(nodes_of(address, timeout_seconds), settings)
+    if topology == "sentinel":
+        return partial(single_server_backend, master_of(address, timeout_seconds), settings)
+    return partial(single_server_backend, client_of(address, timeout_seconds), settings)
+
+
+def from_client(client: RedisClient, settings: BackendSettings) -> BackendFactory:
+    """Like :func:`from_url`, for a client object. A list or tuple of clients is a quorum."""
+    if isinstance(client, (list, tuple)):
+        return _quorum(client, settings)
+    settings.refuse_quarantine()
+    if is_cluster_client(client):
+        return _cluster(nodes_of_client(client), settings)
+    return partial(single_server_backend, client, settings)
+
+
+def single_server_backend(
+    client: RedisClient,
+    settings: BackendSettings,
+    client_id: str,
+    *,
+    on_close: Callable[[], None] = lambda: None,
+) -> RedisBackend:
+    """Create the backend for one server, or for the master that the client's sentinels name."""
+    connector = SentinelConnector(client) if is_sentinel_client(client) else Connector(client)
+    timeout_seconds = min(
+        settings.socket_timeout_seconds,
+        connector.socket_timeout_seconds or settings.socket_timeout_seconds,
+    )
+    settings = settings._replace(socket_timeout_seconds=timeout_seconds)
+    return RedisBackend(connector, settings, client_id, on_close=on_close)
+
+
+def _cluster(seeds: ClusterSeeds, settings: BackendSettings) -> BackendFactory:
+    from fencedlock._backends.redis.cluster import ClusterBackend, ClusterNodes
+
+    nodes = ClusterNodes(seeds.places, seeds.make_client, seeds.remap)
+    for place in seeds.places:
+        nodes.connector_of(place)  # raises ConfigurationError now instead of at the first use
+    return partial(ClusterBackend, nodes, settings)
+
+
+def _quorum(clients: Sequence[RedisClient], settings: BackendSettings) -> BackendFactory:
+    from fencedlock._backends.redis.quorum.backend import QuorumBackend
+
+    if len(clients) < MIN_SERVERS:
+        raise ConfigurationError(
+            f"a quorum needs at least {MIN_SERVERS} independent Redis servers, and there "
+            f"{'is' if len(clients) == 1 else 'are'} {len(clients)}: with fewer, no server may fail"
+        )
+    settings.refuse_replicas("a quorum, whose servers confirm each grant themselves")
+    if settings.lock_delay_seconds:
+        QuorumBackend.capabilities.require(Feature.LOCK_DELAY, "lock_delay")
+    servers = Counter([Connector(client).where for client in clients])  # validates each client
+    server, count = servers.most_common(1)[0]
+    if count > 1:
+        raise ConfigurationError(
+            f"the servers of a quorum have to be independent, and {server} is named twice"
+        )
+    return partial(QuorumBackend, clients, settings)

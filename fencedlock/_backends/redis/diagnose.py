@@ -1,0 +1,247 @@
+"""The checks of ``fencedlock doctor`` for one Redis server, Sentinel, a cluster and a quorum."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Protocol
+
+from fencedlock._backends.redis.connections import Connections
+from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.scripts import pack
+from fencedlock._backends.redis.sentinels import SentinelConnector, Sentinels
+from fencedlock._core.diagnosis import Diagnosis
+from fencedlock._errors import BackendError, BackendUnavailableError
+
+PROBE_FRACTION = 1 / 4
+"""The fraction of the timeout for a request to a server that may well be down."""
+
+_MIGRATING_SLOT = re.compile(rb"\[(\d+)-[<>]-")
+"""Matches a slot that is being exported or imported, in the reply to ``CLUSTER NODES``."""
+
+
+class Server(Protocol):
+    """What the checks need from the backend of one server."""
+
+    @property
+    def connector(self) -> Connector:
+        """The address of the server."""
+
+    @property
+    def connections(self) -> Connections:
+        """The connections for requests."""
+
+    def ping(self, timeout_seconds: float) -> None:
+        """Raise BackendError unless the server responds."""
+
+
+class ServerDiagnosis(Diagnosis):
+    """Checks one server, and its sentinels if it has any."""
+
+    def __init__(self, server: Server, timeout_seconds: float) -> None:
+        self._server = server
+        self._timeout_seconds = timeout_seconds
+        connector = server.connector
+        self._sentinels = connector.sentinels if isinstance(connector, SentinelConnector) else None
+
+    def describe(self) -> list[str]:
+        return _describe(self._server, self._timeout_seconds)
+
+    def errors(self) -> list[str]:
+        return _script_errors([self._server], self._timeout_seconds)
+
+    def risks(self) -> list[str]:
+        return [] if self._sentinels is None else _sentinel_risks(self._sentinels)
+
+    def failover_seconds(self) -> float | None:
+        if self._sentinels is None:
+            return None
+        for client in self._sentinels.clients():
+            with suppress(Exception):  # risks() reports a sentinel that is down.
+                master = client.sentinel_master(self._sentinels.service_name)
+                return int(master["down-after-milliseconds"]) / 1000
+        return None
+
+
+class ClusterDiagnosis(Diagnosis):
+    """Checks the masters of a cluster. ``masters`` returns the current ones, and may do I/O."""
+
+    def __init__(self, masters: Callable[[], Sequence[Server]], timeout_seconds: float) -> None:
+        self._masters = masters
+        self._timeout_seconds = timeout_seconds
+
+    def describe(self) -> list[str]:
+        masters = self._masters()
+        texts = [f"a cluster of {len(masters)} masters"]
+        for master in masters:
+            texts += _describe(master, self._timeout_seconds)
+        databases = self._setting(masters[0], "cluster-databases")
+        if databases is not None and databases > 1:
+            texts.append(
+                f"it has {databases} databases, each with locks of its own: name one in the URL"
+            )
+        return list(dict.fromkeys(texts))
+
+    def errors(self) -> list[str]:
+        return _script_errors(self._masters(), self._timeout_seconds)
+
+    def risks(self) -> list[str]:
+        risks = [
+            f"the master {master.connector.where} has no replica, so nothing can take over when it "
+            "fails: start one"
+            for master in self._masters()
+            if self._has_no_replica(master)
+        ]
+        for master in self._masters():
+            nodes = _request(master, self._timeout_seconds, "CLUSTER", "NODES") or b""
+            risks += [
+                f"slot {int(slot)} is half moved, so its locks keep no order: if nobody moves it, "
+                "run redis-cli --cluster fix"
+                for slot in _MIGRATING_SLOT.findall(nodes)
+            ]
+        return risks
+
+    def failover_seconds(self) -> float | None:
+        masters = self._masters()
+        if all(self._has_no_replica(master) for master in masters):
+            return None
+        timeout_ms = self._setting(masters[0], "cluster-node-timeout")
+        return None if timeout_ms is None else timeout_ms / 1000
+
+    def _setting(self, server: Server, name: str) -> int | None:
+        """Return a numeric setting, or None if the server lacks it or does not reveal it."""
+        reply = _request(server, self._timeout_seconds, "CONFIG", "GET", name)
+        return int(reply[1]) if reply else None
+
+    def _has_no_replica(self, server: Server) -> bool:
+        info = _info(server, self._timeout_seconds)
+        return info is not None and info.get("connected_slaves") == "0"
+
+
+class QuorumDiagnosis(Diagnosis):
+    """Checks each server of a quorum."""
+
+    def __init__(self, servers: Sequence[Server], timeout_seconds: float) -> None:
+        self._servers = servers
+        self._timeout_seconds = timeout_seconds
+
+    def describe(self) -> list[str]:
+        count = len(self._servers)
+        spare = count - count // 2 - 1
+        texts = [
+            (
+                f"a quorum of {count} servers: locks and tokens survive while {spare} of them "
+                f"{'is' if spare == 1 else 'are'} away"
+            )
+        ]
+        for server in self._servers:
+            with suppress(BackendUnavailableError):  # risks() reports a server that is down.
+                described = _describe(server, self._timeout_seconds * PROBE_FRACTION)
+                texts += [f"{server.connector.where}: {text}" for text in described]
+        return texts
+
+    def errors(self) -> list[str]:
+        return _script_errors(self._servers, self._timeout_seconds)
+
+    def risks(self) -> list[str]:
+        risks = []
+        for server in self._servers:
+            try:
+                server.ping(self._timeout_seconds * PROBE_FRACTION)
+            except BackendError as error:
+                risks.append(f"the quorum lacks a server, so start it: {error}")
+        return risks
+
+
+def _describe(server: Server, timeout_seconds: float) -> list[str]:
+    info = _info(server, timeout_seconds)
+    if info is None:
+        texts = ["the server does not tell this user what it is (INFO)"]
+    elif replicas := int(info.get("connected_slaves", 0)):
+        texts = [
+            (
+                f"{_product(info)} with {replicas} replica{'s' if replicas > 1 else ''}, which may "
+                "lag: a failover may forget the newest grants, whose stale writes only fences refuse"
+            )
+        ]
+    else:
+        texts = [f"{_product(info)} without a replica: while it is down, nobody gets a lock"]
+    if _request(server, timeout_seconds, "CONFIG", "GET", "appendonly") is None:
+        texts.append(
+            "this user may not read the settings (CONFIG GET), so whether the server may evict "
+            "locks, and whether it keeps them over a restart, is not known"
+        )
+    return texts
+
+
+def _product(info: dict[str, str]) -> str:
+    if "kvrocks_version" in info:
+        return f"Kvrocks {info['kvrocks_version']} (a script is not atomic over a crash)"
+    if info.get("valkey_version"):
+        return f"Valkey {info['valkey_version']}"
+    return f"Redis {info.get('redis_version', '?')}"
+
+
+def _script_errors(servers: Sequence[Server], timeout_seconds: float) -> list[str]:
+    """Run a script on every server. Acquiring a lock would reach only some of them."""
+    errors = []
+    for server in servers:
+        try:
+            server.connections.ask(pack("EVAL", "return 1", "0"), timeout_seconds * PROBE_FRACTION)
+        except BackendUnavailableError:
+            continue  # risks() reports a server that is down.
+        except BackendError as error:
+            errors.append(
+                f"locks can't be used, because {server.connector.where} runs no Lua script: allow "
+                f"EVAL, and from Valkey 9.1 on load its Lua module ({error})"
+            )
+    return errors
+
+
+def _sentinel_risks(sentinels: Sentinels) -> list[str]:
+    """Check that every sentinel responds, and ask the first one whether a failover would work."""
+    risks = []
+    checked_failover = False
+    for client in sentinels.clients():
+        host = client.connection_pool.connection_kwargs
+        try:
+            replicas = client.sentinel_slaves(sentinels.service_name)
+        except Exception as error:
+            risks.append(f"the sentinel {host.get('host')}:{host.get('port')} is away: {error}")
+            continue
+        if checked_failover:
+            continue
+        checked_failover = True
+        if all(replica["is_sdown"] or replica["is_disconnected"] for replica in replicas):
+            risks.append(
+                "no replica can take over when the master fails: start one, or mend those that "
+                "there are"
+            )
+        try:
+            client.sentinel_ckquorum(sentinels.service_name)
+        except Exception as error:
+            risks.append(f"the sentinels can't replace a master that fails: {error}")
+    return risks
+
+
+def _request(server: Server, timeout_seconds: float, *command: str) -> Any:
+    """Return the reply to a command, or None if it is refused. Hosted servers often forbid CONFIG.
+
+    Raises:
+        BackendUnavailableError: The server did not respond.
+    """
+    try:
+        return server.connections.ask(pack(*command), timeout_seconds)
+    except BackendUnavailableError:
+        raise
+    except BackendError:
+        return None
+
+
+def _info(server: Server, timeout_seconds: float) -> dict[str, str] | None:
+    """Return the fields of ``INFO``, or None if the user may not run that command."""
+    reply = _request(server, timeout_seconds, "INFO")
+    if reply is None:
+        return None
+    return dict(line.split(":", 1) for line in reply.decode().splitlines() if ":" in line)

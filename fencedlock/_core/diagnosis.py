@@ -1,0 +1,32 @@
+"""The checks that a backend contributes to ``fencedlock doctor``."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+
+class Diagnosis(ABC):
+    """Examines one lock server. Each backend has a subclass in its ``diagnose.py``.
+
+    The methods may send requests, and raise BackendUnavailableError if the server is unreachable.
+    They return sentences for an operator. A sentence about a problem also says how to fix it.
+    """
+
+    @abstractmethod
+    def describe(self) -> list[str]:
+        """Say what the server is, and which failures its locks survive."""
+
+    def errors(self) -> list[str]:
+        """Return the reasons why locks cannot work on this server."""
+        return []
+
+    def risks(self) -> list[str]:
+        """Return the reasons why the next failure would harm locks, such as a missing replica."""
+        return []
+
+    def failover_seconds(self) -> float | None:
+        """Return how long the master may be unresponsive before another server takes over.
+
+        Return None if there is no failover, or if leases do not run out during one.
+        """
+        return None
