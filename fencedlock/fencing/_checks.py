@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from fencedlock._core.shared_locks import READ
 from fencedlock._errors import ConfigurationError, StaleTokenError
 from fencedlock._runtime.client_state import all_states, holds_named
@@ -144,3 +146,19 @@ def accepted(token: FencingToken) -> None:
         # Readers share their token, and a check by one of them says nothing about the others' work.
         if hold.permits != READ or hold in enclosing_holds(name)[-1:]:
             hold.note_accepted(token)
+
+
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")
+
+
+def parts_of(name: str) -> list[str]:
+    """Return the parts of a table's name: the schema, if it is given, and the name.
+
+    Raises ConfigurationError if it can't be a name.
+    """
+    parts = name.split(".") if isinstance(name, str) else []
+    if not parts or not all(_NAME.fullmatch(part) for part in parts):
+        raise ConfigurationError(
+            f"a table's name must be made of letters, digits and underscores, not {name!r}"
+        )
+    return parts

@@ -2,65 +2,23 @@
 
 from __future__ import annotations
 
-import inspect
-import re
-import weakref
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import closing, contextmanager
-from functools import partial
+from collections.abc import Generator, Mapping
+from contextlib import closing
 from typing import Any, ClassVar
 
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
-from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps, parts_of
-
-IN_TRANSACTION = 1
-"""The bit SERVER_STATUS_IN_TRANS of the protocol: a transaction is open."""
-
-
-class PyMySQLDriver(Driver):
-    """A connection of PyMySQL."""
-
-    begin_words = "turn autocommit off, or begin one (START TRANSACTION, connection.begin())"
-
-    def in_transaction(self) -> bool | None:
-        return bool(self.connection.server_status & IN_TRANSACTION)
-
-    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
-        with self.cursor() as cursor:
-            cursor.execute(sql, parameters)
-            return cursor.fetchone() if gives is Gives.ROW else None
-
-    def cursor(self) -> Any:
-        """Return a cursor that gives plain rows, whatever kind the connection's own cursors are."""
-        from pymysql.cursors import Cursor
-
-        return self.connection.cursor(Cursor)
-
-
-class MySQLClientDriver(PyMySQLDriver):
-    """A connection of mysqlclient, which can't tell in autocommit mode if a transaction is open."""
-
-    def in_transaction(self) -> bool | None:
-        return None if self.connection.get_autocommit() else True
-
-    def cursor(self) -> Any:
-        from MySQLdb.cursors import Cursor
-
-        return self.connection.cursor(Cursor)
-
-
-class MySQLConnectorDriver(PyMySQLDriver):
-    """A connection of mysql-connector-python."""
-
-    def in_transaction(self) -> bool | None:
-        return bool(self.connection.in_transaction)
-
-    def raw(self) -> Any:
-        return getattr(self.connection, "_cnx", self.connection)  # a pool lends a wrapper
-
-    def cursor(self) -> Any:
-        return self.connection.cursor(buffered=True, raw=False, dictionary=False)
+from fencedlock.fencing._checks import parts_of
+from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
+from fencedlock.fencing._drivers.mysql import (
+    MySQLClientDriver,
+    MySQLConnectorDriver,
+    PyMySQLDriver,
+)
+from fencedlock.fencing._mysql_guard import (
+    TransactionGuard,
+)
+from fencedlock.fencing.sql import Mistake, SQLFence
 
 
 class MySQLFence(SQLFence):
@@ -138,7 +96,7 @@ class MySQLFence(SQLFence):
             raise self.refused(token, resource, stored, lock_name)
 
     def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
-        guard = _Guard.of(driver.raw())
+        guard = TransactionGuard.of(driver.raw())
         guard.is_checking = True  # the transaction may begin anew with this check
         try:
             yield from super().steps(driver, token, resource)
@@ -178,112 +136,3 @@ class MySQLFence(SQLFence):
 
     def code_of(self, error: Exception) -> Any:
         return error.args[0] if error.args else None
-
-
-_UNDOING = {1020, 1205, 1206, 1213, 2006, 2013}
-"""The errors that may roll back the whole transaction: a conflict with the snapshot, a timeout
-(with ``innodb_rollback_on_timeout``), a full lock table, a deadlock, and a lost connection.
-"""
-
-# The methods of connections, by the names of PyMySQL, aiomysql, mysqlclient and mysql-connector.
-_ENDING = ("commit", "rollback", "begin", "reset_session")
-_ASKING = ("query", "cmd_query", "cmd_query_iter", "cmd_stmt_execute")
-_READING = ("store_result", "next_result", "get_rows")
-_CONTROL = re.compile(
-    r"(?s)(?:\s|/\*.*?\*/)*+"
-    r"(rollback(?:\s+work)?\s+to|rollback|commit|begin(?!\s+not)|start\s+transaction)\b"
-)
-
-
-class _Guard:
-    """Refuses statements after the server has rolled a check back, as PostgreSQL does by itself.
-
-    The drivers have no hooks. So it wraps methods of this one connection until its transaction
-    ends.
-    """
-
-    def __init__(self, connection: Any) -> None:
-        self.is_checking = False
-        self._connection: Callable[[], Any] = weakref.ref(connection)
-        self._checks: dict[object, FencingToken] = {}
-        self._undone: dict[object, str] = {}
-        """The checks that have to pass again, each with what has undone it."""
-
-    @classmethod
-    def of(cls, connection: Any) -> _Guard:
-        """Return the guard of the connection's transaction, or a new one."""
-        commit: Any = getattr(connection, "commit", None)
-        return commit.args[0] if isinstance(commit, _Guarded) else cls(connection)
-
-    def passed(self, check: object, token: FencingToken) -> None:
-        """Guard this check from now on."""
-        self._checks[check] = token
-        self._undone.pop(check, None)
-        connection = self._connection()
-        own = getattr(connection, "__dict__", None)  # a driver in C has none
-        for name in (*_ENDING, *_ASKING, *_READING, "connect", "ping"):
-            method = getattr(type(connection), name, None)
-            if own is not None and method is not None:
-                call = _Guard._await if inspect.iscoroutinefunction(method) else _Guard._call
-                own.setdefault(name, _Guarded(call, self, name, method))
-
-    @staticmethod
-    def end(connection: Any) -> None:
-        """Give a connection its own methods back."""
-        for name, value in list(getattr(connection, "__dict__", {}).items()):
-            if isinstance(value, _Guarded):
-                del connection.__dict__[name]  # mysqlclient refuses delattr
-
-    def _call(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if name == "commit" and self._undone:
-            self._connection().rollback()
-        with self._guarding(name, args):
-            return method(self._connection(), *args, **kwargs)
-
-    async def _await(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if name == "commit" and self._undone:
-            await self._connection().rollback()
-        with self._guarding(name, args):
-            return await method(self._connection(), *args, **kwargs)
-
-    @contextmanager
-    def _guarding(self, name: str, args: tuple[Any, ...]) -> Iterator[None]:
-        sql = args[0] if args else ""
-        text = sql[:500].decode("latin-1") if isinstance(sql, bytes | bytearray) else str(sql)[:500]
-        control = _CONTROL.match(text.lower())
-        words = control[1].split() if control else [name]
-        if self._undone and not self.is_checking and words[0] in ("commit", *_ASKING):
-            check, cause = next(iter(self._undone.items()))
-            token = self._checks[check]
-            raise ConfigurationError(
-                f"{cause} may have undone the check of token {token}: roll back, and run the whole "
-                "transaction again, beginning with its check",
-                lock=token.lock,
-                token=token,
-            )
-        if name in ("connect", "ping") or words[-1] == "to":
-            session_id = getattr(self._connection(), "thread_id", int)
-            before, undone = session_id(), self._undone
-            self._undone = {}  # these may ask more
-            try:
-                yield
-                undone |= self._undone
-                if name == "connect" or session_id() != before:
-                    undone = dict.fromkeys(self._checks, "a reconnection")
-                elif name != "ping":
-                    undone = {}  # a savepoint can be returned to only if its transaction lives
-            finally:
-                self._undone = undone
-            return
-        if words[0] in (*_ENDING, "start"):
-            self.end(self._connection())
-        try:
-            yield
-        except Exception as error:
-            if error.args and isinstance(error.args[0], int) and error.args[0] in _UNDOING:
-                self._undone = dict.fromkeys(self._checks, f"error {error.args[0]}")
-            raise
-
-
-class _Guarded(partial[Any]):
-    """A method of a connection that a guard has wrapped."""

@@ -6,13 +6,11 @@ either synchronously or in an event loop.
 
 from __future__ import annotations
 
-import functools
-import re
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
+from collections.abc import Coroutine, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import Any, ClassVar, NamedTuple, Protocol, overload
+from typing import Any, ClassVar, overload
 
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
@@ -21,37 +19,15 @@ from fencedlock.fencing._checks import (
     accepted,
     checked_resource,
     other_lock,
+    parts_of,
     stale_token,
 )
-
-_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")
-_PARAMETER = re.compile(r":([a-z_0-9]+)")
-
-
-class Gives(Enum):
-    """The kind of answer that a driver returns for a statement."""
-
-    NOTHING = auto()
-    ROW = auto()
-    """The first row, or None."""
-    COUNT = auto()
-    """The number of matched rows."""
-    INSERTED = auto()
-    """False if the row existed already.
-
-    The statement runs in a savepoint, so that the transaction can go on.
-    """
-
-
-class Statement(NamedTuple):
-    """An SQL statement, with parameters written as ``:name``."""
-
-    sql: str
-    parameters: Mapping[str, Any] = {}
-    gives: Gives = Gives.NOTHING
-
-
-Steps = Generator[Statement, Any, None]
+from fencedlock.fencing._drivers.base import (
+    AsyncConnection,
+    Driver,
+    Statement,
+    Steps,
+)
 
 
 class Mistake(Enum):
@@ -81,86 +57,6 @@ _MISTAKES_WITH_FENCES: dict[Mistake | None, str] = {
     "compare it with ddl()",
     Mistake.NO_RIGHTS: "this user may not use table {table!r}: GRANT SELECT, INSERT, UPDATE on it",
 }
-
-
-class Style(Enum):
-    """How a driver wants parameters to be written. FORMAT and NAMED are names of PEP 249."""
-
-    FORMAT = auto()
-    NUMERIC_DOLLAR = auto()
-    NAMED = auto()
-
-
-@functools.lru_cache(maxsize=256)
-def _written(sql: str, style: Style) -> tuple[str, tuple[str, ...]]:
-    """Return the statement in this style, and the names of its parameters in their order."""
-    names = tuple(_PARAMETER.findall(sql))
-    if style is Style.FORMAT:
-        return _PARAMETER.sub("%s", sql), names
-    unique = tuple(dict.fromkeys(names))
-    if style is Style.NUMERIC_DOLLAR:
-        return _PARAMETER.sub(lambda match: f"${unique.index(match[1]) + 1}", sql), unique
-    return sql, unique
-
-
-class Driver(ABC):
-    """One connection of one driver, as a check uses it."""
-
-    style: ClassVar[Style] = Style.FORMAT
-    is_async: ClassVar[bool] = False
-    begin_words: ClassVar[str]
-    """Tells the user how to begin a transaction, in error messages."""
-    create_words: ClassVar[str] = (
-        "was create() called, and committed? ddl() prints it for a migration"
-    )
-    """Tells the user how to make the table of fences, in error messages."""
-
-    def __init__(self, connection: Any) -> None:
-        self.connection: Any = connection
-
-    @abstractmethod
-    def in_transaction(self) -> bool | None:
-        """Return whether a transaction is open; None if the driver can't tell.
-
-        It is asked after a statement. False means that the statement was a transaction of its own.
-        """
-
-    @abstractmethod
-    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
-        """Run a statement written in this driver's style, and return what ``gives`` asks for.
-
-        The result must be awaited if ``is_async``.
-        """
-
-    def raw(self) -> Any:
-        """Return the driver's own connection, also if a framework has wrapped it."""
-        return self.connection
-
-    def origin(self, error: Exception) -> Exception:
-        """Return the driver's own error if a framework has wrapped it, or else the error itself."""
-        return error
-
-    def perform(self, statement: Statement) -> Any:
-        """Run a statement of a check, and return its answer; it must be awaited if ``is_async``."""
-        sql, names = _written(statement.sql, self.style)
-        values = statement.parameters
-        if not names:
-            return self.execute(sql, None, statement.gives)
-        return self.execute(
-            sql,
-            {name: values[name] for name in names}
-            if self.style is Style.NAMED
-            else [values[name] for name in names],
-            statement.gives,
-        )
-
-
-class AsyncConnection(Protocol):
-    """An asynchronous connection: that of asyncpg, aiosqlite, or psycopg's AsyncConnection."""
-
-    @property
-    def execute(self) -> Callable[..., Awaitable[Any]]:
-        """Run a statement."""
 
 
 class SQLFence(ABC):
@@ -367,84 +263,9 @@ class SQLFence(ABC):
         return f"{self.quote}{part}{self.quote}"
 
 
-def parts_of(name: str) -> list[str]:
-    """Return the parts of a table's name: the schema, if it is given, and the name.
-
-    Raises ConfigurationError if it can't be a name.
-    """
-    parts = name.split(".") if isinstance(name, str) else []
-    if not parts or not all(_NAME.fullmatch(part) for part in parts):
-        raise ConfigurationError(
-            f"a table's name must be made of letters, digits and underscores, not {name!r}"
-        )
-    return parts
-
-
 def _next(steps: Steps, answer: Any) -> Statement | None:
     """Return the next statement of a check, or None at its end."""
     try:
         return steps.send(answer)
     except StopIteration:
-        return None
-
-
-MAX_PORTABLE_CHARACTERS = 400
-"""The number of characters that a key column can hold in any database."""
-
-
-class PortableFence(SQLFence):
-    """A table of fences in any database; its check takes up to three statements.
-
-    SQLAlchemy or Django make the table, because they know the types of their databases.
-    """
-
-    def __init__(self, table: str, quoted: Callable[[str], str], *, strict: bool = False) -> None:
-        if strict:
-            raise ConfigurationError("strict=True needs PostgreSQL, MySQL or SQLite: leave it out")
-        self._quote_part = quoted
-        super().__init__(table)
-
-    def quote_part(self, part: str) -> str:
-        return self._quote_part(part)
-
-    def ddl(self) -> str:
-        raise NotImplementedError("the table is made by SQLAlchemy or Django")
-
-    def check_steps(self, token: FencingToken, resource: str) -> Steps:
-        values = {"resource": resource, "token": int(token), "lock": token.lock}
-        columns = tuple(self._quoted(name) for name in ("resource", "token", "lock_name"))
-        key, number, lock = columns
-        raise_it = Statement(
-            f"UPDATE {self._table} SET {number} = :token, {lock} = :lock WHERE {key} = :resource "
-            f"AND {number} <= :token AND ({lock} IS NULL OR {lock} = :lock)",
-            values,
-            Gives.COUNT,
-        )
-        if (yield raise_it):
-            return
-        # Before the first INSERT there is no row to lock. If two transactions made a SELECT FOR
-        # UPDATE that finds nothing, and then an INSERT, they would deadlock.
-        insert = Statement(
-            f"INSERT INTO {self._table} ({', '.join(columns)}) VALUES (:resource, :token, :lock)",
-            values,
-            Gives.INSERTED,
-        )
-        if (yield insert) or (yield raise_it):
-            return
-        found = Statement(
-            f"SELECT {number}, {lock} FROM {self._table} WHERE {key} = :resource",
-            {"resource": resource},
-            Gives.ROW,
-        )
-        row = yield found
-        if row is None:
-            raise ConfigurationError(
-                f"another transaction has made the row of resource {resource!r}, and this one's "
-                "snapshot does not show it: roll back, and run the whole transaction again (READ "
-                "COMMITTED does not have this problem)"
-            )
-        raise self.refused(token, resource, *row)
-
-    # The error codes of these databases are not known.
-    def code_of(self, error: Exception) -> Any:  # noqa: ARG002
         return None

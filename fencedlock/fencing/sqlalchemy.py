@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import functools
 import sys
-import weakref
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, overload
 
@@ -15,34 +13,27 @@ from sqlalchemy import (
     MetaData,
     String,
     Table,
-    TextClause,
-    Transaction,
-    bindparam,
-    event,
-    inspect,
-    text,
 )
 from sqlalchemy.dialects import registry
 from sqlalchemy.engine import Dialect
-from sqlalchemy.exc import DBAPIError, IntegrityError, NoSuchModuleError
-from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+from sqlalchemy.exc import NoSuchModuleError
+from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.schema import CreateTable
 
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
-from fencedlock.fencing._checks import NO_TRANSACTION, checked_resource
+from fencedlock.fencing._checks import checked_resource, parts_of
+from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
+from fencedlock.fencing._portable import MAX_PORTABLE_CHARACTERS, PortableFence
+from fencedlock.fencing._sqlalchemy_events import (
+    expire_unchanged,
+    guard_transaction,
+    refuse_changes_from_before,
+)
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
-from fencedlock.fencing.sql import (
-    MAX_PORTABLE_CHARACTERS,
-    Driver,
-    Gives,
-    PortableFence,
-    SQLFence,
-    Statement,
-    parts_of,
-)
+from fencedlock.fencing.sql import SQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
 
 if TYPE_CHECKING:
@@ -50,60 +41,6 @@ if TYPE_CHECKING:
 
 Synchronous: TypeAlias = Connection | Session | scoped_session[Any]
 Asynchronous: TypeAlias = "AsyncConnection | AsyncSession | async_scoped_session[Any]"
-
-
-class SQLAlchemyDriver(Driver):
-    """A Core connection, whatever has begun its transaction."""
-
-    begin_words = (
-        "let the engine or connection have another isolation_level than AUTOCOMMIT ('with "
-        "engine.begin() as connection:')"
-    )
-
-    def __init__(self, connection: Connection, fence: SQLFence) -> None:
-        super().__init__(connection)
-        self._fence = fence
-
-    def in_transaction(self) -> bool | None:
-        raw = self.raw()
-        try:
-            return self._fence.driver_of(raw).in_transaction()
-        except TypeError:  # the fence does not know the driver
-            options = self.connection.get_execution_options()
-            off = (
-                options.get("isolation_level") == "AUTOCOMMIT"
-                or getattr(raw, "autocommit", False) is True
-            )
-            return False if off else None
-
-    def perform(self, statement: Statement) -> Any:
-        return self.execute(statement.sql, statement.parameters, statement.gives)
-
-    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
-        clause = _text(sql)
-        if gives is Gives.INSERTED:
-            if self.in_transaction() is False:  # the savepoint would fail with another error
-                raise ConfigurationError(NO_TRANSACTION.format(begin=self.begin_words))
-            try:
-                with self.connection.begin_nested():
-                    self.connection.execute(clause, parameters)
-            except IntegrityError:
-                return False
-            return True
-        result = self.connection.execute(clause, parameters)
-        if gives is Gives.ROW:
-            return result.first()
-        return result.rowcount if gives is Gives.COUNT else None
-
-    def raw(self) -> Any:
-        return self.connection.connection.driver_connection
-
-    def origin(self, error: Exception) -> Exception:
-        return (
-            error.orig
-            if isinstance(error, DBAPIError) and isinstance(error.orig, Exception)
-            else error
-        )
 
 
 class SQLAlchemyFence:
@@ -220,10 +157,10 @@ class SQLAlchemyFence:
             return coroutine
         if isinstance(target, Session):
             if is_check:
-                _refuse_changes_from_before(target)
+                refuse_changes_from_before(target)
             act(target.connection())
             if is_check:
-                _expire_unchanged(target)
+                expire_unchanged(target)
         elif isinstance(target, Connection):
             act(target)
         else:
@@ -246,7 +183,7 @@ class SQLAlchemyFence:
         driver = SQLAlchemyDriver(connection, fence)
         fence.run(driver, fence.steps(driver, token, resource))
         if connection.dialect.name == "sqlite":
-            _guard_transaction(connection, FrameworkGuard(driver.raw(), token))
+            guard_transaction(connection, FrameworkGuard(driver.raw(), token))
 
     def _create(self, connection: Connection) -> None:
         fence = self._fence_for(connection.dialect)
@@ -273,99 +210,3 @@ class SQLAlchemyFence:
             Column("lock_name", String(MAX_PORTABLE_CHARACTERS)),
             schema=schema or None,
         )
-
-
-@functools.lru_cache(maxsize=64)
-def _text(sql: str) -> TextClause:
-    clause = text(sql)
-    return clause.bindparams(bindparam("token", type_=BigInteger)) if ":token" in sql else clause
-
-
-_guards: weakref.WeakKeyDictionary[Transaction, FrameworkGuard] = weakref.WeakKeyDictionary()
-"""The guards of the SQLite transactions that have passed a check."""
-
-_listened_to: weakref.WeakSet[Connection] = weakref.WeakSet()
-
-
-def _guard_transaction(connection: Connection, guard: FrameworkGuard) -> None:
-    transaction = connection.get_transaction()
-    assert transaction is not None
-    _guards[transaction] = guard
-    if connection not in _listened_to:
-        event.listen(connection, "before_cursor_execute", _ask_guard, named=True)
-        event.listen(connection, "commit", _ask_guard, named=True)
-        _listened_to.add(connection)
-
-
-def _ask_guard(conn: Connection, statement: str = "COMMIT", **_: object) -> None:
-    transaction = conn.get_transaction()
-    if transaction is not None and transaction in _guards:
-        _guards[transaction].before_statement(statement)
-
-
-_Marks: TypeAlias = "weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[SessionTransaction]]"
-"""Maps a transaction to itself, or to the savepoint in which something has happened first."""
-
-_checked_in: _Marks = weakref.WeakKeyDictionary()
-"""The transactions that have passed a check. Changes in them are based on reads after it."""
-
-_changed_in: _Marks = weakref.WeakKeyDictionary()
-"""The transactions in which changes were written to the database before a check."""
-
-
-def _mark(session: Session, marks: _Marks) -> None:
-    transaction = session.get_transaction()
-    assert transaction is not None
-    marks.setdefault(transaction, weakref.ref(session.get_nested_transaction() or transaction))
-
-
-@event.listens_for(Session, "after_flush")
-def _note_changes(session: Session, _: object) -> None:
-    if session.get_transaction() not in _checked_in and _has_changes(session):
-        _mark(session, _changed_in)
-
-
-@event.listens_for(Session, "after_soft_rollback")
-def _forget_savepoint(session: Session, ended: SessionTransaction) -> None:
-    """Forget what has happened in a savepoint that was rolled back."""
-    transaction = session.get_transaction()
-    if transaction is None:
-        return
-    for marks in (_checked_in, _changed_in):
-        if transaction in marks and marks[transaction]() is ended:
-            del marks[transaction]
-
-
-def _has_changes(session: Session) -> bool:
-    return bool(session.dirty or session.deleted)
-
-
-def _refuse_changes_from_before(session: Session) -> None:
-    """Raise ConfigurationError if the session has changes at the first check of a transaction.
-
-    Such changes are based on what the session had read before the check.
-    """
-    transaction = session.get_transaction()
-    if transaction not in _checked_in and (_has_changes(session) or transaction in _changed_in):
-        raise ConfigurationError(
-            "the session has changed objects before the check, based on what it had read before: "
-            "roll back, check first, then load and change"
-        )
-
-
-def _expire_unchanged(session: Session) -> None:
-    """Expire what was read before the check.
-
-    Otherwise the session would answer later queries with the objects that it has.
-    """
-    transaction = session.get_transaction()
-    assert transaction is not None
-    _mark(session, _checked_in)
-    for kept in list(session.identity_map.values()):
-        state = inspect(kept)
-        if kept in session.deleted:
-            continue
-        if state.modified:
-            session.expire(kept, state.unmodified)
-        else:
-            session.expire(kept)

@@ -8,47 +8,16 @@ from typing import Any, ClassVar
 
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
+from fencedlock.fencing._drivers.sqlite import AiosqliteDriver, SQLite3Driver
 from fencedlock.fencing._sqlite_guard import TraceGuard, is_open_to_threads
-from fencedlock.fencing.sql import Driver, Gives, Mistake, SQLFence, Statement, Steps, Style
+from fencedlock.fencing.sql import Mistake, SQLFence
 
 MIN_VERSION = (3, 37)
 """The first version of SQLite that has STRICT tables.
 
 In other tables a token that was bound as text would be greater than every number.
 """
-
-
-class SQLite3Driver(Driver):
-    """A connection of sqlite3."""
-
-    style = Style.NAMED
-    begin_words = "begin one with BEGIN IMMEDIATE"
-
-    def in_transaction(self) -> bool:
-        return bool(self.connection.in_transaction)
-
-    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
-        cursor = self.connection.cursor(sqlite3.Cursor)
-        cursor.row_factory = None
-        try:
-            # A statement is done only when all its rows have been fetched.
-            rows = cursor.execute(sql, parameters or {}).fetchall()
-        finally:
-            cursor.close()
-        return rows[0] if gives is Gives.ROW and rows else None
-
-
-class AiosqliteDriver(SQLite3Driver):
-    """A connection of aiosqlite."""
-
-    is_async = True
-
-    async def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
-        async with self.connection.cursor() as cursor:
-            cursor.row_factory = None
-            await cursor.execute(sql, parameters or {})
-            rows = await cursor.fetchall()
-        return rows[0] if gives is Gives.ROW and rows else None
 
 
 class SQLiteFence(SQLFence):

@@ -5,51 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
-from django.db import DatabaseError, IntegrityError, connections
+from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.transaction import atomic
 
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
-from fencedlock.fencing._checks import checked_resource
+from fencedlock.fencing._checks import checked_resource, parts_of
+from fencedlock.fencing._drivers.django import DjangoDriver
+from fencedlock.fencing._portable import PortableFence
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
-from fencedlock.fencing.sql import Driver, Gives, PortableFence, SQLFence, parts_of
+from fencedlock.fencing.sql import SQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
-
-
-class DjangoDriver(Driver):
-    """One of Django's database connections."""
-
-    begin_words = "open one ('with transaction.atomic():')"
-    create_words = (
-        "add 'fencedlock.fencing.django' to INSTALLED_APPS and run migrate, or call create()"
-    )
-
-    def in_transaction(self) -> bool:
-        return bool(self.connection.in_atomic_block or not self.connection.get_autocommit())
-
-    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
-        if gives is Gives.INSERTED:
-            try:
-                with atomic(using=self.connection.alias):
-                    self.execute(sql, parameters, Gives.NOTHING)
-            except IntegrityError:
-                return False
-            return True
-        with self.connection.cursor() as cursor:
-            cursor.execute(sql, parameters)
-            if gives is Gives.ROW:
-                return cursor.fetchone()
-            return cursor.rowcount if gives is Gives.COUNT else None
-
-    def raw(self) -> Any:
-        self.connection.ensure_connection()
-        return self.connection.connection
-
-    def origin(self, error: Exception) -> Exception:
-        return error.__cause__ if isinstance(error.__cause__, Exception) else error
 
 
 class _SQLiteHooks:

@@ -1,0 +1,118 @@
+"""The statements that a SQL fence generates, and the interface of the drivers that run them."""
+
+from __future__ import annotations
+
+import functools
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from enum import Enum, auto
+from typing import Any, ClassVar, NamedTuple, Protocol
+
+_PARAMETER = re.compile(r":([a-z_0-9]+)")
+
+
+class Gives(Enum):
+    """The kind of answer that a driver returns for a statement."""
+
+    NOTHING = auto()
+    ROW = auto()
+    """The first row, or None."""
+    COUNT = auto()
+    """The number of matched rows."""
+    INSERTED = auto()
+    """False if the row existed already.
+
+    The statement runs in a savepoint, so that the transaction can go on.
+    """
+
+
+class Statement(NamedTuple):
+    """An SQL statement, with parameters written as ``:name``."""
+
+    sql: str
+    parameters: Mapping[str, Any] = {}
+    gives: Gives = Gives.NOTHING
+
+
+Steps = Generator[Statement, Any, None]
+
+
+class Style(Enum):
+    """How a driver wants parameters to be written. FORMAT and NAMED are names of PEP 249."""
+
+    FORMAT = auto()
+    NUMERIC_DOLLAR = auto()
+    NAMED = auto()
+
+
+@functools.lru_cache(maxsize=256)
+def _written(sql: str, style: Style) -> tuple[str, tuple[str, ...]]:
+    """Return the statement in this style, and the names of its parameters in their order."""
+    names = tuple(_PARAMETER.findall(sql))
+    if style is Style.FORMAT:
+        return _PARAMETER.sub("%s", sql), names
+    unique = tuple(dict.fromkeys(names))
+    if style is Style.NUMERIC_DOLLAR:
+        return _PARAMETER.sub(lambda match: f"${unique.index(match[1]) + 1}", sql), unique
+    return sql, unique
+
+
+class Driver(ABC):
+    """One connection of one driver, as a check uses it."""
+
+    style: ClassVar[Style] = Style.FORMAT
+    is_async: ClassVar[bool] = False
+    begin_words: ClassVar[str]
+    """Tells the user how to begin a transaction, in error messages."""
+    create_words: ClassVar[str] = (
+        "was create() called, and committed? ddl() prints it for a migration"
+    )
+    """Tells the user how to make the table of fences, in error messages."""
+
+    def __init__(self, connection: Any) -> None:
+        self.connection: Any = connection
+
+    @abstractmethod
+    def in_transaction(self) -> bool | None:
+        """Return whether a transaction is open; None if the driver can't tell.
+
+        It is asked after a statement. False means that the statement was a transaction of its own.
+        """
+
+    @abstractmethod
+    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
+        """Run a statement written in this driver's style, and return what ``gives`` asks for.
+
+        The result must be awaited if ``is_async``.
+        """
+
+    def raw(self) -> Any:
+        """Return the driver's own connection, also if a framework has wrapped it."""
+        return self.connection
+
+    def origin(self, error: Exception) -> Exception:
+        """Return the driver's own error if a framework has wrapped it, or else the error itself."""
+        return error
+
+    def perform(self, statement: Statement) -> Any:
+        """Run a statement of a check, and return its answer; it must be awaited if ``is_async``."""
+        sql, names = _written(statement.sql, self.style)
+        values = statement.parameters
+        if not names:
+            return self.execute(sql, None, statement.gives)
+        return self.execute(
+            sql,
+            {name: values[name] for name in names}
+            if self.style is Style.NAMED
+            else [values[name] for name in names],
+            statement.gives,
+        )
+
+
+class AsyncConnection(Protocol):
+    """An asynchronous connection: that of asyncpg, aiosqlite, or psycopg's AsyncConnection."""
+
+    @property
+    def execute(self) -> Callable[..., Awaitable[Any]]:
+        """Run a statement."""

@@ -1,0 +1,74 @@
+"""Drivers for PostgreSQL: psycopg 3, psycopg2 and asyncpg."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fencedlock.fencing._drivers.base import Driver, Gives, Style
+
+IDLE = 0
+"""libpq's PQTRANS_IDLE: connected, and in no transaction."""
+
+
+class PsycopgDriver(Driver):
+    """A connection of psycopg 3."""
+
+    begin_words = "open one ('with connection.transaction():')"
+
+    def in_transaction(self) -> bool:
+        return int(self.connection.info.transaction_status) != IDLE
+
+    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
+        from psycopg import Cursor
+        from psycopg.rows import tuple_row
+
+        # The rows are plain tuples, whatever kind the connection's own cursors give.
+        with Cursor(self.connection, row_factory=tuple_row) as cursor:
+            cursor.execute(sql, parameters, prepare=False)  # a pooler would lose the statement
+            return cursor.fetchone() if gives is Gives.ROW else None
+
+
+class AsyncPsycopgDriver(PsycopgDriver):
+    """An asynchronous connection of psycopg 3."""
+
+    is_async = True
+    begin_words = "open one ('async with connection.transaction():')"
+
+    async def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
+        from psycopg import AsyncCursor
+        from psycopg.rows import tuple_row
+
+        async with AsyncCursor(self.connection, row_factory=tuple_row) as cursor:
+            await cursor.execute(sql, parameters, prepare=False)
+            return await cursor.fetchone() if gives is Gives.ROW else None
+
+
+class Psycopg2Driver(PsycopgDriver):
+    """A connection of psycopg2."""
+
+    begin_words = "turn autocommit off (connection.autocommit = False)"
+
+    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
+        from psycopg2.extensions import cursor as plain_cursor
+
+        with self.connection.cursor(cursor_factory=plain_cursor) as cursor:
+            cursor.execute(sql, parameters)
+            return cursor.fetchone() if gives is Gives.ROW else None
+
+
+class AsyncpgDriver(Driver):
+    """A connection of asyncpg, also one from its pool."""
+
+    style = Style.NUMERIC_DOLLAR
+    is_async = True
+    begin_words = "open one ('async with connection.transaction():')"
+
+    def in_transaction(self) -> bool:
+        return bool(self.connection.is_in_transaction())
+
+    async def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
+        if gives is Gives.ROW:
+            # A pooler would leave a statement with a name to the next client.
+            statement = await self.connection.prepare(sql, name="")
+            return await statement.fetchrow(*(parameters or ()))
+        return await self.connection.execute(sql, *(parameters or ()))

@@ -1,0 +1,80 @@
+"""The driver for a Core connection of SQLAlchemy."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from sqlalchemy import (
+    BigInteger,
+    Connection,
+    TextClause,
+    bindparam,
+    text,
+)
+from sqlalchemy.exc import DBAPIError, IntegrityError
+
+from fencedlock._errors import ConfigurationError
+from fencedlock.fencing._checks import NO_TRANSACTION
+from fencedlock.fencing._drivers.base import Driver, Gives, Statement
+from fencedlock.fencing.sql import SQLFence
+
+
+class SQLAlchemyDriver(Driver):
+    """A Core connection, whatever has begun its transaction."""
+
+    begin_words = (
+        "let the engine or connection have another isolation_level than AUTOCOMMIT ('with "
+        "engine.begin() as connection:')"
+    )
+
+    def __init__(self, connection: Connection, fence: SQLFence) -> None:
+        super().__init__(connection)
+        self._fence = fence
+
+    def in_transaction(self) -> bool | None:
+        raw = self.raw()
+        try:
+            return self._fence.driver_of(raw).in_transaction()
+        except TypeError:  # the fence does not know the driver
+            options = self.connection.get_execution_options()
+            off = (
+                options.get("isolation_level") == "AUTOCOMMIT"
+                or getattr(raw, "autocommit", False) is True
+            )
+            return False if off else None
+
+    def perform(self, statement: Statement) -> Any:
+        return self.execute(statement.sql, statement.parameters, statement.gives)
+
+    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
+        clause = _text(sql)
+        if gives is Gives.INSERTED:
+            if self.in_transaction() is False:  # the savepoint would fail with another error
+                raise ConfigurationError(NO_TRANSACTION.format(begin=self.begin_words))
+            try:
+                with self.connection.begin_nested():
+                    self.connection.execute(clause, parameters)
+            except IntegrityError:
+                return False
+            return True
+        result = self.connection.execute(clause, parameters)
+        if gives is Gives.ROW:
+            return result.first()
+        return result.rowcount if gives is Gives.COUNT else None
+
+    def raw(self) -> Any:
+        return self.connection.connection.driver_connection
+
+    def origin(self, error: Exception) -> Exception:
+        return (
+            error.orig
+            if isinstance(error, DBAPIError) and isinstance(error.orig, Exception)
+            else error
+        )
+
+
+@functools.lru_cache(maxsize=64)
+def _text(sql: str) -> TextClause:
+    clause = text(sql)
+    return clause.bindparams(bindparam("token", type_=BigInteger)) if ":token" in sql else clause

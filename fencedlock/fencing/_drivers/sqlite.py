@@ -1,0 +1,41 @@
+"""Drivers for SQLite: sqlite3 and aiosqlite."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Any
+
+from fencedlock.fencing._drivers.base import Driver, Gives, Style
+
+
+class SQLite3Driver(Driver):
+    """A connection of sqlite3."""
+
+    style = Style.NAMED
+    begin_words = "begin one with BEGIN IMMEDIATE"
+
+    def in_transaction(self) -> bool:
+        return bool(self.connection.in_transaction)
+
+    def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
+        cursor = self.connection.cursor(sqlite3.Cursor)
+        cursor.row_factory = None
+        try:
+            # A statement is done only when all its rows have been fetched.
+            rows = cursor.execute(sql, parameters or {}).fetchall()
+        finally:
+            cursor.close()
+        return rows[0] if gives is Gives.ROW and rows else None
+
+
+class AiosqliteDriver(SQLite3Driver):
+    """A connection of aiosqlite."""
+
+    is_async = True
+
+    async def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
+        async with self.connection.cursor() as cursor:
+            cursor.row_factory = None
+            await cursor.execute(sql, parameters or {})
+            rows = await cursor.fetchall()
+        return rows[0] if gives is Gives.ROW and rows else None

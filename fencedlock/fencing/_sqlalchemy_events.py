@@ -1,0 +1,109 @@
+"""Event listeners that track what a SQLAlchemy transaction does before and after its check."""
+
+from __future__ import annotations
+
+import weakref
+from typing import TypeAlias
+
+from sqlalchemy import (
+    Connection,
+    Transaction,
+    event,
+    inspect,
+)
+from sqlalchemy.orm import Session, SessionTransaction
+
+from fencedlock._errors import ConfigurationError
+from fencedlock.fencing._sqlite_guard import FrameworkGuard
+
+_guards: weakref.WeakKeyDictionary[Transaction, FrameworkGuard] = weakref.WeakKeyDictionary()
+"""The guards of the SQLite transactions that have passed a check."""
+
+
+_listened_to: weakref.WeakSet[Connection] = weakref.WeakSet()
+
+
+def guard_transaction(connection: Connection, guard: FrameworkGuard) -> None:
+    transaction = connection.get_transaction()
+    assert transaction is not None
+    _guards[transaction] = guard
+    if connection not in _listened_to:
+        event.listen(connection, "before_cursor_execute", _ask_guard, named=True)
+        event.listen(connection, "commit", _ask_guard, named=True)
+        _listened_to.add(connection)
+
+
+def _ask_guard(conn: Connection, statement: str = "COMMIT", **_: object) -> None:
+    transaction = conn.get_transaction()
+    if transaction is not None and transaction in _guards:
+        _guards[transaction].before_statement(statement)
+
+
+_Marks: TypeAlias = "weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[SessionTransaction]]"
+"""Maps a transaction to itself, or to the savepoint in which something has happened first."""
+
+
+_checked_in: _Marks = weakref.WeakKeyDictionary()
+"""The transactions that have passed a check. Changes in them are based on reads after it."""
+
+
+_changed_in: _Marks = weakref.WeakKeyDictionary()
+"""The transactions in which changes were written to the database before a check."""
+
+
+def _mark(session: Session, marks: _Marks) -> None:
+    transaction = session.get_transaction()
+    assert transaction is not None
+    marks.setdefault(transaction, weakref.ref(session.get_nested_transaction() or transaction))
+
+
+@event.listens_for(Session, "after_flush")
+def _note_changes(session: Session, _: object) -> None:
+    if session.get_transaction() not in _checked_in and _has_changes(session):
+        _mark(session, _changed_in)
+
+
+@event.listens_for(Session, "after_soft_rollback")
+def _forget_savepoint(session: Session, ended: SessionTransaction) -> None:
+    """Forget what has happened in a savepoint that was rolled back."""
+    transaction = session.get_transaction()
+    if transaction is None:
+        return
+    for marks in (_checked_in, _changed_in):
+        if transaction in marks and marks[transaction]() is ended:
+            del marks[transaction]
+
+
+def _has_changes(session: Session) -> bool:
+    return bool(session.dirty or session.deleted)
+
+
+def refuse_changes_from_before(session: Session) -> None:
+    """Raise ConfigurationError if the session has changes at the first check of a transaction.
+
+    Such changes are based on what the session had read before the check.
+    """
+    transaction = session.get_transaction()
+    if transaction not in _checked_in and (_has_changes(session) or transaction in _changed_in):
+        raise ConfigurationError(
+            "the session has changed objects before the check, based on what it had read before: "
+            "roll back, check first, then load and change"
+        )
+
+
+def expire_unchanged(session: Session) -> None:
+    """Expire what was read before the check.
+
+    Otherwise the session would answer later queries with the objects that it has.
+    """
+    transaction = session.get_transaction()
+    assert transaction is not None
+    _mark(session, _checked_in)
+    for kept in list(session.identity_map.values()):
+        state = inspect(kept)
+        if kept in session.deleted:
+            continue
+        if state.modified:
+            session.expire(kept, state.unmodified)
+        else:
+            session.expire(kept)
