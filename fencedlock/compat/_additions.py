@@ -5,6 +5,7 @@ It is an object beside the lock, because programs subclass the originals and use
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -23,6 +24,17 @@ from fencedlock.compat._steps import result_of, shielded
 _NATIVE_HALF_LOST = "the native lock of its bridge has ended"
 
 
+class _Latest:
+    """The grant and the renewal of the latest acquisition through one lock object."""
+
+    grant: Grant | None = None
+    renewal: ThreadRenewal | TaskRenewal | None = None
+
+
+class _LatestOfThread(_Latest, threading.local):
+    """The same for a lock whose original keeps a separate token for each thread."""
+
+
 class Additions:
     """The state of one lock object. It must not refer to that object, so that it is freed at once.
 
@@ -31,17 +43,22 @@ class Additions:
     """
 
     def __init__(
-        self, name: object, local: Any, not_owned: type[Exception], bridge: Bridge | None
+        self,
+        name: object,
+        not_owned: type[Exception],
+        bridge: Bridge | None,
+        *,
+        is_thread_local: bool,
     ) -> None:
         self._name = name
-        self._local = local
+        self._latest = _LatestOfThread() if is_thread_local else _Latest()
         self._not_owned_class = not_owned
         self._bridge = bridge
         self._grants = Grants()
 
     def token(self) -> FencingToken:
         """Return the caller's fencing token."""
-        return self._grants.token(getattr(self._local, "grant", None), self._not_owned)
+        return self._grants.token(self._latest.grant, self._not_owned)
 
     async def complete(self, key: Key, deadline: Deadline, try_key: Callable[[], Any]) -> bool:
         """Get a token for a key that was just acquired. See :meth:`Bridge.complete`."""
@@ -51,23 +68,26 @@ class Additions:
             grant = await self._bridge.complete(key, deadline, try_key)
         if grant is not None:
             self._grants.add(grant)
-            self._local.grant = grant
+            self._latest.grant = grant
         return grant is not None
 
     def start_renewal(self, key: Key, seconds: float) -> None:
         """Renew until the release, or until the lock object or the only owning thread is gone."""
         job = Job(text_of(key.name), seconds, partial(_renew, key, seconds, self._bridge))
-        self._local.renewal = TaskRenewal(job) if key.is_async else ThreadRenewal(job)
+        self._latest.renewal = TaskRenewal(job) if key.is_async else ThreadRenewal(job)
 
     async def release(self, key: Key, release_key: Callable[[], Any]) -> None:
         """Call the original's release, and end what was added."""
         grant = self._grant_of(key)
-        renewal = None if grant is None else getattr(self._local, "renewal", None)
+        renewal = None if grant is None else self._latest.renewal
         steps = self._release(key, release_key, grant, renewal)
         # The original sends its request before its first suspension, so a cancelled task releases.
         suspends_first = key.is_async and (renewal or self._bridge)
         try:
-            await (shielded(steps) if suspends_first else steps)
+            if suspends_first:
+                await shielded(steps)
+            else:
+                await steps
         except self._not_owned_class:
             self._grants.end(grant)
             raise
@@ -112,7 +132,7 @@ class Additions:
             raise self._not_owned(_NATIVE_HALF_LOST)
 
     def _grant_of(self, key: Key) -> Grant | None:
-        grant: Grant | None = getattr(self._local, "grant", None)
+        grant = self._latest.grant
         return grant if grant is not None and grant.is_of(key.holder) else None
 
     def _not_owned(self, reason: str) -> Exception:

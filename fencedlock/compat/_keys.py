@@ -81,7 +81,10 @@ class Key:
     async def give_up(self) -> None:
         """Release the key if the server can be reached, because an acquisition has failed."""
         try:
-            await (shielded(self.release()) if self.is_async else result_of(self.release()))
+            if self.is_async:
+                await shielded(self.release())
+            else:
+                await result_of(self.release())
         except Exception as error:
             if not is_redis_error(error):
                 raise

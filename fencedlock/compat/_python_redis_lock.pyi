@@ -11,7 +11,7 @@ class TimeoutTooLarge(RuntimeError): ...
 
 class Lock:
     blocking: bool
-    # The private names that the drop-in uses. tests/compat fails if one of them changes.
+    # The private names that _redis_lock_internals.py uses.
     _client: Any
     _name: str
     def _stop_lock_renewer(self) -> None: ...

@@ -43,5 +43,11 @@ def start_task(steps: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
 async def shielded(steps: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine to its end, even if the caller is cancelled meanwhile."""
     task = start_task(steps)
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody may await it
+    task.add_done_callback(_retrieve_exception)
     return await asyncio.shield(task)
+
+
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
+    """Keep asyncio from logging the exception of a task whose caller has been cancelled."""
+    if not task.cancelled():
+        task.exception()

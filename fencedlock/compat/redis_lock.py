@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
 from typing import Any, ClassVar
 
 from fencedlock._api.client import Client
@@ -26,6 +25,13 @@ from fencedlock.compat._python_redis_lock import (
     reset_all,
 )
 from fencedlock.compat._python_redis_lock import Lock as OriginalLock
+from fencedlock.compat._redis_lock_internals import (
+    copy_without_auto_renewal,
+    key_name_of,
+    require_internals,
+    server_of,
+    stop_auto_renewal,
+)
 from fencedlock.compat._steps import finish
 
 __all__ = [
@@ -55,10 +61,14 @@ class Lock(OriginalLock):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._fencedlock = Additions(self._name, SimpleNamespace(), NotAcquired, _bridge_for(self))
+        require_internals(self)
+        self._fencedlock = Additions(
+            key_name_of(self), NotAcquired, _bridge_for(self), is_thread_local=False
+        )
 
     @classmethod
     def register_scripts(cls, redis_client: Any) -> None:
+        """Register the Lua scripts on the original class, which this class inherits them from."""
         # python-redis-lock 4.0.1 does this once, for the class that is used first. If that were a
         # subclass, the original class would be left without scripts.
         OriginalLock.register_scripts(redis_client)
@@ -73,6 +83,15 @@ class Lock(OriginalLock):
         return self._fencedlock.token()
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        """Acquire the lock as python-redis-lock does, then request a fencing token.
+
+        Args:
+            blocking: Whether to wait if the lock is held.
+            timeout: The longest time to wait, in whole seconds. By default there is no limit.
+
+        Returns:
+            True if the lock was acquired.
+        """
         began_at = now_seconds()
         if not super().acquire(blocking, timeout):
             return False
@@ -88,7 +107,12 @@ class Lock(OriginalLock):
         return True
 
     def release(self) -> None:
-        self._stop_lock_renewer()  # also if a bridge fails before the original's release
+        """Release the lock.
+
+        Raises:
+            NotAcquired: The lock is not held with this id, for example because it has expired.
+        """
+        stop_auto_renewal(self)  # also if a bridge fails before the original's release
         finish(self._fencedlock.release(_key_of(self, released_by=self), super().release))
 
 
@@ -104,32 +128,36 @@ class BridgeLock(Lock):
     """The client of the native locks. By default it is ``client_of(redis_client)``."""
 
     def extend(self, expire: float | None = None) -> None:
+        """Make the key and the native lock expire in ``expire`` seconds.
+
+        The default and the errors are those of python-redis-lock.
+        """
         # The renewing thread calls this too, and the release of this object would wait for it.
-        twin = OriginalLock.__new__(OriginalLock)
-        vars(twin).update(vars(self), _lock_renewal_thread=None)
-        key = _key_of(self, released_by=twin)
+        key = _key_of(self, released_by=copy_without_auto_renewal(self))
         finish(self._fencedlock.extend(key, partial(super().extend, expire)))
 
     def locked(self) -> bool:
+        """Return True if anyone holds the key, or if a native lock holds the same name."""
         return super().locked() or finish(self._fencedlock.bridge.is_held_natively())
 
     def reset(self) -> None:
+        """Delete the key and end the native hold, regardless of who holds them."""
         finish(self._fencedlock.bridge.reset(super().reset))
 
 
 def _bridge_for(lock: Lock) -> Bridge | None:
     if isinstance(lock, BridgeLock):
-        return Bridge(client_of_bridge(lock, lock._client), lock._name)
+        return Bridge(client_of_bridge(lock, server_of(lock)), key_name_of(lock))
     refuse_client(lock)
     return None
 
 
-def _key_of(lock: Lock, *, released_by: Any) -> Key:
+def _key_of(lock: Lock, *, released_by: OriginalLock) -> Key:
     release = partial(_release_key, released_by)
-    return Key(lock._client, lock._name, lock.id, lock.token_key, release)
+    return Key(server_of(lock), key_name_of(lock), lock.id, lock.token_key, release)
 
 
-def _release_key(lock: Any) -> None:
+def _release_key(lock: OriginalLock) -> None:
     with suppress(NotAcquired):
         OriginalLock.release(lock)
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from types import SimpleNamespace
 from typing import Any, ClassVar, Literal
 
 from redis.asyncio.lock import Lock as OriginalAsyncLock
@@ -23,6 +21,9 @@ from fencedlock.compat._bridge import AsyncBridge, Bridge, Standing
 from fencedlock.compat._clients import client_of_bridge, refuse_client
 from fencedlock.compat._keys import TOKEN_KEY, Key
 from fencedlock.compat._steps import finish, result_of
+
+__all__ = ["AsyncBridgeLock", "AsyncLock", "BridgeLock", "Lock"]
+
 
 _deadline: ContextVar[Deadline | None] = ContextVar("fencedlock.deadline", default=None)
 """The end of the present ``acquire`` of a bridge. redis-py does not pass it to ``do_acquire``."""
@@ -46,8 +47,9 @@ class _DropIn:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        local = threading.local() if self.thread_local else SimpleNamespace()
-        self._fencedlock = Additions(self.name, local, LockNotOwnedError, _bridge_for(self))
+        self._fencedlock = Additions(
+            self.name, LockNotOwnedError, _bridge_for(self), is_thread_local=self.thread_local
+        )
 
     @property
     def fencing_token(self) -> FencingToken:
@@ -68,9 +70,11 @@ class Lock(_DropIn, OriginalLock):
     """
 
     def do_acquire(self, token: Any) -> bool:
-        return finish(_acquire(self, token, partial(super().do_acquire, token)))
+        """Try once to set the key, and request a fencing token if that succeeds."""
+        return finish(_acquire(self, self._fencedlock, token, partial(super().do_acquire, token)))
 
     def do_release(self, expected_token: Any) -> None:
+        """Stop the renewal, if there is one, and release the key."""
         release_key = partial(super().do_release, expected_token)
         finish(self._fencedlock.release(_key_of(self, expected_token), release_key))
 
@@ -79,9 +83,11 @@ class AsyncLock(_DropIn, OriginalAsyncLock):
     """``redis.asyncio.lock.Lock`` with a :attr:`fencing_token`. See :class:`Lock`."""
 
     async def do_acquire(self, token: Any) -> bool:
-        return await _acquire(self, token, partial(super().do_acquire, token))
+        """Try once to set the key, and request a fencing token if that succeeds."""
+        return await _acquire(self, self._fencedlock, token, partial(super().do_acquire, token))
 
     async def do_release(self, expected_token: Any) -> None:
+        """Stop the renewal, if there is one, and release the key."""
         release_key = partial(super().do_release, expected_token)
         await self._fencedlock.release(_key_of(self, expected_token), release_key)
 
@@ -104,22 +110,30 @@ class BridgeLock(Lock):
         blocking_timeout: float | None = None,
         token: Any = None,
     ) -> bool:
+        """Acquire the key and the native lock. The arguments are those of redis-py.
+
+        The time spent waiting for a native lock counts towards ``blocking_timeout``.
+        """
         with _waiting(self, blocking, blocking_timeout):
             return bool(super().acquire(sleep, blocking, blocking_timeout, token))
 
     def locked(self) -> bool:
+        """Return True if anyone holds the key, or if a native lock holds the same name."""
         return super().locked() or finish(self._fencedlock.bridge.is_held_natively())
 
     def owned(self) -> bool:
+        """Return True if this holder still has the key and has not lost the native lock."""
         if self.local.token is None:
             return super().owned()
         return finish(self._fencedlock.follow(_key_of(self, self.local.token))) is Standing.HELD
 
     def do_extend(self, *args: Any, **kwargs: Any) -> Literal[True]:
-        return finish(_extend(self, partial(super().do_extend, *args, **kwargs)))
+        """Extend the key, and give the native lock the same expiry."""
+        return finish(_extend(self, self._fencedlock, partial(super().do_extend, *args, **kwargs)))
 
     def do_reacquire(self) -> Literal[True]:
-        return finish(_extend(self, super().do_reacquire))
+        """Reset the expiry of the key and of the native lock to ``timeout``."""
+        return finish(_extend(self, self._fencedlock, super().do_reacquire))
 
 
 class AsyncBridgeLock(AsyncLock):
@@ -135,22 +149,30 @@ class AsyncBridgeLock(AsyncLock):
         token: Any = None,
         **options: Any,
     ) -> bool:
+        """Acquire the key and the native lock. The arguments are those of redis-py.
+
+        The time spent waiting for a native lock counts towards ``blocking_timeout``.
+        """
         with _waiting(self, blocking, blocking_timeout):
             return bool(await super().acquire(blocking, blocking_timeout, token, **options))
 
     async def locked(self) -> bool:
+        """Return True if anyone holds the key, or if a native lock holds the same name."""
         return await super().locked() or await self._fencedlock.bridge.is_held_natively()
 
     async def owned(self) -> bool:
+        """Return True if this holder still has the key and has not lost the native lock."""
         if self.local.token is None:
             return await super().owned()
         return await self._fencedlock.follow(_key_of(self, self.local.token)) is Standing.HELD
 
     async def do_extend(self, *args: Any, **kwargs: Any) -> Literal[True]:
-        return await _extend(self, partial(super().do_extend, *args, **kwargs))
+        """Extend the key, and give the native lock the same expiry."""
+        return await _extend(self, self._fencedlock, partial(super().do_extend, *args, **kwargs))
 
     async def do_reacquire(self) -> Literal[True]:
-        return await _extend(self, super().do_reacquire)
+        """Reset the expiry of the key and of the native lock to ``timeout``."""
+        return await _extend(self, self._fencedlock, super().do_reacquire)
 
 
 def _bridge_for(lock: _DropIn) -> Bridge | None:
@@ -174,20 +196,24 @@ async def _release_key(original: Any, server: Any, name: Any, holder: Any) -> No
         await result_of(original(server, name).do_release(holder))
 
 
-async def _acquire(lock: _DropIn, holder: Any, try_key: Callable[[], Any]) -> bool:
+async def _acquire(
+    lock: _DropIn, additions: Additions, holder: Any, try_key: Callable[[], Any]
+) -> bool:
     """Make one attempt with the original's ``do_acquire``, and complete it."""
     if not await result_of(try_key()):
         return False
     key = _key_of(lock, holder)
-    if not await lock._fencedlock.complete(key, _deadline.get() or Deadline(0), try_key):
+    if not await additions.complete(key, _deadline.get() or Deadline(0), try_key):
         return False
     if lock.renews and lock.timeout:
-        lock._fencedlock.start_renewal(key, lock.timeout)
+        additions.start_renewal(key, lock.timeout)
     return True
 
 
-async def _extend(lock: Lock | AsyncLock, extend_key: Callable[[], Any]) -> Literal[True]:
-    await lock._fencedlock.extend(_key_of(lock, lock.local.token), extend_key)
+async def _extend(
+    lock: Lock | AsyncLock, additions: Additions, extend_key: Callable[[], Any]
+) -> Literal[True]:
+    await additions.extend(_key_of(lock, lock.local.token), extend_key)
     return True
 
 

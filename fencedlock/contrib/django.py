@@ -9,6 +9,9 @@ from django.core.cache.backends import redis
 from fencedlock._errors import ConfigurationError
 from fencedlock.compat import redis_py
 
+__all__ = ["LockMixin", "RedisCache"]
+
+
 _OPTIONS = ("timeout", "sleep", "blocking", "blocking_timeout", "thread_local")
 
 
@@ -45,9 +48,24 @@ class LockMixin:
         """Return redis-py's lock for Django's own cache, which has no ``lock()``."""
         cache: Any = self
         name = cache.make_key(key, version=version)
-        server = client or cache._cache.get_client(name, write=True)
+        server = client or _primary_of(cache, name)
         return server.lock(name, *args, **options)
 
 
 class RedisCache(LockMixin, redis.RedisCache):
     """Django's own cache on Redis, with ``lock()``."""
+
+
+def _primary_of(cache: Any, key: str) -> Any:
+    """Return the redis-py client that Django's own cache writes this key to.
+
+    Django has no public way to get the client.
+    """
+    try:
+        get_client = cache._cache.get_client  # noqa: SLF001 - adapter for Django
+    except AttributeError as error:
+        raise ConfigurationError(
+            f"lock() can't find the Redis client of {type(cache).__name__} ({error}): pass it as "
+            "lock(..., client=...)"
+        ) from error
+    return get_client(key, write=True)

@@ -12,6 +12,8 @@ from fencedlock._errors import AcquireTimeoutError, BackendUnavailableError, Con
 from fencedlock._token import FencingToken
 from fencedlock.asyncio import Lock
 
+__all__ = ["fenced"]
+
 
 def fenced(
     name: str | Callable[..., Any], *, timeout: float = 5, client: Client | None = None
@@ -27,7 +29,7 @@ def fenced(
             "to name the lock by a parameter, pass a function: def order(id: int): return f'o/{id}'"
         )
     named = Depends((lambda: name) if isinstance(name, str) else name)
-    later = {"Retry-After": str(max(1, math.ceil(timeout)))}
+    retry_headers = {"Retry-After": str(max(1, math.ceil(timeout)))}
 
     async def hold(lock_name: str = named) -> AsyncIterator[FencingToken]:
         async with AsyncExitStack() as stack:
@@ -36,9 +38,9 @@ def fenced(
                     Lock(lock_name, client=client).within(timeout)
                 )
             except AcquireTimeoutError as error:
-                raise HTTPException(423, "another request works on this", later) from error
+                raise HTTPException(423, "another request works on this", retry_headers) from error
             except BackendUnavailableError as error:
-                raise HTTPException(503, "the lock server is away", later) from error
+                raise HTTPException(503, "the lock server is away", retry_headers) from error
             yield token
 
     return Depends(hold, scope="function")  # so that a loss is known before the answer is sent

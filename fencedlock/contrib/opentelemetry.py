@@ -12,6 +12,8 @@ from fencedlock._api.client import Client
 from fencedlock._api.connecting import default_client
 from fencedlock.statistics import METRICS, Event
 
+__all__ = ["instrument"]
+
 
 def instrument(
     client: Client | None = None,
@@ -29,9 +31,9 @@ def instrument(
     meter = metrics.get_meter("fencedlock", meter_provider=meter_provider)
     tracer = trace.get_tracer("fencedlock", tracer_provider=tracer_provider)
 
-    def read(name: str, part: str, _options: object) -> list[metrics.Observation]:
+    def read(name: str, suffix: str, _options: object) -> list[metrics.Observation]:
         return [
-            metrics.Observation(each.buckets[-1] if part == ".count" else each.value, each.labels)
+            metrics.Observation(each.buckets[-1] if suffix == ".count" else each.value, each.labels)
             for each in statistics.samples()
             if each.name == name
         ]
@@ -41,11 +43,13 @@ def instrument(
             event.outcome != "lost"
             and trace.get_current_span().get_span_context().trace_flags.sampled
         ):
-            about = {
+            attributes = {
                 f"fencedlock.{key}": getattr(event, key) for key in ("lock", "kind", "outcome")
             }
             began_ns = int((event.at - event.seconds) * 1e9)
-            span = tracer.start_span("fencedlock.acquire", attributes=about, start_time=began_ns)
+            span = tracer.start_span(
+                "fencedlock.acquire", attributes=attributes, start_time=began_ns
+            )
             span.end(int(event.at * 1e9))
 
     for name, (kind, text) in METRICS.items():
@@ -53,7 +57,7 @@ def instrument(
             meter.create_observable_gauge if kind == "gauge" else meter.create_observable_counter
         )
         short = name.removesuffix("_seconds").replace("_duration", ".duration")
-        for part in (".count", ".sum") if kind == "histogram" else ("",):
-            unit = "s" if short != name and part != ".count" else ""
-            create(f"fencedlock.{short}{part}", [partial(read, name, part)], unit, text)
+        for suffix in (".count", ".sum") if kind == "histogram" else ("",):
+            unit = "s" if short != name and suffix != ".count" else ""
+            create(f"fencedlock.{short}{suffix}", [partial(read, name, suffix)], unit, text)
     statistics.observe(add_span)

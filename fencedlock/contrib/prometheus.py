@@ -20,6 +20,9 @@ from fencedlock._platform.process import in_child, reset_if_forked
 from fencedlock._platform.threads import Worker
 from fencedlock.statistics import BOUNDS, METRICS, Event, Sample, Statistics
 
+__all__ = ["Collector"]
+
+
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 WRITE_SECONDS = 1.0
@@ -61,6 +64,7 @@ class Collector(registry.Collector):
         _files.flush()
 
     def collect(self) -> Iterable[Metric]:
+        """Return the current metrics. In multiprocess mode the result is empty."""
         if self._is_multiprocess:
             return []
         metrics = {
@@ -145,13 +149,13 @@ class _ProcessFiles:
         multiprocessing.util.register_after_fork(self, _ProcessFiles._flush_when_child_ends)
         # A child would inherit the mutex of prometheus_client as taken if it was forked in a write.
         os.register_at_fork(before=self._mutex.acquire, after_in_parent=self._mutex.release)
-        in_child("clients", self._become_child)
+        in_child("clients", self._reset_after_fork)
 
     def _flush_when_child_ends(self) -> None:
         """Flush in a forked child of multiprocessing, which runs no exit handlers."""
         multiprocessing.util.Finalize(None, self.flush, exitpriority=0)
 
-    def _become_child(self) -> None:
+    def _reset_after_fork(self) -> None:
         interrupts.reinit_after_fork(self._mutex)
         self._written = dict.fromkeys(self._written, 0.0)  # the child counts from nothing
         self._due = interrupts.Event()

@@ -9,6 +9,8 @@ from pydantic_ai.concurrency import AbstractConcurrencyLimiter
 from fencedlock._api.client import Client, LockOptions
 from fencedlock.asyncio import BoundedSemaphore
 
+__all__ = ["Limiter"]
+
 
 class Limiter(AbstractConcurrencyLimiter):
     """For ``Agent(..., max_concurrency=Limiter("llm", 5))``. See :class:`fencedlock.Semaphore`."""
@@ -19,7 +21,9 @@ class Limiter(AbstractConcurrencyLimiter):
         self.semaphore: BoundedSemaphore = BoundedSemaphore(name, value, client=client, **options)
 
     async def acquire(self, source: str) -> None:  # noqa: ARG002
+        """Wait for a permit. ``source`` names the agent or the model, and is ignored."""
         await self.semaphore.acquire()
 
     def release(self) -> None:
+        """Return a permit."""
         self.semaphore.release()

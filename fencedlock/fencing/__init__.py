@@ -19,3 +19,5 @@ same method :meth:`check`, except where the list says otherwise:
 
 One rule holds for all of them: **check first, read after**, in one transaction.
 """
+
+__all__: list[str] = []

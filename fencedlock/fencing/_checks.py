@@ -128,7 +128,7 @@ def other_lock(token: FencingToken, resource: str, lock_name: str) -> Configurat
         "lock everywhere. (Was the lock renamed? Set lock_name in the resource's row of fences, "
         "while nobody writes)"
     )
-    error.lock, error.token = token.lock, token
+    error.add_context(lock=token.lock, token=token)
     return error
 
 
@@ -148,7 +148,7 @@ def accepted(token: FencingToken) -> None:
             hold.note_accepted(token)
 
 
-_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")
+_SQL_IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")
 
 
 def parts_of(name: str) -> list[str]:
@@ -157,7 +157,7 @@ def parts_of(name: str) -> list[str]:
     Raises ConfigurationError if it can't be a name.
     """
     parts = name.split(".") if isinstance(name, str) else []
-    if not parts or not all(_NAME.fullmatch(part) for part in parts):
+    if not parts or not all(_SQL_IDENTIFIER.fullmatch(part) for part in parts):
         raise ConfigurationError(
             f"a table's name must be made of letters, digits and underscores, not {name!r}"
         )

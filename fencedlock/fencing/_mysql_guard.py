@@ -8,10 +8,11 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.fencing._drivers.base import Steps
 
 _UNDOING = {1020, 1205, 1206, 1213, 2006, 2013}
 """The errors that may roll back the whole transaction: a conflict with the snapshot, a timeout
@@ -23,7 +24,7 @@ _UNDOING = {1020, 1205, 1206, 1213, 2006, 2013}
 _ENDING = ("commit", "rollback", "begin", "reset_session")
 
 
-_ASKING = ("query", "cmd_query", "cmd_query_iter", "cmd_stmt_execute")
+_QUERYING = ("query", "cmd_query", "cmd_query_iter", "cmd_stmt_execute")
 
 
 _READING = ("store_result", "next_result", "get_rows")
@@ -35,6 +36,13 @@ _CONTROL = re.compile(
 )
 
 
+class FenceKey(NamedTuple):
+    """Identifies the row that a check has locked."""
+
+    table: str
+    resource: str
+
+
 class TransactionGuard:
     """Refuses statements after the server has rolled a check back, as PostgreSQL does by itself.
 
@@ -43,25 +51,33 @@ class TransactionGuard:
     """
 
     def __init__(self, connection: Any) -> None:
-        self.is_checking = False
+        self._is_checking = False
         self._connection: Callable[[], Any] = weakref.ref(connection)
-        self._checks: dict[object, FencingToken] = {}
-        self._undone: dict[object, str] = {}
+        self._checks: dict[FenceKey, FencingToken] = {}
+        self._undone: dict[FenceKey, str] = {}
         """The checks that have to pass again, each with what has undone it."""
 
     @classmethod
     def of(cls, connection: Any) -> TransactionGuard:
         """Return the guard of the connection's transaction, or a new one."""
         commit: Any = getattr(connection, "commit", None)
-        return commit.args[0] if isinstance(commit, _Guarded) else cls(connection)
+        return commit.args[0] if isinstance(commit, _GuardedMethod) else cls(connection)
 
-    def passed(self, check: object, token: FencingToken) -> None:
+    def checking(self, steps: Steps) -> Steps:
+        """Run the steps of a check. They are never refused, because they may start over."""
+        self._is_checking = True
+        try:
+            yield from steps
+        finally:
+            self._is_checking = False
+
+    def passed(self, check: FenceKey, token: FencingToken) -> None:
         """Guard this check from now on."""
         self._checks[check] = token
         self._undone.pop(check, None)
         connection = self._connection()
         own = getattr(connection, "__dict__", None)  # a driver in C has none
-        for name in (*_ENDING, *_ASKING, *_READING, "connect", "ping"):
+        for name in (*_ENDING, *_QUERYING, *_READING, "connect", "ping"):
             method = getattr(type(connection), name, None)
             if own is not None and method is not None:
                 call = (
@@ -69,13 +85,13 @@ class TransactionGuard:
                     if inspect.iscoroutinefunction(method)
                     else TransactionGuard._call
                 )
-                own.setdefault(name, _Guarded(call, self, name, method))
+                own.setdefault(name, _GuardedMethod(call, self, name, method))
 
     @staticmethod
     def end(connection: Any) -> None:
         """Give a connection its own methods back."""
         for name, value in list(getattr(connection, "__dict__", {}).items()):
-            if isinstance(value, _Guarded):
+            if isinstance(value, _GuardedMethod):
                 del connection.__dict__[name]  # mysqlclient refuses delattr
 
     def _call(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -96,7 +112,7 @@ class TransactionGuard:
         text = sql[:500].decode("latin-1") if isinstance(sql, bytes | bytearray) else str(sql)[:500]
         control = _CONTROL.match(text.lower())
         words = control[1].split() if control else [name]
-        if self._undone and not self.is_checking and words[0] in ("commit", *_ASKING):
+        if self._undone and not self._is_checking and words[0] in ("commit", *_QUERYING):
             check, cause = next(iter(self._undone.items()))
             token = self._checks[check]
             raise ConfigurationError(
@@ -107,7 +123,8 @@ class TransactionGuard:
             )
         if name in ("connect", "ping") or words[-1] == "to":
             session_id = getattr(self._connection(), "thread_id", int)
-            before, undone = session_id(), self._undone
+            before = session_id()
+            undone = self._undone
             self._undone = {}  # these may ask more
             try:
                 yield
@@ -129,5 +146,5 @@ class TransactionGuard:
             raise
 
 
-class _Guarded(partial[Any]):
+class _GuardedMethod(partial[Any]):
     """A method of a connection that a guard has wrapped."""

@@ -40,13 +40,13 @@ class PortableFence(SQLFence):
         values = {"resource": resource, "token": int(token), "lock": token.lock}
         columns = tuple(self._quoted(name) for name in ("resource", "token", "lock_name"))
         key, number, lock = columns
-        raise_it = Statement(
+        update = Statement(
             f"UPDATE {self._table} SET {number} = :token, {lock} = :lock WHERE {key} = :resource "
             f"AND {number} <= :token AND ({lock} IS NULL OR {lock} = :lock)",
             values,
             Gives.COUNT,
         )
-        if (yield raise_it):
+        if (yield update):
             return
         # Before the first INSERT there is no row to lock. If two transactions made a SELECT FOR
         # UPDATE that finds nothing, and then an INSERT, they would deadlock.
@@ -55,7 +55,7 @@ class PortableFence(SQLFence):
             values,
             Gives.INSERTED,
         )
-        if (yield insert) or (yield raise_it):
+        if (yield insert) or (yield update):
             return
         found = Statement(
             f"SELECT {number}, {lock} FROM {self._table} WHERE {key} = :resource",

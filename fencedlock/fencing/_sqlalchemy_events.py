@@ -28,12 +28,12 @@ def guard_transaction(connection: Connection, guard: FrameworkGuard) -> None:
     assert transaction is not None
     _guards[transaction] = guard
     if connection not in _listened_to:
-        event.listen(connection, "before_cursor_execute", _ask_guard, named=True)
-        event.listen(connection, "commit", _ask_guard, named=True)
+        event.listen(connection, "before_cursor_execute", _notify_guard, named=True)
+        event.listen(connection, "commit", _notify_guard, named=True)
         _listened_to.add(connection)
 
 
-def _ask_guard(conn: Connection, statement: str = "COMMIT", **_: object) -> None:
+def _notify_guard(conn: Connection, statement: str = "COMMIT", **_: object) -> None:
     transaction = conn.get_transaction()
     if transaction is not None and transaction in _guards:
         _guards[transaction].before_statement(statement)
@@ -99,11 +99,11 @@ def expire_unchanged(session: Session) -> None:
     transaction = session.get_transaction()
     assert transaction is not None
     _mark(session, _checked_in)
-    for kept in list(session.identity_map.values()):
-        state = inspect(kept)
-        if kept in session.deleted:
+    for instance in list(session.identity_map.values()):
+        state = inspect(instance)
+        if instance in session.deleted:
             continue
         if state.modified:
-            session.expire(kept, state.unmodified)
+            session.expire(instance, state.unmodified)
         else:
-            session.expire(kept)
+            session.expire(instance)

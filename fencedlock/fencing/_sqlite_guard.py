@@ -47,7 +47,7 @@ def _kind_of(sql: str) -> str | None:
     return None if match is None else match.lastgroup
 
 
-def _undone(token: FencingToken) -> str:
+def _rollback_message(token: FencingToken) -> str:
     return (
         f"the SQLite transaction that checked token {token} has ended, probably because an error "
         "rolled it back: roll back, and run the whole transaction again, beginning with its check"
@@ -72,7 +72,9 @@ class FrameworkGuard:
         elif kind in ("begin", "rollback"):
             self._has_ended = True
         else:
-            raise ConfigurationError(_undone(self._token), lock=self._token.lock, token=self._token)
+            raise ConfigurationError(
+                _rollback_message(self._token), lock=self._token.lock, token=self._token
+            )
 
 
 class _State(Enum):
@@ -122,15 +124,8 @@ class TraceGuard:
         held, because it would let the caller continue without the check that was rolled back.
         """
         guard = cls._of(connection)
-        if guard is None or (guard._state is _State.CHECKED and connection.in_transaction):
-            return
-        is_held = any(hold and hold.state is not LeaseState.RELEASED for hold in guard._holds)
-        has_committed = guard._state is _State.CHECKED and guard._last_kind == "release"
-        if is_held and not has_committed and split_slot(resource).name != guard._resource:
-            guard._refuse()
-            token = guard._token
-            raise ConfigurationError(_undone(token), lock=token.lock, token=token)
-        guard._end(begins_anew=True)
+        if guard is not None:
+            guard.check_starting(resource)
 
     @classmethod
     def after_check(
@@ -141,7 +136,23 @@ class TraceGuard:
         if guard is None:
             cls(connection, token, resource)
         else:
-            guard._holds.append(_hold_of(token))
+            guard.check_passed(token)
+
+    def check_starting(self, resource: str) -> None:
+        """Do the work of :meth:`before_check` for a connection that already has this guard."""
+        if self._state is _State.CHECKED and self._connection.in_transaction:
+            return
+        is_held = any(hold and hold.state is not LeaseState.RELEASED for hold in self._holds)
+        has_committed = self._state is _State.CHECKED and self._last_kind == "release"
+        if is_held and not has_committed and split_slot(resource).name != self._resource:
+            self._refuse()
+            token = self._token
+            raise ConfigurationError(_rollback_message(token), lock=token.lock, token=token)
+        self._end(starts_new_transaction=True)
+
+    def check_passed(self, token: FencingToken) -> None:
+        """Record that another check has passed in the guarded transaction."""
+        self._holds.append(_hold_of(token))
 
     @staticmethod
     def _of(connection: sqlite3.Connection) -> TraceGuard | None:
@@ -183,7 +194,7 @@ class TraceGuard:
         implicit_begin = f"BEGIN {self._connection.isolation_level}"
         is_released = all(hold and hold.state is LeaseState.RELEASED for hold in self._holds)
         if kind == "begin" and sql != implicit_begin:
-            self._end(begins_anew=True)
+            self._end(starts_new_transaction=True)
         elif self._state is _State.UNDONE and is_released:
             self._end()
         elif kind == "write":
@@ -197,7 +208,7 @@ class TraceGuard:
             if self._state is not _State.REFUSING:
                 self._state = _State.REFUSING
                 self._connection.execute("PRAGMA query_only = ON")
-                logger.error("writes are refused: %s", _undone(self._token))
+                logger.error("writes are refused: %s", _rollback_message(self._token))
             if not self._connection.in_transaction:
                 # Outside of a transaction, rollback() runs no statement, and would go unnoticed.
                 self._connection.execute("BEGIN")
@@ -205,12 +216,12 @@ class TraceGuard:
         finally:
             self._connection.set_trace_callback(self._callback)
 
-    def _end(self, *, begins_anew: bool = False) -> None:
+    def _end(self, *, starts_new_transaction: bool = False) -> None:
         _last_removed.callback = self._callback
         self._connection.set_trace_callback(self._previous)
         if self._state is _State.REFUSING:
             self._connection.execute("PRAGMA query_only = OFF")
-        if begins_anew and self._has_begun and self._connection.in_transaction:
+        if starts_new_transaction and self._has_begun and self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
         del self._connection  # so that it closes when the application drops it
 

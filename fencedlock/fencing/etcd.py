@@ -23,6 +23,8 @@ from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._token import FencingToken, split_slot
 from fencedlock.fencing._checks import accepted, checked_resource, count_refusal
 
+__all__ = ["EtcdFence"]
+
 
 class EtcdFence:
     """A fence in the etcd that keeps the locks; it refuses writes unless the token is still held.
@@ -54,8 +56,8 @@ class EtcdFence:
             )
             self._backend: Callable[[], Any] = lambda: backend
         elif isinstance(client, Client) and isinstance(client._state.backend, EtcdBackend):
-            table = client._state
-            self._backend = lambda: table.backend  # read each time: a forked child has another one
+            state = client._state
+            self._backend = lambda: state.backend  # read each time: a forked child has another one
         else:
             raise ConfigurationError(
                 "an EtcdFence needs the client of the locks, as fencedlock.connect('etcd://host') "
@@ -106,23 +108,23 @@ class EtcdFence:
             key, revision = holder
             is_held = messages.created_at(revision, key)
             request = messages.messages().TxnRequest(compare=[is_held], success=operations)
-            answer, sent = connections.call_counted(TXN, request, self._timeout)
-            if answer.succeeded or sent > 1:
+            response, sent = connections.call_counted(TXN, request, self._timeout)
+            if response.succeeded or sent > 1:
                 break
             holder = self._holder_of(token)  # another reader may still have this token
             if holder == (key, revision):
                 break
-        if not answer.succeeded and sent > 1:
+        if not response.succeeded and sent > 1:
             raise BackendUnavailableError(
-                "it is not known whether the transaction was made: its answer was lost, and the "
-                "hold has ended since. Acquire the lock, and read before you repeat the change",
+                "it is not known whether the transaction was made: its response was lost, and "
+                "the hold has ended since. Acquire the lock, and read before you repeat the change",
                 lock=token.lock,
                 token=token,
             )
-        if not answer.succeeded:
+        if not response.succeeded:
             raise self.stale(token)
         accepted(token)
-        return int(answer.header.revision)
+        return int(response.header.revision)
 
     def stale(self, token: FencingToken) -> StaleTokenError:
         """Return the error to raise when a transaction with :meth:`compare` did not succeed.
@@ -130,17 +132,17 @@ class EtcdFence:
         It asks etcd, and tells with which token the lock is held now.
         """
         count_refusal(token)
-        now = None
+        current = None
         try:
-            now = self._bind(token.lock).inspect(self._timeout).token
+            current = self._bind(token.lock).inspect(self._timeout).token
         except BackendError:
             pass
-        since = "nobody holds it now" if now is None else f"token {now} holds it now"
+        since = "nobody holds it now" if current is None else f"token {current} holds it now"
         return StaleTokenError(
             f"token {token.value} of lock {token.lock!r} is stale: that hold has ended, and "
             f"{since}. Nothing was written; do not retry with this token: acquire the lock again",
             presented=int(token),
-            stored=now,
+            stored=current,
             lock=token.lock,
             token=token,
         )

@@ -15,18 +15,21 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, MutableMapping
 from http import HTTPStatus
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from fencedlock._api.handle import Handle
 from fencedlock._errors import ConfigurationError, StaleTokenError
 from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import checked_resource
 
+__all__ = ["ENVIRON_KEY", "HEADER", "ASGIFencing", "TokenHeader", "WSGIFencing", "raise_if_stale"]
+
+
 # --- the header
 
 HEADER = "Fencing-Token"
 
-# --- the answer to a refused request
+# --- the response to a refused request
 
 _CONTENT_TYPE = "application/problem+json"
 _STALE_TYPE = "urn:fencedlock:stale-token"
@@ -40,7 +43,14 @@ class _RefusedError(Exception):
         self.status = status
 
 
-def _problem_of(error: Exception) -> tuple[HTTPStatus, bytes] | None:
+class _Problem(NamedTuple):
+    """The response to a refused request."""
+
+    status: HTTPStatus
+    body: bytes
+
+
+def _problem_of(error: Exception) -> _Problem | None:
     """Return the status and the body of the answer to a request that ended with this error.
 
     Return None if the error is not about the request's token.
@@ -62,7 +72,7 @@ def _problem_of(error: Exception) -> tuple[HTTPStatus, bytes] | None:
     else:
         return None
     problem = {"type": "about:blank", "title": status.phrase, "status": status.value}
-    return status, json.dumps({**problem, "detail": str(error), **more}).encode()
+    return _Problem(status, json.dumps({**problem, "detail": str(error), **more}).encode())
 
 
 # --- the middleware
@@ -117,14 +127,19 @@ class _Middleware(Generic[App, Request]):
         self._methods = None if methods is None else _checked_methods(methods)
         self._resource = resource
 
+    def _needs_token(self, method: str) -> bool:
+        name = method.upper()  # Many services ignore the case too.
+        if self._methods is None:
+            return name not in _SAFE_METHODS
+        return name in self._methods
+
     def _admit(self, values: list[str], method: str, request: Request) -> FencingToken | None:
         """Return the token of a request with these values of the header, after its check.
 
         Raises _RefusedError if a token is missing or malformed, and the errors of the fence.
         """
         if not values:
-            name = method.upper()  # many services ignore the case too
-            if name not in _SAFE_METHODS if self._methods is None else name in self._methods:
+            if self._needs_token(method):
                 raise _RefusedError(
                     HTTPStatus.PRECONDITION_REQUIRED,
                     f"this request needs a {HEADER} header: acquire the lock, and send its token",
@@ -281,9 +296,9 @@ def raise_if_stale(response: Any, *_: Any, **__: Any) -> None:
     ``hooks={"response": raise_if_stale}`` of requests. It can't be a hook of httpx's
     ``AsyncClient``: call it with the response.
     """
-    if response.status_code != 409 or not response.headers.get(
-        "Content-Type", ""
-    ).lower().startswith(_CONTENT_TYPE):
+    if response.status_code != HTTPStatus.CONFLICT:
+        return
+    if not response.headers.get("Content-Type", "").lower().startswith(_CONTENT_TYPE):
         return
     if hasattr(response, "read"):
         response.read()
@@ -293,7 +308,9 @@ def raise_if_stale(response: Any, *_: Any, **__: Any) -> None:
         return  # not an answer of this library's middleware
     if not isinstance(problem, dict) or problem.get("type") != _STALE_TYPE:
         return
-    lock, presented, stored = problem.get("lock"), problem.get("presented"), problem.get("stored")
+    lock = problem.get("lock")
+    presented = problem.get("presented")
+    stored = problem.get("stored")
     if (
         not isinstance(lock, str | None)
         or not isinstance(presented, int)

@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 
 from fencedlock._core.owners import Owner
 from fencedlock._errors import WouldDeadlockError
@@ -14,7 +15,17 @@ from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
 
-_entered: ContextVar[tuple[object, ...]] = ContextVar("fencedlock_guards", default=())
+__all__ = ["MonotonicFence"]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Entry:
+    """One entry into a guard. Entries are compared by identity."""
+
+    owner: Owner
+
+
+_entered: ContextVar[tuple[_Entry, ...]] = ContextVar("fencedlock_guards", default=())
 """The entries of guards by the calling work. A thread may run several requests in turns."""
 
 
@@ -61,11 +72,12 @@ class MonotonicFence:
             guard = self._guards.get(name)
             if guard is None:
                 guard = self._guards[name] = _Guard()
-        caller, entered = current_owner(), _entered.get()
+        caller = current_owner()
+        entered = _entered.get()
         with guard.mutex:
             inside = guard.inside
-            if inside is not None and (inside[0] is not caller or inside not in entered):
-                who = "other work" if inside[0] is caller else inside[0].name()
+            if inside is not None and (inside.owner is not caller or inside not in entered):
+                who = "other work" if inside.owner is caller else inside.owner.name()
                 raise WouldDeadlockError(
                     f"{who} of this thread is inside the guard of {name!r}, and can't "
                     "leave it while this one waits: do not await inside of a guard, or take an "
@@ -74,7 +86,7 @@ class MonotonicFence:
                     token=token,
                 )
             try:
-                guard.inside = caller, object()
+                guard.inside = _Entry(caller)
                 _entered.set((*entered, guard.inside))
                 self.check(token, name)
                 accepted(token)
@@ -89,5 +101,5 @@ class _Guard:
 
     def __init__(self) -> None:
         self.mutex = make_mutex(released_in_waits=False)
-        self.inside: tuple[Owner, object] | None = None
+        self.inside: _Entry | None = None
         """The thread or task that is inside, and a mark of this entry."""

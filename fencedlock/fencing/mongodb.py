@@ -20,6 +20,8 @@ from fencedlock.fencing._checks import (
     stale_token,
 )
 
+__all__ = ["MongoFence"]
+
 
 class MongoFence:
     """Documents of a collection that refuse tokens lower than the highest that each has seen.
@@ -86,7 +88,8 @@ class MongoFence:
     ) -> Any:
         # The token is not compared in the filter: of two first writers, the newer one could get the
         # DuplicateKeyError that means "stale".
-        number, lock = Int64(int(token)), {"$literal": token.lock}
+        number = Int64(int(token))
+        lock = {"$literal": token.lock}
         is_new = {"$eq": [{"$type": "$fence"}, "missing"]}
         is_later = {"$and": [{"$lte": ["$fence.token", number]}, {"$eq": ["$fence.lock", lock]}]}
         # Only a change collides with other transactions, and an equal token is none.
@@ -105,15 +108,16 @@ class MongoFence:
             session=session,
         )
 
-        async def judge_later() -> Any:
-            return _judged(await found, token)
+        async def await_result() -> Any:
+            return _accepted_document(await found, token)
 
-        return judge_later() if inspect.isawaitable(found) else _judged(found, token)
+        return await_result() if inspect.isawaitable(found) else _accepted_document(found, token)
 
 
-def _judged(document: Any, token: FencingToken) -> Any:
+def _accepted_document(document: Any, token: FencingToken) -> Any:
     """Return the document if it has taken the token, or raise the refusal."""
-    name, fence = str(document["_id"]), document["fence"]
+    name = str(document["_id"])
+    fence = document["fence"]
     if not isinstance(fence, Mapping) or not isinstance(fence.get("token"), int | float):
         raise ConfigurationError(f"document {name!r} has a field 'fence' of its own: rename it")
     if fence.get("lock") != token.lock:

@@ -13,12 +13,16 @@ from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
 from fencedlock.fencing._drivers.mysql import (
     MySQLClientDriver,
     MySQLConnectorDriver,
+    PooledMySQLConnectorDriver,
     PyMySQLDriver,
 )
 from fencedlock.fencing._mysql_guard import (
+    FenceKey,
     TransactionGuard,
 )
 from fencedlock.fencing.sql import Mistake, SQLFence
+
+__all__ = ["MySQLFence"]
 
 
 class MySQLFence(SQLFence):
@@ -46,7 +50,7 @@ class MySQLFence(SQLFence):
         ("pymysql", "Connection"): PyMySQLDriver,
         ("MySQLdb", "Connection"): MySQLClientDriver,
         ("mysql", "MySQLConnectionAbstract"): MySQLConnectorDriver,
-        ("mysql", "PooledMySQLConnection"): MySQLConnectorDriver,
+        ("mysql", "PooledMySQLConnection"): PooledMySQLConnectorDriver,
     }
     mistakes: ClassVar[Mapping[Any, Mistake]] = {
         1146: Mistake.NO_TABLE,
@@ -60,6 +64,7 @@ class MySQLFence(SQLFence):
     quote: ClassVar[str] = "`"
 
     def ddl(self) -> str:
+        """Return the ``CREATE TABLE`` statement of the fence table, for use in a migration."""
         return (
             f"CREATE TABLE IF NOT EXISTS {self._table} (\n"
             "    resource VARBINARY(2600) NOT NULL PRIMARY KEY,\n"
@@ -69,6 +74,7 @@ class MySQLFence(SQLFence):
         )
 
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
+        """Upsert the token, then read the row back to see whether it accepted the token."""
         # Names are sent in hexadecimal, so that connections with different character sets see the
         # same row. The count of affected rows does not tell whether the token was taken, so the row
         # is read back under its lock.
@@ -89,26 +95,25 @@ class MySQLFence(SQLFence):
             names,
             Gives.ROW,
         )
-        lock_name = bytes.fromhex(
-            lock_hex if isinstance(lock_hex, str) else bytes(lock_hex).decode()
-        ).decode()
+        if not isinstance(lock_hex, str):
+            lock_hex = bytes(lock_hex).decode()
+        lock_name = bytes.fromhex(lock_hex).decode()
         if lock_name != token.lock or int(stored) != int(token):
             raise self.refused(token, resource, stored, lock_name)
 
     def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
+        """Run the steps of a check, then guard the transaction against an implicit rollback."""
         guard = TransactionGuard.of(driver.raw())
-        guard.is_checking = True  # the transaction may begin anew with this check
-        try:
-            yield from super().steps(driver, token, resource)
-        finally:
-            guard.is_checking = False
-        guard.passed((self.table, resource), token)
+        yield from guard.checking(super().steps(driver, token, resource))
+        guard.passed(FenceKey(self.table, resource), token)
 
     def run(self, driver: Driver, steps: Steps) -> None:
+        """Run the steps with a synchronous driver, and close the generator afterwards."""
         with closing(steps):  # so that the guard learns at once of a check that has failed
             super().run(driver, steps)
 
     def early_read_steps(self) -> Generator[Statement, Any, str | None]:
+        """Return the tables that the transaction has used, according to its metadata locks."""
         (found,) = yield Statement(
             "SELECT GROUP_CONCAT(DISTINCT IF(object_schema = 'performance_schema', '', "
             "object_name)) FROM performance_schema.metadata_locks JOIN "
@@ -135,4 +140,5 @@ class MySQLFence(SQLFence):
         yield Statement("RELEASE SAVEPOINT fencedlock_check")
 
     def code_of(self, error: Exception) -> Any:
+        """Return the MySQL error number."""
         return error.args[0] if error.args else None

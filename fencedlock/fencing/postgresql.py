@@ -19,6 +19,8 @@ from fencedlock.fencing._drivers.postgresql import (
 )
 from fencedlock.fencing.sql import Mistake, SQLFence
 
+__all__ = ["PostgreSQLFence"]
+
 
 class PostgreSQLFence(SQLFence):
     """A table of fences in PostgreSQL 13 or newer.
@@ -44,6 +46,7 @@ class PostgreSQLFence(SQLFence):
     }
 
     def ddl(self) -> str:
+        """Return the ``CREATE TABLE`` statement of the fence table, for use in a migration."""
         return (
             f"CREATE TABLE IF NOT EXISTS {self._table} (\n"
             '    resource text COLLATE "C" PRIMARY KEY,\n'
@@ -69,6 +72,7 @@ class PostgreSQLFence(SQLFence):
         )
 
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
+        """Upsert the token, and record the outcome for the triggers of :meth:`protect`."""
         passed = yield Statement(
             f"WITH raised AS ({self.upsert_sql()}) SELECT set_config('fencedlock.passed', "
             "CAST(txid_current() AS text), true) FROM raised",
@@ -85,6 +89,7 @@ class PostgreSQLFence(SQLFence):
             raise self.refused(token, resource, *(found or (None, None))[:2])
 
     def early_read_steps(self) -> Generator[Statement, Any, str | None]:
+        """Return the tables that the transaction has used, according to ``pg_locks``."""
         tables, has_checked = yield Statement(
             "SELECT string_agg(DISTINCT CAST(relname AS text), ', '), "
             f"bool_or(relation = to_regclass('{self._table}') AND mode = 'RowExclusiveLock') "
@@ -96,6 +101,7 @@ class PostgreSQLFence(SQLFence):
         return None if has_checked else tables
 
     def code_of(self, error: Exception) -> Any:
+        """Return the SQLSTATE of the error."""
         return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
 
     # --- enforcement in the database itself
@@ -138,17 +144,16 @@ class PostgreSQLFence(SQLFence):
 
     def protect_ddl(self, table: str) -> str:
         """Return the statements of :meth:`protect`, for a migration."""
-        return self._filled("postgresql_protect.sql", table)
+        return self._render("postgresql_protect.sql", table)
 
     def unprotect_ddl(self, table: str) -> str:
         """Return the statements of :meth:`unprotect`, for a migration."""
-        return self._filled("postgresql_unprotect.sql", table)
+        return self._render("postgresql_unprotect.sql", table)
 
-    def _filled(self, file: str, table: str) -> str:
+    def _render(self, file: str, table: str) -> str:
         text = (resources.files(__package__) / file).read_text("utf-8")
-        return text.replace("{function}", self._quoted(f"{self.table}_fencedlock_check")).replace(
-            "{table}", self._quoted(table)
-        )
+        function = self._quoted(f"{self.table}_fencedlock_check")
+        return text.replace("{function}", function).replace("{table}", self._quoted(table))
 
 
 def _statements(sql: str) -> Steps:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import resources
-from typing import Any
+from typing import Any, NamedTuple
 
 from fencedlock._backends.redis.scripts import lock_key
 from fencedlock._core.checks import checked_namespace
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken, slot_name, split_slot
 from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
+
+__all__ = ["FencedScript", "RedisFence"]
+
 
 LIFE_SECONDS = 7 * 24 * 3600.0
 """The default life of a fence: 7 days, as long as a lock's last token is remembered by default."""
@@ -194,7 +197,7 @@ class FencedScript:
 
     def __init__(self, fence: RedisFence, text: str) -> None:
         self._fence = fence
-        self._text, self._sha = _guarded(text)
+        self._script = _guarded(text)
 
     def __call__(
         self,
@@ -229,7 +232,7 @@ class FencedScript:
 
     def call(
         self,
-        execute: Any,
+        execute: Callable[..., Any],
         token: FencingToken,
         resource: str,
         keys: Sequence[Any],
@@ -240,11 +243,11 @@ class FencedScript:
         operands = [1 + len(keys), key.encode(), *keys, *self._fence.arguments(token), *args]
         try:
             try:
-                reply = execute("EVALSHA", self._sha, *operands)
+                reply = execute("EVALSHA", self._script.sha1, *operands)
             except Exception as error:
                 if type(error).__name__ != "NoScriptError":
                     raise
-                reply = execute("EVAL", self._text, *operands)
+                reply = execute("EVAL", self._script.text, *operands)
         except Exception as error:
             kind, _, rest = str(error).partition(" ")
             if kind == "FENCEDLOCKSTALE":
@@ -269,8 +272,15 @@ class FencedScript:
         return reply
 
 
+class _Script(NamedTuple):
+    """A Lua script as it is sent to the server."""
+
+    text: str
+    sha1: str
+
+
 @functools.lru_cache(maxsize=256)
-def _guarded(text: str) -> tuple[str, str]:
+def _guarded(text: str) -> _Script:
     """Return the script with the guard before it, and its SHA-1.
 
     The guard is put into the first line, so that the lines of the script keep their numbers.
@@ -279,4 +289,4 @@ def _guarded(text: str) -> tuple[str, str]:
     guard = " ".join(line.strip() for line in lines if not line.startswith("--"))
     first, newline, rest = text.partition("\n") if text.startswith("#!") else ("", "", text)
     guarded = f"{first}{newline}{guard} {rest}\nend)()"
-    return guarded, hashlib.sha1(guarded.encode(), usedforsecurity=False).hexdigest()
+    return _Script(guarded, hashlib.sha1(guarded.encode(), usedforsecurity=False).hexdigest())

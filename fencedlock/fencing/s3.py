@@ -29,13 +29,20 @@ from fencedlock.fencing._checks import (
     stale_token,
 )
 
+__all__ = ["S3Fence"]
+
+
 RECENT = 32
 """The number of its last writes that an object remembers, for writers whose answer was lost."""
 
-_BROKEN = (exceptions.ConnectionError, exceptions.HTTPClientError, exceptions.IncompleteReadError)
+_NETWORK_ERRORS = (
+    exceptions.ConnectionError,
+    exceptions.HTTPClientError,
+    exceptions.IncompleteReadError,
+)
 
 
-class _Head(NamedTuple):
+class _Header(NamedTuple):
     """The first line of an object. It is in the body, because the ETag covers no metadata."""
 
     token: int
@@ -44,6 +51,23 @@ class _Head(NamedTuple):
     """The number of writes so far."""
     recent: list[str]
     """The random ids of the last writes, the newest first."""
+
+
+class _Object(NamedTuple):
+    """An object as it was read from the store."""
+
+    header: _Header | None
+    """None if the object does not exist."""
+    data: bytes
+    condition: dict[str, str]
+    """The argument of ``put_object`` that makes a write fail if the object has changed since."""
+
+
+class _Write(NamedTuple):
+    """A write that was sent, and that the store may or may not have applied."""
+
+    version: int
+    data: bytes
 
 
 class S3Fence:
@@ -57,7 +81,9 @@ class S3Fence:
     def __init__(self, client: Any, bucket: str, prefix: str = "", *, timeout: float = 60) -> None:
         if not hasattr(client, "get_object") or hasattr(client, "__aenter__"):
             raise TypeError(f"S3Fence takes a boto3.client('s3'), not {type(client).__name__}")
-        self._client, self._bucket, self._prefix = client, bucket, prefix
+        self._client = client
+        self._bucket = bucket
+        self._prefix = prefix
         self._timeout = checked_seconds("timeout", timeout, 0, MAX_TTL_SECONDS)
         self._is_probed = False
 
@@ -66,7 +92,7 @@ class S3Fence:
 
     def get(self, resource: str) -> bytes:
         """Return the data of a resource without a check. It is empty if there is none."""
-        return self._read(resource)[1]
+        return self._read(resource).data
 
     def check(self, token: FencingToken, resource: str | None = None) -> bytes:
         """Refuse lower tokens from now on, and return the data. See :meth:`update`."""
@@ -94,71 +120,78 @@ class S3Fence:
         name = checked_resource(token, resource)
         refuse_shared_by_slots(token, "object", resource or name)
         deadline = Deadline(self._timeout)
-        doubtful: dict[str, tuple[int, bytes]] = {}
-        failures, is_changing, is_unsure = 0, False, False
+        unconfirmed: dict[str, _Write] = {}
+        failures = 0
+        is_changing = False  # An error of the caller's function must not be retried.
+        is_unsure = False  # An earlier attempt may have written the object.
 
         def changed(data: bytes) -> bytes:
             nonlocal is_changing
             is_changing = True
-            data, is_changing = change(data), False
+            data = change(data)
+            is_changing = False
             return data
 
         while True:
             try:
-                data = self._try(token, changed, name, doubtful)
-            except (exceptions.ClientError, *_BROKEN) as error:
-                is_final = is_changing or not _may_pass(error) or not deadline.left()
-                if is_final and not (is_unsure or (doubtful and _may_pass(error))):
+                data = self._try_update(token, changed, name, unconfirmed)
+            except (exceptions.ClientError, *_NETWORK_ERRORS) as error:
+                is_final = is_changing or not _is_retryable(error) or not deadline.left()
+                if is_final and not (is_unsure or (unconfirmed and _is_retryable(error))):
                     raise
                 if is_final:
                     raise _unknown(token, name, str(error)) from error
                 time.sleep(pause_seconds(min(failures, 10)))
-                failures, is_unsure = failures + 1, bool(doubtful)
+                failures += 1
+                is_unsure = bool(unconfirmed)
             else:
                 accepted(token)
                 return data
 
-    def _try(
+    def _try_update(
         self,
         token: FencingToken,
         change: Callable[[bytes], bytes],
         name: str,
-        doubtful: dict[str, tuple[int, bytes]],
+        unconfirmed: dict[str, _Write],
     ) -> bytes:
-        """Read and write once. ``doubtful`` has the writes that may have been made."""
+        """Read and write once. ``unconfirmed`` has the writes that may have been made."""
         self._probe()
         found, data, condition = self._read(name)
-        head = found or _Head(0, token.lock, 0, [])
-        for write_id in doubtful.keys() & head.recent:
-            return doubtful[write_id][1]  # only its answer was lost
-        if any(version <= head.version - len(head.recent) for version, _ in doubtful.values()):
+        header = found or _Header(0, token.lock, 0, [])
+        for write_id in unconfirmed.keys() & header.recent:
+            return unconfirmed[write_id].data  # only its answer was lost
+        newest_forgotten = header.version - len(header.recent)
+        if any(write.version <= newest_forgotten for write in unconfirmed.values()):
             raise _unknown(token, name, "too many have written since")
-        for write_id in [
-            each for each, (version, _) in doubtful.items() if version <= head.version
-        ]:
-            del doubtful[write_id]  # another write has its version
-        if head.lock != token.lock:
-            raise other_lock(token, name, head.lock)
-        if head.token > int(token):
-            raise stale_token(token, name, head.token)
-        data, write_id = change(data), uuid.uuid4().hex
+        for write_id, write in list(unconfirmed.items()):
+            if write.version <= header.version:
+                del unconfirmed[write_id]  # Another write has taken its version.
+        if header.lock != token.lock:
+            raise other_lock(token, name, header.lock)
+        if header.token > int(token):
+            raise stale_token(token, name, header.token)
+        data = change(data)
+        write_id = uuid.uuid4().hex
         if not isinstance(data, bytes | bytearray):
             raise TypeError(f"the data of an object is bytes, not {type(data).__name__}: encode it")
-        head = _Head(int(token), token.lock, head.version + 1, [write_id, *head.recent][:RECENT])
+        header = _Header(
+            int(token), token.lock, header.version + 1, [write_id, *header.recent][:RECENT]
+        )
         # Even a 412 does not say no: after a lost answer, boto3 sends the write again.
-        doubtful[write_id] = head.version, data
-        self._put(name, json.dumps(head._asdict()).encode() + b"\n" + data, **condition)
+        unconfirmed[write_id] = _Write(header.version, data)
+        self._put(name, json.dumps(header._asdict()).encode() + b"\n" + data, **condition)
         return data
 
-    def _read(self, name: str) -> tuple[_Head | None, bytes, dict[str, str]]:
-        """Return the head, the data, and the condition that the object is still the same."""
+    def _read(self, name: str) -> _Object:
+        """Return the header, the data, and the condition that the object is still the same."""
         try:
             found = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name)
         except self._client.exceptions.NoSuchKey:
-            return None, b"", {"IfNoneMatch": "*"}
+            return _Object(None, b"", {"IfNoneMatch": "*"})
         line, _, data = found["Body"].read().partition(b"\n")
         try:
-            return _Head(**json.loads(line)), data, {"IfMatch": found["ETag"]}
+            return _Object(_Header(**json.loads(line)), data, {"IfMatch": found["ETag"]})
         except (TypeError, ValueError):
             raise ConfigurationError(
                 f"object {self._prefix + name!r} was not written by an S3Fence: use another prefix"
@@ -195,9 +228,9 @@ def _status(error: Any) -> int:
     return int(error.response["ResponseMetadata"]["HTTPStatusCode"])
 
 
-def _may_pass(error: Any) -> bool:
+def _is_retryable(error: Any) -> bool:
     """Return True after a conflict with another writer, or if the answer is missing."""
-    if isinstance(error, _BROKEN):
+    if isinstance(error, _NETWORK_ERRORS):
         return True
     is_deleted = error.response["Error"].get("Code") == "NoSuchKey"
     return is_deleted or _status(error) in (409, 412, 500, 502, 503, 504)

@@ -29,6 +29,8 @@ from fencedlock.fencing._drivers.base import (
     Steps,
 )
 
+__all__ = ["SQLFence"]
+
 
 class Mistake(Enum):
     """A mistake in the use of a fence that a database's error reveals."""
@@ -165,11 +167,11 @@ class SQLFence(ABC):
                 "out of date: check the token first"
             )
         yield from self.check_steps(token, resource)
-        open_now = driver.in_transaction()
-        if open_now is None:
+        in_transaction = driver.in_transaction()
+        if in_transaction is None:
             yield from self.probe_steps()
-        elif not open_now:
-            raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_words))
+        elif not in_transaction:
+            raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_hint))
 
     def refused(self, token: FencingToken, resource: str, stored: Any, lock_name: Any) -> Exception:
         """Return the error to raise when the resource's row did not take the token."""
@@ -184,11 +186,11 @@ class SQLFence(ABC):
         origin = driver.origin(error)
         mistake = self.mistakes.get(self.code_of(origin))
         known = _MISTAKES_WITH_FENCES if self._table in statement.sql else _MISTAKES
-        words = known.get(mistake)
-        if words is None:
+        template = known.get(mistake)
+        if template is None:
             return None
         return ConfigurationError(
-            words.format(table=self.table, begin=driver.begin_words, create=driver.create_words)
+            template.format(table=self.table, begin=driver.begin_hint, create=driver.create_hint)
         )
 
     @abstractmethod
@@ -212,17 +214,17 @@ class SQLFence(ABC):
 
     def run(self, driver: Driver, steps: Steps) -> None:
         """Run the statements of the steps by a synchronous driver."""
-        answer = None
-        while (statement := _next(steps, answer)) is not None:
+        result = None
+        while (statement := _next(steps, result)) is not None:
             with self._explaining(driver, statement):
-                answer = driver.perform(statement)
+                result = driver.perform(statement)
 
     async def run_async(self, driver: Driver, steps: Steps) -> None:
         """Run the statements of the steps by an asynchronous driver."""
-        answer = None
-        while (statement := _next(steps, answer)) is not None:
+        result = None
+        while (statement := _next(steps, result)) is not None:
             with self._explaining(driver, statement):
-                answer = await driver.perform(statement)
+                result = await driver.perform(statement)
 
     @contextmanager
     def _explaining(self, driver: Driver, statement: Statement) -> Iterator[None]:
@@ -263,9 +265,9 @@ class SQLFence(ABC):
         return f"{self.quote}{part}{self.quote}"
 
 
-def _next(steps: Steps, answer: Any) -> Statement | None:
+def _next(steps: Steps, result: Any) -> Statement | None:
     """Return the next statement of a check, or None at its end."""
     try:
-        return steps.send(answer)
+        return steps.send(result)
     except StopIteration:
         return None

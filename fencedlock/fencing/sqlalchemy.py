@@ -39,6 +39,9 @@ from fencedlock.fencing.sqlite import SQLiteFence
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
+__all__ = ["SQLAlchemyFence"]
+
+
 Synchronous: TypeAlias = Connection | Session | scoped_session[Any]
 Asynchronous: TypeAlias = "AsyncConnection | AsyncSession | async_scoped_session[Any]"
 
@@ -86,14 +89,13 @@ class SQLAlchemyFence:
         if dialect in self.dialects:
             return self.dialects[dialect](self.table).ddl()
         try:
-            made: Dialect = registry.load(dialect)()
+            loaded: Dialect = registry.load(dialect)()
         except NoSuchModuleError as error:
             raise ConfigurationError(
                 f"SQLAlchemy knows no dialect {dialect!r}: name it as connection.dialect.name does"
             ) from error
-        return str(
-            CreateTable(self._portable_table(), if_not_exists=True).compile(dialect=made)
-        ).strip()
+        statement = CreateTable(self._portable_table(), if_not_exists=True)
+        return str(statement.compile(dialect=loaded)).strip()
 
     @overload
     def create(self, session: Asynchronous) -> Coroutine[Any, Any, None]: ...
@@ -194,11 +196,9 @@ class SQLAlchemyFence:
 
     def _fence_for(self, dialect: Dialect) -> SQLFence:
         native = self.dialects.get(dialect.name)
-        return (
-            PortableFence(self.table, dialect.identifier_preparer.quote, strict=self.strict)
-            if native is None
-            else native(self.table, strict=self.strict)
-        )
+        if native is None:
+            return PortableFence(self.table, dialect.identifier_preparer.quote, strict=self.strict)
+        return native(self.table, strict=self.strict)
 
     def _portable_table(self) -> Table:
         schema, _, name = self.table.rpartition(".")

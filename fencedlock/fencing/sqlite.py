@@ -9,9 +9,16 @@ from typing import Any, ClassVar
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
 from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
-from fencedlock.fencing._drivers.sqlite import AiosqliteDriver, SQLite3Driver
+from fencedlock.fencing._drivers.sqlite import (
+    AiosqliteDriver,
+    SQLite3Driver,
+    call_in_aiosqlite_thread,
+)
 from fencedlock.fencing._sqlite_guard import TraceGuard, is_open_to_threads
 from fencedlock.fencing.sql import Mistake, SQLFence
+
+__all__ = ["SQLiteFence"]
+
 
 MIN_VERSION = (3, 37)
 """The first version of SQLite that has STRICT tables.
@@ -53,6 +60,7 @@ class SQLiteFence(SQLFence):
             )
 
     def ddl(self) -> str:
+        """Return the ``CREATE TABLE`` statement of the fence table, for use in a migration."""
         return (
             f"CREATE TABLE IF NOT EXISTS {self._table} (\n"
             "    resource TEXT PRIMARY KEY NOT NULL,\n"
@@ -75,16 +83,16 @@ class SQLiteFence(SQLFence):
             return None
 
         async def check() -> None:
-            # aiosqlite has no public way to call a function in the thread of its connection.
-            await connection._execute(TraceGuard.before_check, connection._conn, resource)
+            await call_in_aiosqlite_thread(connection, TraceGuard.before_check, resource)
             await self.run_async(driver, steps)
-            await connection._execute(TraceGuard.after_check, connection._conn, token, resource)
+            await call_in_aiosqlite_thread(connection, TraceGuard.after_check, token, resource)
 
         # Python shows this name in its warning when the await was forgotten.
         check.__qualname__ = "SQLiteFence.check"
         return check()
 
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
+        """Upsert the token, and read the stored token only if the upsert refuses it."""
         values = {"resource": resource, "token": int(token), "lock": token.lock}
         passed = yield Statement(self.upsert_sql(), values, Gives.ROW)
         if passed is None:
@@ -97,6 +105,7 @@ class SQLiteFence(SQLFence):
             raise self.refused(token, resource, *(found or (None, None)))
 
     def code_of(self, error: Exception) -> Any:
+        """Return the key of ``mistakes`` that matches the name or the text of the error."""
         if getattr(error, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
             return "SQLITE_BUSY_SNAPSHOT"
-        return next((words for words in self.mistakes if words in str(error)), None)
+        return next((phrase for phrase in self.mistakes if phrase in str(error)), None)

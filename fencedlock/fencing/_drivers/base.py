@@ -46,16 +46,25 @@ class Style(Enum):
     NAMED = auto()
 
 
+class _Translation(NamedTuple):
+    """A statement in the parameter style of a driver."""
+
+    sql: str
+    parameter_names: tuple[str, ...]
+    """The names of the parameters, in the order in which the driver expects their values."""
+
+
 @functools.lru_cache(maxsize=256)
-def _written(sql: str, style: Style) -> tuple[str, tuple[str, ...]]:
-    """Return the statement in this style, and the names of its parameters in their order."""
+def _translate(sql: str, style: Style) -> _Translation:
+    """Rewrite the ``:name`` parameters of a statement in this style."""
     names = tuple(_PARAMETER.findall(sql))
     if style is Style.FORMAT:
-        return _PARAMETER.sub("%s", sql), names
+        return _Translation(_PARAMETER.sub("%s", sql), names)
     unique = tuple(dict.fromkeys(names))
     if style is Style.NUMERIC_DOLLAR:
-        return _PARAMETER.sub(lambda match: f"${unique.index(match[1]) + 1}", sql), unique
-    return sql, unique
+        numbered = _PARAMETER.sub(lambda match: f"${unique.index(match[1]) + 1}", sql)
+        return _Translation(numbered, unique)
+    return _Translation(sql, unique)
 
 
 class Driver(ABC):
@@ -63,9 +72,9 @@ class Driver(ABC):
 
     style: ClassVar[Style] = Style.FORMAT
     is_async: ClassVar[bool] = False
-    begin_words: ClassVar[str]
+    begin_hint: ClassVar[str]
     """Tells the user how to begin a transaction, in error messages."""
-    create_words: ClassVar[str] = (
+    create_hint: ClassVar[str] = (
         "was create() called, and committed? ddl() prints it for a migration"
     )
     """Tells the user how to make the table of fences, in error messages."""
@@ -97,17 +106,13 @@ class Driver(ABC):
 
     def perform(self, statement: Statement) -> Any:
         """Run a statement of a check, and return its answer; it must be awaited if ``is_async``."""
-        sql, names = _written(statement.sql, self.style)
+        sql, names = _translate(statement.sql, self.style)
         values = statement.parameters
         if not names:
             return self.execute(sql, None, statement.gives)
-        return self.execute(
-            sql,
-            {name: values[name] for name in names}
-            if self.style is Style.NAMED
-            else [values[name] for name in names],
-            statement.gives,
-        )
+        if self.style is Style.NAMED:
+            return self.execute(sql, {name: values[name] for name in names}, statement.gives)
+        return self.execute(sql, [values[name] for name in names], statement.gives)
 
 
 class AsyncConnection(Protocol):

@@ -13,8 +13,8 @@ from fencedlock.fencing._drivers.base import Driver, Gives
 class DjangoDriver(Driver):
     """One of Django's database connections."""
 
-    begin_words = "open one ('with transaction.atomic():')"
-    create_words = (
+    begin_hint = "open one ('with transaction.atomic():')"
+    create_hint = (
         "add 'fencedlock.fencing.django' to INSTALLED_APPS and run migrate, or call create()"
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from fencedlock._errors import ConfigurationError
 from fencedlock.fencing._drivers.base import Driver, Gives
 
 IN_TRANSACTION = 1
@@ -13,7 +14,7 @@ IN_TRANSACTION = 1
 class PyMySQLDriver(Driver):
     """A connection of PyMySQL."""
 
-    begin_words = "turn autocommit off, or begin one (START TRANSACTION, connection.begin())"
+    begin_hint = "turn autocommit off, or begin one (START TRANSACTION, connection.begin())"
 
     def in_transaction(self) -> bool | None:
         return bool(self.connection.server_status & IN_TRANSACTION)
@@ -48,8 +49,19 @@ class MySQLConnectorDriver(PyMySQLDriver):
     def in_transaction(self) -> bool | None:
         return bool(self.connection.in_transaction)
 
-    def raw(self) -> Any:
-        return getattr(self.connection, "_cnx", self.connection)  # a pool lends a wrapper
-
     def cursor(self) -> Any:
         return self.connection.cursor(buffered=True, raw=False, dictionary=False)
+
+
+class PooledMySQLConnectorDriver(MySQLConnectorDriver):
+    """The wrapper around a connection that a pool of mysql-connector-python returns."""
+
+    def raw(self) -> Any:
+        # The guard must wrap the methods of the real connection, which has no public name.
+        try:
+            return self.connection._cnx  # noqa: SLF001 - adapter for mysql-connector
+        except AttributeError as error:
+            raise ConfigurationError(
+                "MySQLFence does not support the pooled connections of this version of "
+                f"mysql-connector ({error}): upgrade fencedlock, or use a connection without a pool"
+            ) from error

@@ -13,7 +13,7 @@ IDLE = 0
 class PsycopgDriver(Driver):
     """A connection of psycopg 3."""
 
-    begin_words = "open one ('with connection.transaction():')"
+    begin_hint = "open one ('with connection.transaction():')"
 
     def in_transaction(self) -> bool:
         return int(self.connection.info.transaction_status) != IDLE
@@ -32,7 +32,7 @@ class AsyncPsycopgDriver(PsycopgDriver):
     """An asynchronous connection of psycopg 3."""
 
     is_async = True
-    begin_words = "open one ('async with connection.transaction():')"
+    begin_hint = "open one ('async with connection.transaction():')"
 
     async def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
         from psycopg import AsyncCursor
@@ -46,7 +46,7 @@ class AsyncPsycopgDriver(PsycopgDriver):
 class Psycopg2Driver(PsycopgDriver):
     """A connection of psycopg2."""
 
-    begin_words = "turn autocommit off (connection.autocommit = False)"
+    begin_hint = "turn autocommit off (connection.autocommit = False)"
 
     def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
         from psycopg2.extensions import cursor as plain_cursor
@@ -61,7 +61,7 @@ class AsyncpgDriver(Driver):
 
     style = Style.NUMERIC_DOLLAR
     is_async = True
-    begin_words = "open one ('async with connection.transaction():')"
+    begin_hint = "open one ('async with connection.transaction():')"
 
     def in_transaction(self) -> bool:
         return bool(self.connection.is_in_transaction())

@@ -23,7 +23,7 @@ from fencedlock.fencing.sql import SQLFence
 class SQLAlchemyDriver(Driver):
     """A Core connection, whatever has begun its transaction."""
 
-    begin_words = (
+    begin_hint = (
         "let the engine or connection have another isolation_level than AUTOCOMMIT ('with "
         "engine.begin() as connection:')"
     )
@@ -38,11 +38,11 @@ class SQLAlchemyDriver(Driver):
             return self._fence.driver_of(raw).in_transaction()
         except TypeError:  # the fence does not know the driver
             options = self.connection.get_execution_options()
-            off = (
+            is_autocommit = (
                 options.get("isolation_level") == "AUTOCOMMIT"
                 or getattr(raw, "autocommit", False) is True
             )
-            return False if off else None
+            return False if is_autocommit else None
 
     def perform(self, statement: Statement) -> Any:
         return self.execute(statement.sql, statement.parameters, statement.gives)
@@ -51,7 +51,7 @@ class SQLAlchemyDriver(Driver):
         clause = _text(sql)
         if gives is Gives.INSERTED:
             if self.in_transaction() is False:  # the savepoint would fail with another error
-                raise ConfigurationError(NO_TRANSACTION.format(begin=self.begin_words))
+                raise ConfigurationError(NO_TRANSACTION.format(begin=self.begin_hint))
             try:
                 with self.connection.begin_nested():
                     self.connection.execute(clause, parameters)
@@ -67,11 +67,9 @@ class SQLAlchemyDriver(Driver):
         return self.connection.connection.driver_connection
 
     def origin(self, error: Exception) -> Exception:
-        return (
-            error.orig
-            if isinstance(error, DBAPIError) and isinstance(error.orig, Exception)
-            else error
-        )
+        if isinstance(error, DBAPIError) and isinstance(error.orig, Exception):
+            return error.orig
+        return error
 
 
 @functools.lru_cache(maxsize=64)

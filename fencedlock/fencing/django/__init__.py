@@ -19,12 +19,14 @@ from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import SQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
 
+__all__ = ["DjangoFence"]
+
 
 class _SQLiteHooks:
     """Shows the statements of a connection to the guard of its transaction, if there is one."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        self.guard: FrameworkGuard | None = None
+        self._guard: FrameworkGuard | None = None
         self._connection = connection
         self._own_commit = connection.commit
         self._own_rollback = connection.rollback
@@ -39,17 +41,21 @@ class _SQLiteHooks:
         found = (each for each in connection.execute_wrappers if isinstance(each, cls))
         return next(found, None) or cls(connection)
 
+    def check_passed(self, guard: FrameworkGuard) -> None:
+        """Show all later statements to the guard of the check that has just passed."""
+        self._guard = guard
+
     def __call__(self, execute: Callable[..., object], sql: str, *arguments: object) -> object:
-        self._ask_guard(sql)
+        self._notify_guard(sql)
         return execute(sql, *arguments)
 
-    def _ask_guard(self, sql: str) -> None:
-        if self.guard is not None and self.guard.connection is self._connection.connection:
-            self.guard.before_statement(sql)
+    def _notify_guard(self, sql: str) -> None:
+        if self._guard is not None and self._guard.connection is self._connection.connection:
+            self._guard.before_statement(sql)
 
     def _commit(self) -> None:
         try:
-            self._ask_guard("COMMIT")
+            self._notify_guard("COMMIT")
         except ConfigurationError:
             self._rollback()  # discards the callbacks of on_commit()
             raise
@@ -57,7 +63,7 @@ class _SQLiteHooks:
 
     def _rollback(self) -> None:
         self._own_rollback()
-        self.guard = None
+        self._guard = None
 
 
 class DjangoFence:
@@ -135,7 +141,7 @@ class DjangoFence:
         driver = DjangoDriver(connection)
         fence.run(driver, fence.steps(driver, token, name))
         if connection.vendor == "sqlite":
-            _SQLiteHooks.of(connection).guard = FrameworkGuard(driver.raw(), token)
+            _SQLiteHooks.of(connection).check_passed(FrameworkGuard(driver.raw(), token))
 
     @staticmethod
     def _connection(using: str | BaseDatabaseWrapper) -> BaseDatabaseWrapper:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from django.apps import AppConfig
 
+__all__ = ["FencingConfig"]
+
 
 class FencingConfig(AppConfig):
     """The app of the fences: its migration makes their table."""

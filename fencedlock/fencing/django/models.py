@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 else:
     _CharField = models.CharField  # which takes no types at run time
 
+__all__ = ["Fence"]
+
 
 class ExactTextField(_CharField):
     """A text field in which only equal texts are equal.
