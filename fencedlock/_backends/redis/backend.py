@@ -15,7 +15,7 @@ from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, released
 from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jumps
-from fencedlock._backends.redis.wire import Wire
+from fencedlock._backends.redis.wire import LineReply, Wire
 from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import Claim, Hold
@@ -126,7 +126,7 @@ class RedisBackend(RedisServer, Backend):
                 cursor, *keys = reply
                 names = [name_of(self._namespace, key.decode(errors="replace")) for key in keys]
             except (AttributeError, TypeError, ValueError) as error:
-                raise self._nonsense(reply) from error
+                raise self._unexpected_reply(reply) from error
             for name in names:
                 if name is not None and name not in seen:
                     seen.add(name)
@@ -277,11 +277,10 @@ class RedisBackend(RedisServer, Backend):
         return [answers[target] for target in targets]
 
     def _read_or_error(
-        self, read: _Read[_Target], target: _Target, reply: Any, asked_at: float
+        self, read: _Read[_Target], target: _Target, reply: LineReply, asked_at: float
     ) -> _Answer | Exception | None:
-        if type(reply) is not bytes:
-            error: Exception = self.refused(reply)
-            return error
+        if isinstance(reply, Exception):
+            return self.refused(reply)
         try:
             return read(target, reply, asked_at)
         except FencedLockError as error:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.refusals import Meaning, meaning_of
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
-from fencedlock._backends.redis.wire import SIGNS, Wire, is_plain
+from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire, is_plain
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers, raised_by_handler
@@ -41,7 +41,7 @@ through a new connection.
 
 MIN_WAIT_SECONDS = 0.01
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 """The interval at which a thread that waits for a connection checks whether there is one. Usually
 it is woken sooner, but an interrupt may lose a wake-up.
 """
@@ -66,6 +66,15 @@ class ConnectionCallbacks(NamedTuple):
     """A connection has failed or the server is unavailable, as happens during a failover."""
     on_switch: Callable[[], object]
     """The server is no longer the master."""
+
+
+class _Retry(NamedTuple):
+    """The next attempt after a failure. Its times are local."""
+
+    begins_at: float
+    until: float
+    attempts: int
+    """The number of attempts that are left, including this one."""
 
 
 class Connections:
@@ -163,7 +172,7 @@ class Connections:
             self._attend()
         return reply
 
-    def converse(  # noqa: C901, PLR0912 - spelt out, because each call runs it
+    def converse(  # noqa: C901, PLR0912, PLR0915 - inlined, because every request runs it
         self,
         packed: bytes,
         timeout_seconds: float,
@@ -189,7 +198,8 @@ class Connections:
         sent = 0
         began_at = now
         until = now + timeout_seconds
-        waited = by_text = False
+        waited = False
+        by_text = False
         while True:
             wire: Wire | None = None
             try:
@@ -198,10 +208,11 @@ class Connections:
                 try:
                     wire = self._idle.pop()
                 except IndexError:
-                    wire, waited = self._take(until - now_seconds()), True
+                    wire = self._take(until - now_seconds())
+                    waited = True
                 seconds = timeout_seconds
                 if now - wire.used_at > STALE_SECONDS or waited:
-                    seconds = self._answer_seconds(wire, now, until)
+                    seconds = self._reply_timeout(wire, now, until)
                     if waited and repack is not None:
                         packed = repack(*arguments)
                         if by_text:
@@ -239,13 +250,16 @@ class Connections:
                     self._attend()
                 if type(reply) is bytes or by_text or not lacks_script(reply):
                     return reply, sent
-                packed, by_text, waited, sent = with_text(packed), True, True, sent - 1
+                packed = with_text(packed)
+                by_text = True
+                waited = True
+                sent -= 1
 
     def is_left(self, wire: Wire) -> bool:
         """Return True if the connection was opened before the master changed."""
         return wire.generation != self._generation
 
-    def _answer_seconds(self, wire: Wire, now: float, until: float) -> float:
+    def _reply_timeout(self, wire: Wire, now: float, until: float) -> float:
         """Return how long this question may wait for its answer."""
         left = max(until - now_seconds(), MIN_WAIT_SECONDS)
         if now - wire.used_at <= STALE_SECONDS:
@@ -261,7 +275,7 @@ class Connections:
         timeout_seconds: float,
         until: float,
         began_at: float,
-    ) -> tuple[float, float, int]:
+    ) -> _Retry:
         """Return when the next attempt begins and has to end, and how many are left, including it.
 
         Raise the error if there is no next attempt.
@@ -278,20 +292,18 @@ class Connections:
                 raise raised_by_handler(error) or error
             assert isinstance(error, Exception)
             if wire is not None:
-                now, silent, cut = (
-                    now_seconds(),
-                    self._connector.is_silent(error),
-                    self._connector.is_cut(error),
-                )
-                if now < until and (
-                    (cut and wire.answered) or (silent and wire.timeout_seconds < timeout_seconds)
-                ):
+                now = now_seconds()
+                silent = self._connector.is_silent(error)
+                cut = self._connector.is_cut(error)
+                closed_while_idle = cut and wire.has_replied
+                probe_failed = silent and wire.timeout_seconds < timeout_seconds
+                if now < until and (closed_while_idle or probe_failed):
                     self._callbacks.on_failure()
                     self.close_idle()
-                    return now, until, attempts
+                    return _Retry(now, until, attempts)
                 if attempts > 1 and (silent or cut):
                     self._callbacks.on_failure()
-                    return now, now + timeout_seconds, attempts - 1
+                    return _Retry(now, now + timeout_seconds, attempts - 1)
             ours = self.refusal(error)
             if isinstance(ours, BackendUnavailableError):
                 ours.record_attempt(sent=sent > 0, asked_at=began_at)
@@ -306,7 +318,7 @@ class Connections:
 
         If the server is no longer the master, end all connections.
         """
-        if meaning_of(error)[0] is Meaning.MOVED_AWAY:
+        if meaning_of(error).meaning is Meaning.MOVED_AWAY:
             self.hang_up()
         ours = self._connector.error_for(error)
         if isinstance(ours, BackendUnavailableError):
@@ -331,9 +343,9 @@ class Connections:
                 if left <= 0:
                     raise BackendUnavailableError(
                         f"all {MAX_CONNECTIONS} connections to the lock server at "
-                        f"{self._connector.where} wait for answers"
+                        f"{self._connector.where} wait for replies"
                     )
-                wakeup.wait(min(left, LOOK_SECONDS))
+                wakeup.wait(min(left, POLL_SECONDS))
         finally:
             self._waiting.pop(wakeup, None)
         return self._open(self._known, until)
@@ -381,7 +393,7 @@ class Connections:
 
     def _end(self, wire: Wire) -> None:
         # Whatever the reason, this may have been the last connection that could show a restart.
-        if wire.answered or (wire.sock is not None and weakref.ref(wire) in self._kept):
+        if wire.has_replied or (wire.sock is not None and weakref.ref(wire) in self._kept):
             self._has_lost_one = True
         self._close(wire)
 
@@ -517,7 +529,7 @@ class ConfirmedConnections(Connections):
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
     ) -> tuple[Any, int]:
-        count = talk.keywords.get("count", 0) if isinstance(talk, partial) else int(talk is None)
+        count = _script_calls(talk)
         if not count or packed.startswith(self._unconfirmed):
             return super().converse(packed, timeout_seconds, now, attempts, talk, repack, arguments)
         wait_ms = max(1, int(1000 * WAIT_FRACTION * timeout_seconds))
@@ -538,15 +550,27 @@ class ConfirmedConnections(Connections):
         )
         if isinstance(confirmed, Exception):
             raise self.refusal(confirmed) from confirmed
-        have = int(confirmed[1:])
-        counts = (*_GRANTS, b"+released") if packed.startswith(self._closing) else _GRANTS
-        if have < self._min_replicas and True in [
-            isinstance(line, bytes) and line.startswith(counts) for line in lines
-        ]:
+        replicas = int(confirmed[1:])
+        prefixes = (*_GRANTS, b"+released") if packed.startswith(self._closing) else _GRANTS
+        if replicas < self._min_replicas and _any_starts_with(lines, prefixes):
             error = BackendUnavailableError(
-                f"{have} of the {self._min_replicas} replicas that min_replicas asks for have "
+                f"{replicas} of the {self._min_replicas} replicas that min_replicas asks for have "
                 f"confirmed what {self._connector.where} has written"
             )
             error.record_attempt(sent=True, asked_at=now)
             raise error
         return (lines[0] if talk is None else lines), sent
+
+
+def _script_calls(talk: Callable[[Wire, bytes], object] | None) -> int:
+    """Return how many replies of one line ``talk`` reads, or 0 if it reads any other reply."""
+    if talk is None:
+        return 1
+    count: int = talk.keywords.get("count", 0) if isinstance(talk, partial) else 0
+    return count
+
+
+def _any_starts_with(lines: list[LineReply], prefixes: tuple[bytes, ...]) -> bool:
+    # This is a list, because Python drops the exception of a signal handler that runs while an
+    # unfinished generator is freed.
+    return bool([line for line in lines if isinstance(line, bytes) and line.startswith(prefixes)])

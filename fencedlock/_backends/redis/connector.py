@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+from fencedlock._backends.redis.redis_py import ClientConnection, with_socket_wrapper
 from fencedlock._backends.redis.refusals import Meaning, meaning_of, tls_fault, words_of
 from fencedlock._backends.redis.wire import BoundedSocket
 from fencedlock._errors import (
@@ -21,7 +23,7 @@ from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler
 from fencedlock._platform.process import CopiedProcessError
 
-_NOT_OURS_TO_COPY = (
+_UNCOPIED_SETTINGS = (
     "maint_notifications",
     "oss_cluster_maint",
     "orig_",
@@ -29,9 +31,10 @@ _NOT_OURS_TO_COPY = (
     "event_dispatcher",
     "himport",
 )
+"""Prefixes of the pool's connection settings that are not passed on to our connections."""
 
 
-_OUR_SIDE = (
+_CLIENT_SIDE_PACKAGES = (
     "fencedlock",
     "redis",
     "valkey",
@@ -80,14 +83,14 @@ class Connector:
     def _pool(self) -> Any:
         return getattr(self._client, "connection_pool", None)
 
-    def __call__(self) -> Any:
+    def __call__(self) -> ClientConnection:
         """Return a new connection object with the present settings. It is not opened yet."""
         raise_if_patched_too_late()
         pool = self._pool
         settings = {
             key: value
             for key, value in pool.connection_kwargs.items()
-            if not key.startswith(_NOT_OURS_TO_COPY)
+            if not key.startswith(_UNCOPIED_SETTINGS)
         }
         retry = import_module(f"{self._package}.retry").Retry(
             import_module(f"{self._package}.backoff").NoBackoff(), 0
@@ -107,15 +110,7 @@ class Connector:
 
     def _class_of(self, connection_class: type) -> type:
         """Return the class to use in place of the user's connection class."""
-
-        class Bounded(connection_class):  # type: ignore[misc]
-            def _connect(self) -> BoundedSocket:
-                give_up_at = now_seconds() + self.socket_timeout
-                sock = super()._connect()
-                sock.settimeout(max(1e-3, give_up_at - now_seconds()))
-                return BoundedSocket(sock, give_up_at)
-
-        return Bounded
+        return with_socket_wrapper(connection_class, _open_bounded)
 
     def watch(self, on_switch: Callable[[], object]) -> None:
         """Have this called when another server becomes the master, if that can be known."""
@@ -164,7 +159,7 @@ class Connector:
         # comes from the program, wherever it was raised.
         return (
             type(error).__module__ == "builtins"
-            and innermost_module(error).partition(".")[0] in _OUR_SIDE
+            and innermost_module(error).partition(".")[0] in _CLIENT_SIDE_PACKAGES
         )
 
     def connecting_error(self, error: BaseException) -> FencedLockError:
@@ -174,7 +169,8 @@ class Connector:
         """
         if self.is_ours(error):
             assert isinstance(error, Exception)
-            ours, hint = self.error_for(error), self._tls_hint(error)
+            ours = self.error_for(error)
+            hint = self._tls_hint(error)
             return BackendUnavailableError(f"{ours}; {hint}") if hint else ours
         return BackendUnavailableError(
             f"can't connect to the lock server at {self.where}: {type(error).__name__}: "
@@ -199,28 +195,32 @@ class Connector:
         """Return our error for one of redis-py's, or of its parser's after a garbled reply."""
         if isinstance(error, FencedLockError):
             return error  # an embedded server that did not start raises this error itself
-        where, words = (
-            f"the lock server at {self.where}",
-            "no reply in time" if isinstance(error, BlockingIOError) else words_of(error),
-        )
+        where = f"the lock server at {self.where}"
+        words = "no reply in time" if isinstance(error, BlockingIOError) else words_of(error)
         fault = tls_fault(error)
         if fault:
             return BackendMisconfiguredError(f"{where} can't be reached: {fault}")
         meaning, advice = meaning_of(error)
         said = f"{words}; {advice}" if advice else words
-        if meaning in (Meaning.PASSES, Meaning.MOVED_AWAY):
+        if meaning in (Meaning.TRANSIENT, Meaning.MOVED_AWAY):
             return BackendUnavailableError(f"{where} can't serve now: {said}")
         if meaning is Meaning.MISCONFIGURED:
             return BackendMisconfiguredError(f"{where} refuses: {said}")
-        if self.is_silent(error):
-            return BackendUnavailableError(f"{where} gave no answer: {words}")
-        if isinstance(error, (self.exceptions.ConnectionError, OSError)):
+        if self.is_silent(error) or isinstance(error, (self.exceptions.ConnectionError, OSError)):
             return BackendUnavailableError(f"{where} gave no answer: {words}")
         if isinstance(error, self.exceptions.ResponseError):
             return BackendError(f"{where} refused: {words}")
         return BackendError(
             f"the reply of {where} makes no sense, so it may be no Redis server: {words}"
         )
+
+
+def _open_bounded(connect: Callable[[], socket.socket], timeout_seconds: float) -> BoundedSocket:
+    """Open a socket, and leave the rest of the timeout for the handshake of the client package."""
+    give_up_at = now_seconds() + timeout_seconds
+    sock = connect()
+    sock.settimeout(max(1e-3, give_up_at - now_seconds()))
+    return BoundedSocket(sock, give_up_at)
 
 
 def _package_of(connection_class: type) -> str:

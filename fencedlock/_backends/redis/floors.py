@@ -40,7 +40,8 @@ class Floors:
         Another thread may have held the mutex when the process was forked.
         """
         made = Floors()
-        made.of_all, made.of_lifted = self.of_all, self.of_lifted
+        made.of_all = self.of_all
+        made.of_lifted = self.of_lifted
         return made
 
     def saw(self, name: str, token: int, server_us: int, local_us: int) -> None:

@@ -16,6 +16,7 @@ from fencedlock._backends.redis.server import (
     RedisServer,
     clock_jumps,
 )
+from fencedlock._backends.redis.wire import LineReply
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (
@@ -88,13 +89,16 @@ class RedisLock:
         self._key_length = len(bulks(keys[0]))
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
-        server, late = self._server, 0
+        server = self._server
+        late = 0
         backend_state: RedisClaimState = claim.backend_state
-        before_us, mode = backend_state.not_after_us, mode_of(claim, join)
+        before_us = backend_state.not_after_us
+        mode = mode_of(claim, join)
+        pack = self.pack_acquire
         while late < MAX_LATE:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
-            pack, arguments = self.pack_acquire, (claim, not_after_us, mode)
+            arguments = (claim, not_after_us, mode)
             # This is set before the request is sent, because another thread may close the client
             # meanwhile. It is no call of max(), because each acquisition runs it.
             backend_state.not_after_us = not_after_us if not_after_us > before_us else before_us  # noqa: FURB136
@@ -119,9 +123,9 @@ class RedisLock:
                 raise server.refused(reply)
             if sent == 1:
                 backend_state.not_after_us = before_us
-            answer = server.read_claim_response(claim, reply, asked_at)
-            if answer is not None:
-                return answer
+            response = server.read_claim_response(claim, reply, asked_at)
+            if response is not None:
+                return response
             late += 1
             timeout_seconds = left_of(timeout_seconds, asked_at)
         raise clock_jumps()
@@ -130,13 +134,15 @@ class RedisLock:
         """Return the packed call of acquire.lua."""
         # This is one f-string, because each acquisition runs it. All of its parts are ASCII, so
         # their lengths in characters and in bytes are the same.
-        claim_id, server = claim.id, self._server
+        claim_id = claim.id
+        server = self._server
         floors = server.floors
         floor = str(
             floors.of(self.name, int(now_seconds() * 1e6)) if floors.of_lifted else floors.of_all
         )
         not_after = str(not_after_us)
-        holder, head = claim.owner.holder, self._scripts.acquire.head
+        holder = claim.owner.holder
+        head = self._scripts.acquire.head
         if claim.permit_request is not None:
             holder = f"{claim.permit_request} {holder}"
             head = self._scripts.shared.acquire.head
@@ -157,10 +163,16 @@ class RedisLock:
     def pack_renew(self, hold: Hold, not_after_us: int) -> bytes:
         """Return the packed call of renew.lua."""
         operation, depth, lease_seconds = hold.next_update()
-        script, keys, last = self._scripts.renew, self._keys[: self._key_length], [str(depth)]
-        if hold.claim.permit_request is not None:
-            shared, last = self._scripts.shared, [str(hold.permits), self._server.channels]
-            script, keys = (shared.shrink, self._keys) if hold.returned else (shared.renew, keys)
+        keys = self._keys[: self._key_length]
+        if hold.claim.permit_request is None:
+            script = self._scripts.renew
+            last = [str(depth)]
+        else:
+            script = self._scripts.shared.renew
+            last = [str(hold.permits), self._server.channels]
+            if hold.returned:
+                script = self._scripts.shared.shrink
+                keys = self._keys
         return script.pack(
             keys,
             hold.claim_id,
@@ -185,8 +197,11 @@ class RedisLock:
 
     def pack_release(self, hold: Hold) -> bytes:
         """Return the packed call of release.lua."""
-        claim, token, server = hold.claim, str(hold.granted), self._server
-        claim_id, not_after_us = hold.claim_id, claim.backend_state.not_after_us
+        claim = hold.claim
+        token = str(hold.granted)
+        server = self._server
+        claim_id = hold.claim_id
+        not_after_us = claim.backend_state.not_after_us
         scripts = self._scripts if claim.permit_request is None else self._scripts.shared
         if hold.successor:
             return scripts.leave.pack(
@@ -250,23 +265,23 @@ class RedisLock:
         reply = self._server.connections.ask(packed, timeout_seconds)
         if not reply:  # the name has become that of a lock meanwhile
             return self.inspect(timeout_seconds)
-        issued, holds, line = reply
+        issued, holds, queue = reply
         holders = [
-            Allocation.read(share.decode()).holder(
+            Allocation.read(allocation.decode()).holder(
                 owner.decode(),
-                who.decode(),
+                holder.decode(),
                 grant=int(grant),
                 permits=int(permits),
                 remaining=left_us / 1e6,
                 since=since_us / 1e6,
             )
-            for owner, who, grant, permits, share, left_us, since_us in holds
+            for owner, holder, grant, permits, allocation, left_us, since_us in holds
         ]
         waiters = []
-        for waiter in _waiters(line):
-            permit_request, _, who = waiter.holder.partition(" ")
+        for waiter in _waiters(queue):
+            permit_request, _, holder = waiter.holder.partition(" ")
             waiters.append(
-                PermitRequest.read(permit_request).waiter(waiter.owner, who, waiter.remaining)
+                PermitRequest.read(permit_request).waiter(waiter.owner, holder, waiter.remaining)
             )
         return replace(info_of(self.name, holders, waiters), issued=int(issued) or None)
 
@@ -288,7 +303,7 @@ class RedisLock:
                 return info_of(self.name, [], [])
             if len(reply) == 1:
                 return self._inspect_shared(timeout_seconds)
-            owner, holder, token, count, remaining_ms, issued, ahead_us, line = reply
+            owner, holder, token, count, remaining_ms, issued, ahead_us, queue = reply
             return LockInfo(
                 name=self.name,
                 locked=bool(owner),
@@ -298,7 +313,7 @@ class RedisLock:
                 count=int(count),
                 remaining=remaining_ms / 1000,
                 issued=int(issued) if issued else None,
-                waiters=_waiters(line),
+                waiters=_waiters(queue),
                 # A token is the server's time of its grant in µs, plus ahead_us.
                 held_since=(int(token) - int(ahead_us)) / 1e6 if token else None,
             )
@@ -324,12 +339,12 @@ def mode_of(claim: Claim, join: bool) -> str:
     return backend_state.joins if claim.issued is None else "beat"
 
 
-def _waiters(line: list[Any]) -> tuple[Waiter, ...]:
+def _waiters(queue: list[Any]) -> tuple[Waiter, ...]:
     """Return the waiters that a script lists."""
     return tuple(
         [
             Waiter(claim.decode(), _host_and_thread(text), left_ms / 1000)
-            for claim, left_ms, text in zip(line[::3], line[1::3], line[2::3], strict=True)
+            for claim, left_ms, text in zip(queue[::3], queue[1::3], queue[2::3], strict=True)
         ]
     )
 
@@ -339,10 +354,13 @@ def _host_and_thread(holder: bytes) -> str:
     return holder.decode().partition(" ")[2]
 
 
-def response_to_release(reply: Any, sent: int) -> ReleaseResponse | FencedLockError:
+def response_to_release(reply: LineReply, sent: int) -> ReleaseResponse | FencedLockError:
     """Return the answer to a release that was sent so often, or our error in its place."""
+    if isinstance(reply, FencedLockError):
+        return reply
+    assert isinstance(reply, bytes), "RedisServer.refused has translated every other error"
     try:
-        return reply if isinstance(reply, FencedLockError) else released_or_not(reply, sent)
+        return released_or_not(reply, sent)
     except FencedLockError as error:
         return error
 

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 from fencedlock._backends.redis.connections import (
     left_of,
 )
-from fencedlock._backends.redis.lock import RedisLock, mode_of, response_to_release
+from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, mode_of, response_to_release
 from fencedlock._backends.redis.pipe import (
     OnReply,
     Pipe,
@@ -19,6 +19,7 @@ from fencedlock._backends.redis.pipe import (
 )
 from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jumps
 from fencedlock._backends.redis.subscriber import Subscriber
+from fencedlock._backends.redis.wire import LineReply
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold
@@ -26,7 +27,7 @@ from fencedlock._core.responses import ClaimResponse, Gone, ReleaseResponse, Wai
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 
-_DRAIN_LOOK_SECONDS = 0.005
+_DRAIN_POLL_SECONDS = 0.005
 
 
 class RedisLoopCalls:
@@ -65,8 +66,10 @@ class RedisLoopCalls:
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
     ) -> ClaimResponse:
         # Twin of RedisLock.acquire.
-        server, late, bound = self._server, 0, _lock_of(claim)
-        backend_state = claim.backend_state
+        server = self._server
+        bound = _lock_of(claim)
+        late = 0
+        backend_state: RedisClaimState = claim.backend_state
         before_us = backend_state.not_after_us
         mode = mode_of(claim, join)
         waiting: ClaimResponse | None = None
@@ -100,9 +103,9 @@ class RedisLoopCalls:
                 raise
             if sent == 1:
                 backend_state.settled(before_us)
-            answer = waiting or server.read_claim_response(claim, reply, asked_at)
-            if answer is not None:
-                return answer
+            response = waiting or server.read_claim_response(claim, reply, asked_at)
+            if response is not None:
+                return response
             late += 1
             timeout_seconds = left_of(timeout_seconds, asked_at)
         raise clock_jumps()
@@ -110,24 +113,25 @@ class RedisLoopCalls:
     async def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        answers = await asyncio.gather(
-            *(self._beat(claim, timeout_seconds) for claim in claims), return_exceptions=True
+        responses = await asyncio.gather(
+            *(self._keep_alive(claim, timeout_seconds) for claim in claims), return_exceptions=True
         )
-        for answer in answers:
-            if isinstance(answer, BaseException) and not isinstance(answer, FencedLockError):
-                raise answer
-        return answers  # type: ignore[return-value]
+        for response in responses:
+            if isinstance(response, BaseException) and not isinstance(response, FencedLockError):
+                raise response
+        return responses  # type: ignore[return-value]
 
-    async def _beat(self, claim: Claim, timeout_seconds: float) -> ClaimResponse:
-        server, bound = self._server, _lock_of(claim)
+    async def _keep_alive(self, claim: Claim, timeout_seconds: float) -> ClaimResponse:
+        server = self._server
+        bound = _lock_of(claim)
         for _ in range(MAX_LATE):
             asked_at = now_seconds()
             not_after_us = server.server_us(asked_at + timeout_seconds)
             make = partial(bound.pack_acquire, claim, not_after_us, "beat")
             reply, _ = await self._call(make, timeout_seconds)
-            answer = server.read_claim_response(claim, reply, asked_at)
-            if answer is not None:
-                return answer
+            response = server.read_claim_response(claim, reply, asked_at)
+            if response is not None:
+                return response
             timeout_seconds = left_of(timeout_seconds, asked_at)
         raise clock_jumps()
 
@@ -137,7 +141,7 @@ class RedisLoopCalls:
         timeout_seconds: float,
         on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
-        def on_reply(reply: Any, sent: int) -> None:
+        def on_reply(reply: LineReply, sent: int) -> None:
             on_response(response_to_release(reply, sent))
 
         self._begin(partial(_lock_of(hold).pack_release, hold), timeout_seconds, on_reply)
@@ -145,7 +149,7 @@ class RedisLoopCalls:
     def withdraw(
         self, claim: Claim, timeout_seconds: float, on_end: Callable[[bool], object]
     ) -> None:
-        def on_reply(reply: Any, _sent: int) -> None:
+        def on_reply(reply: LineReply, _sent: int) -> None:
             on_end(not isinstance(reply, Exception))
 
         self._begin(partial(_lock_of(claim).pack_withdraw, claim), timeout_seconds, on_reply)
@@ -156,7 +160,7 @@ class RedisLoopCalls:
     async def drain(self, timeout_seconds: float) -> None:
         until = now_seconds() + timeout_seconds
         while self._pipe.busy and now_seconds() < until:  # noqa: ASYNC110 - only at the end of a loop
-            await asyncio.sleep(_DRAIN_LOOK_SECONDS)
+            await asyncio.sleep(_DRAIN_POLL_SECONDS)
 
     def close(self) -> None:
         self._pipe.close(in_loop=not self._loop.is_closed())
@@ -164,29 +168,29 @@ class RedisLoopCalls:
         self._subscriber.close(0.0)
         self._server.forget_subscriber(self._client_id)
 
-    # ---
+    # --- sending through the pipe
 
     async def _call(
         self,
         make: Callable[[], bytes],
         timeout_seconds: float,
-        keeps: Callable[[Request, bytes], bool] | None = None,
+        intercept: Callable[[Request, bytes], bool] | None = None,
     ) -> tuple[bytes, int]:
         """Return the answer of a script, and how often the call was sent."""
-        future: asyncio.Future[tuple[Any, int]] = self._loop.create_future()
-        request = Request(make, now_seconds(), timeout_seconds, future=future)
-        request.keeps = keeps
+        future: asyncio.Future[tuple[LineReply, int]] = self._loop.create_future()
+        request = Request(make, now_seconds(), timeout_seconds, future=future, intercept=intercept)
         self._pipe.ask(request)
+        # If the reply was intercepted, the wake-up of the claim ends the future without a result.
         reply, sent = await future or (b"", request.sent)
-        if type(reply) is not bytes:
+        if isinstance(reply, Exception):
             raise self._server.refused(reply)
         return reply, sent
 
     def _begin(self, make: Callable[[], bytes], timeout_seconds: float, on_reply: OnReply) -> None:
         """Call a script without waiting for its answer, which ``on_reply`` receives."""
 
-        def reply_to(reply: Any, sent: int) -> None:
-            on_reply(self._server.refused(reply), sent)
+        def reply_to(reply: LineReply, sent: int) -> None:
+            on_reply(self._server.refused(reply) if isinstance(reply, Exception) else reply, sent)
 
         self._pipe.ask(Request(make, now_seconds(), timeout_seconds, on_reply=reply_to))
 
@@ -199,7 +203,7 @@ def _lock_of(target: Claim | Hold) -> RedisLock:
 class LoopSubscriber(Protocol):
     """A subscriber, or several, as an event loop uses it: see :class:`Subscriber`."""
 
-    def read_in(self, loop: Any) -> None: ...
+    def read_in(self, loop: asyncio.AbstractEventLoop) -> None: ...
 
     def open(self, listener: Listener, timeout_seconds: float, /) -> None: ...
 
@@ -215,7 +219,7 @@ class SubscriberLoopCalls(ThreadCalls):
         self,
         backend: Backend,
         threads: Executor,
-        loop: Any,
+        loop: asyncio.AbstractEventLoop,
         subscriber: LoopSubscriber,
         forget: Callable[[], object],
     ) -> None:

@@ -15,12 +15,12 @@ from fencedlock._backends.redis.connections import (
     Connections,
 )
 from fencedlock._backends.redis.scripts import lacks_script, with_text
-from fencedlock._backends.redis.wire import NOT_NOW, SIGNS, Wire, as_lines
+from fencedlock._backends.redis.wire import NOT_NOW, SIGNS, LineReply, Wire, as_lines
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
 
-OnReply: TypeAlias = Callable[[Any, int], object]
+OnReply: TypeAlias = Callable[[LineReply, int], object]
 """Receives the reply, and how often the question was sent.
 
 The reply is a line with its sign and its line end, an exception of the client package that the
@@ -53,7 +53,7 @@ class Request:
         "asked_at",
         "future",
         "give_up_at",
-        "keeps",
+        "intercept",
         "make",
         "on_reply",
         "sent",
@@ -67,17 +67,18 @@ class Request:
         seconds: float,
         *,
         on_reply: OnReply | None = None,
-        future: asyncio.Future[tuple[Any, int]] | None = None,
+        future: asyncio.Future[tuple[LineReply, int]] | None = None,
+        intercept: Callable[[Request, bytes], bool] | None = None,
     ) -> None:
         self.make: Callable[[], bytes] = make
         self.asked_at: float = asked_at
         self.give_up_at: float = asked_at + seconds
         self.on_reply: OnReply | None = on_reply
-        self.future: asyncio.Future[tuple[Any, int]] | None = future
+        self.future: asyncio.Future[tuple[LineReply, int]] | None = future
         self.sent: int = 0
         self.with_text: bool = False
         """True if the server has not loaded the script, so that its text has to be sent."""
-        self.keeps: Callable[[Request, bytes], bool] | None = None
+        self.intercept: Callable[[Request, bytes], bool] | None = intercept
         """Receives a reply that is a line. Returns True if it ends the future later."""
 
     @property
@@ -85,16 +86,17 @@ class Request:
         """True until somebody was told something, or while somebody waits for the future."""
         return self.on_reply is not None or (self.future is not None and not self.future.done())
 
-    def tell(self, reply: Any) -> None:
+    def deliver(self, reply: LineReply) -> None:
         """Give the reply to whom it is for, unless it came too late."""
         future = self.future
         if future is None:
-            on_reply, self.on_reply = self.on_reply, None
+            on_reply = self.on_reply
+            self.on_reply = None
             if on_reply is not None:
                 on_reply(reply, self.sent)
         elif not future.done():
             if type(reply) is bytes:
-                if self.keeps is None or not self.keeps(self, reply):
+                if self.intercept is None or not self.intercept(self, reply):
                     future.set_result((reply, self.sent))
             elif not future.get_loop().is_closed():
                 if isinstance(reply, FencedLockError):
@@ -139,7 +141,7 @@ class Pipe:
         self._pending: Callable[[], int] | None = None
         self._opening: Future[Wire] | None = None
         """The connection that a thread is opening, until the loop has taken it."""
-        self._asked: deque[Request] = deque()
+        self._in_flight: deque[Request] = deque()
         """The questions that were sent on the present connection, and not answered yet."""
         self._backlog: deque[Request] = deque()
         """The questions that are to be sent once the connection is open."""
@@ -147,7 +149,7 @@ class Pipe:
         self._unsent = bytearray()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = _NEVER
-        self._heard_at = 0.0
+        self._alive_at = 0.0
         """When the connection was opened, or its last answered question asked, in local time."""
         self._probe_until = _NEVER
         """The local time by which a question on a connection that was idle has to be answered."""
@@ -164,7 +166,7 @@ class Pipe:
             self._backlog.append(request)
             self._open()
             return
-        if not self._asked and request.asked_at - self._heard_at > STALE_SECONDS:
+        if not self._in_flight and request.asked_at - self._alive_at > STALE_SECONDS:
             # Something on the way may have forgotten the connection.
             self._probe_until = request.asked_at + PROBE_SECONDS
             if self._probe_until < self._timer_at:
@@ -174,7 +176,7 @@ class Pipe:
     @property
     def busy(self) -> bool:
         """True while there are questions without an answer."""
-        return bool(self._asked or self._backlog)
+        return bool(self._in_flight or self._backlog)
 
     def close(self, *, in_loop: bool = True) -> None:
         """Close the connection. What was not answered fails."""
@@ -184,14 +186,14 @@ class Pipe:
         self._leave(in_loop=in_loop)
         if self._opening is not None:  # the loop may end before it hears of that connection
             self._opening.add_done_callback(self._drop_unused)
-        self._fail(self._asked, _closed_error())
+        self._fail(self._in_flight, _closed_error())
         self._fail(self._backlog, _closed_error())
 
     # --- writing
 
     def _send(self, request: Request) -> None:
         try:
-            self._asked.append(request)
+            self._in_flight.append(request)
             packed = with_text(request.make()) if request.with_text else request.make()
             request.sent += 1
             if self._unsent:
@@ -203,14 +205,14 @@ class Pipe:
                 size = 0
             if size < len(packed):
                 self._unsent += packed[size:]
-                self._loop.add_writer(self._descriptor, self._write_on, self._wire)
+                self._loop.add_writer(self._descriptor, self._flush, self._wire)
         except BaseException as error:
             if not isinstance(error, OSError) or raised_by_handler(error):
                 self._cut(self._wire, error)
                 raise
             self._loop.call_soon(self._cut, self._wire, error)
 
-    def _write_on(self, wire: Wire | None) -> None:
+    def _flush(self, wire: Wire | None) -> None:
         if wire is not self._wire:
             return
         try:
@@ -235,22 +237,22 @@ class Pipe:
             if not data:
                 raise ConnectionResetError("Connection closed by server.")
             self._probe_until = _NEVER
-            asked = self._asked
+            in_flight = self._in_flight
             # This is one answer, as in most reads.
             if (
                 not self._unread
-                and asked
+                and in_flight
                 and data[:1] in SIGNS
                 and data[-2:] == b"\r\n"
                 and data.find(b"\n") == len(data) - 1
             ):
-                request = asked[0]
-                self._heard_at = request.asked_at
-                request.tell(data)
-                if asked and asked[0] is request:  # unless all were ended meanwhile
-                    asked.popleft()
+                request = in_flight[0]
+                self._alive_at = request.asked_at
+                request.deliver(data)
+                if in_flight and in_flight[0] is request:  # unless all were ended meanwhile
+                    in_flight.popleft()
             else:
-                self._take_in(wire, data)
+                self._parse(wire, data)
         except NOT_NOW:
             return
         except BaseException as error:
@@ -258,28 +260,29 @@ class Pipe:
             if not isinstance(error, (OSError, GarbledError)) or raised_by_handler(error):
                 raise
 
-    def _take_in(self, wire: Wire | None, data: bytes) -> None:
+    def _parse(self, wire: Wire | None, data: bytes) -> None:
         assert wire is not None
         *lines, self._unread = as_lines(self._unread + data).split(b"\r\n")
         if len(self._unread) > _MAX_UNREAD_BYTES:
             raise GarbledError("a line without an end")
         for line in lines:
-            if not self._asked:
-                raise GarbledError(f"an answer that nobody has asked for: {line!r:.200}")
+            if not self._in_flight:
+                raise GarbledError(f"a reply without a request: {line!r:.200}")
             try:
                 reply = wire.reply(line)
             except ValueError as error:
                 raise GarbledError(*error.args) from error
-            request = self._asked[0]
-            self._heard_at = request.asked_at
+            request = self._in_flight[0]
+            self._alive_at = request.asked_at
             if request.is_open and not request.with_text and lacks_script(reply):
-                request.with_text, request.sent = True, request.sent - 1
+                request.with_text = True
+                request.sent -= 1
                 self._send(request)
             else:
-                request.tell(reply)
+                request.deliver(reply)
             if wire is not self._wire:
                 return
-            self._asked.popleft()
+            self._in_flight.popleft()
 
     # --- the connection
 
@@ -319,10 +322,13 @@ class Pipe:
             self._connections.drop(wire)
             self._fail(self._backlog, self._connections.refusal(failure))
             return
-        self._put_back()
-        self._wire, self._sock, self._descriptor = wire, wire.sock, wire.sock.fileno()
+        self._requeue()
+        descriptor = wire.sock.fileno()
+        self._wire = wire
+        self._sock = wire.sock
+        self._descriptor = descriptor
         self._pending = getattr(wire.sock, "pending", None)
-        self._heard_at = now_seconds()
+        self._alive_at = now_seconds()
         while self._backlog:
             if self._backlog[0].is_open:
                 self._send(self._backlog[0])
@@ -339,29 +345,33 @@ class Pipe:
         refusal = self._connections.refusal(error)
         now = now_seconds()
         is_left = self._connections.is_left(wire)
-        for request in list(self._asked):
+        for request in list(self._in_flight):
             if is_left:
                 request.sent = 0  # what was sent to the master of before does not count
             if garbled or request.sent > 1 or now >= request.give_up_at:
                 self._fail(deque([request]), refusal)
-        self._put_back()
+        self._requeue()
         if self._backlog:
             self._open()
 
-    def _put_back(self) -> None:
+    def _requeue(self) -> None:
         """Have the questions sent again whose connection is gone."""
-        while self._asked:
-            if self._asked[-1].is_open:
-                self._backlog.appendleft(self._asked[-1])
-            self._asked.pop()
+        while self._in_flight:
+            if self._in_flight[-1].is_open:
+                self._backlog.appendleft(self._in_flight[-1])
+            self._in_flight.pop()
 
     def _leave(self, *, in_loop: bool) -> None:
         wire = self._wire
         if wire is not None and in_loop:
             self._loop.remove_reader(self._descriptor)
             self._loop.remove_writer(self._descriptor)
-        self._wire = self._sock = None
-        self._unread, self._unsent, self._probe_until = b"", bytearray(), _NEVER
+        unsent = bytearray()
+        self._wire = None
+        self._sock = None
+        self._unsent = unsent
+        self._unread = b""
+        self._probe_until = _NEVER
         if wire is not None:
             self._connections.drop(wire)
 
@@ -375,11 +385,11 @@ class Pipe:
                 own = BackendUnavailableError(*error.args)
                 own.__cause__ = error.__cause__
                 own.record_attempt(sent=request.sent > 0, asked_at=request.asked_at)
-                request.tell(own)
+                request.deliver(own)
             elif isinstance(error, FencedLockError):
-                request.tell(error)
+                request.deliver(error)
             else:
-                request.tell(BackendUnavailableError(f"no connection: {error!r}"))
+                request.deliver(BackendUnavailableError(f"no connection: {error!r}"))
             if requests and requests[0] is request:
                 requests.popleft()
 
@@ -389,16 +399,18 @@ class Pipe:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = at
-        self._timer = self._loop.call_later(at - now, self._look_at_limits)
+        self._timer = self._loop.call_later(at - now, self._check_timeouts)
 
-    def _look_at_limits(self) -> None:
+    def _check_timeouts(self) -> None:
         """Fail the questions whose time is over, and end a connection that has become silent."""
-        self._timer, self._timer_at = None, _NEVER
+        self._timer = None
+        self._timer_at = _NEVER
         if self._wire is not None:
             self._read()  # the loop may have been busy while the answers came
-        now, next_at = now_seconds(), self._probe_until
+        now = now_seconds()
+        next_at = self._probe_until
         late: deque[Request] = deque()
-        for request in (*self._asked, *self._backlog):
+        for request in (*self._in_flight, *self._backlog):
             if not request.is_open:
                 continue
             if request.give_up_at <= now:
@@ -409,7 +421,7 @@ class Pipe:
         if late:
             self._backlog = deque(each for each in self._backlog if each.give_up_at > now)
             self._fail(late, self._connections.refusal(silent))
-        oldest = self._asked[0].asked_at if self._asked else _NEVER
+        oldest = self._in_flight[0].asked_at if self._in_flight else _NEVER
         if now >= self._probe_until or now - oldest >= self._silence_seconds:
             next_at = now
             self._cut(self._wire, silent)

@@ -10,17 +10,18 @@ from __future__ import annotations
 import re
 import ssl
 from enum import Enum, auto
-from typing import Any
+from functools import partial
+from typing import NamedTuple
 
 
 class Meaning(Enum):
     """What an error means for the caller."""
 
-    PASSES = auto()
+    TRANSIENT = auto()
     """The server can't serve now, and is asked again within the caller's time."""
     MOVED_AWAY = auto()
-    """Like PASSES, but this server is no longer the master. Every connection is closed, so that the
-    name is looked up anew.
+    """Like TRANSIENT, but this server is no longer the master. Every connection is closed, so that
+    the name is looked up anew.
     """
     MISCONFIGURED = auto()
     """The error stays until somebody changes a setting or a permission."""
@@ -28,43 +29,49 @@ class Meaning(Enum):
     """Any other error of the server."""
 
 
-_PASSES = Meaning.PASSES
-_MISCONFIGURED = Meaning.MISCONFIGURED
+class Explanation(NamedTuple):
+    """What an error means, and what to tell the user about it."""
+
+    meaning: Meaning
+    advice: str = ""
+    """The text to show after the server's own message. Empty if there is no advice."""
+
+
+_transient = partial(Explanation, Meaning.TRANSIENT)
+_misconfigured = partial(Explanation, Meaning.MISCONFIGURED)
 
 _CLUSTER_ADVICE = (
     "it is a node of a Redis Cluster, and this client is for a single server: give it the address "
     "of one, without cluster mode"
 )
 
-_BY_CODE: dict[str, tuple[Meaning, str]] = {
-    "LOADING": (_PASSES, "it is loading its data"),
-    "BUSY": (_PASSES, "it is busy with somebody's script"),
-    "MASTERDOWN": (_PASSES, "it is a replica whose master is away"),
-    "CLUSTERDOWN": (_PASSES, "its cluster is down"),
-    "TRYAGAIN": (_PASSES, "its cluster is moving the keys"),
-    "NOREPLICAS": (_PASSES, "it has fewer replicas than min-replicas-to-write asks for"),
-    "MISCONF": (_PASSES, "it can't write to its disk: see its log and its free space"),
-    "READONLY": (
+_BY_CODE: dict[str, Explanation] = {
+    "LOADING": _transient("it is loading its data"),
+    "BUSY": _transient("it is busy with somebody's script"),
+    "MASTERDOWN": _transient("it is a replica whose master is away"),
+    "CLUSTERDOWN": _transient("its cluster is down"),
+    "TRYAGAIN": _transient("its cluster is moving the keys"),
+    "NOREPLICAS": _transient("it has fewer replicas than min-replicas-to-write asks for"),
+    "MISCONF": _transient("it can't write to its disk: see its log and its free space"),
+    "READONLY": Explanation(
         Meaning.MOVED_AWAY,
         "it is a replica: after a failover the name or address should lead to the new master",
     ),
-    "MOVED": (_MISCONFIGURED, _CLUSTER_ADVICE),
-    "ASK": (_MISCONFIGURED, _CLUSTER_ADVICE),
-    "CROSSSLOT": (_MISCONFIGURED, _CLUSTER_ADVICE),
-    "SELECT": (
-        _MISCONFIGURED,
+    "MOVED": _misconfigured(_CLUSTER_ADVICE),
+    "ASK": _misconfigured(_CLUSTER_ADVICE),
+    "CROSSSLOT": _misconfigured(_CLUSTER_ADVICE),
+    "SELECT": _misconfigured(
         (
             "it does not have the database of this number: use one that it has, for example 0. A "
             "node of a Redis Cluster often has no other one, and needs a redis+cluster:// URL"
         ),
     ),
-    "NOAUTH": (_MISCONFIGURED, "it wants a password: put it into the URL or the client"),
-    "WRONGPASS": (_MISCONFIGURED, "it does not know this user or password"),
-    "NOPERM": (
-        _MISCONFIGURED,
+    "NOAUTH": _misconfigured("it wants a password: put it into the URL or the client"),
+    "WRONGPASS": _misconfigured("it does not know this user or password"),
+    "NOPERM": _misconfigured(
         "the user lacks permissions: the documentation lists those that locks need",
     ),
-    "DENIED": (_MISCONFIGURED, "it is in protected mode: set a password, or bind it to an address"),
+    "DENIED": _misconfigured("it is in protected mode: set a password, or bind it to an address"),
 }
 
 _BY_CLASS: dict[str, str] = {
@@ -83,18 +90,19 @@ _BY_CLASS: dict[str, str] = {
 }
 """The codes of errors by their classes in redis-py and valkey-py, which remove the code."""
 
-_BY_WORDS: tuple[tuple[str, str], ...] = (
-    ("unauthenticated", "NOAUTH"),
-    ("Authentication required", "NOAUTH"),
-    ("ACL failure in script", "NOPERM"),  # Redis 8, Valkey 9
-    ("can't run this command", "NOPERM"),
-    ("can't access at least one of the keys", "NOPERM"),
-    ("SELECT is not allowed in cluster mode", "MOVED"),
-    ("DB index is out of range", "SELECT"),  # also a node of a Valkey cluster
-    ("max number of clients", "LOADING"),
-    ("no password is set", "WRONGPASS"),
-    ("without any password configured", "WRONGPASS"),
-)
+_BY_WORDS: dict[str, str] = {
+    "unauthenticated": "NOAUTH",
+    "Authentication required": "NOAUTH",
+    "ACL failure in script": "NOPERM",  # Redis 8, Valkey 9
+    "can't run this command": "NOPERM",
+    "can't access at least one of the keys": "NOPERM",
+    "SELECT is not allowed in cluster mode": "MOVED",
+    "DB index is out of range": "SELECT",  # also a node of a Valkey cluster
+    "max number of clients": "LOADING",
+    "no password is set": "WRONGPASS",
+    "without any password configured": "WRONGPASS",
+}
+"""The codes of errors that have none in their text, by a phrase of it. The first match counts."""
 
 _CODE = re.compile(r"(?:^|[ :]-)([A-Z][A-Z0-9]+)(?= )")
 """Matches a code at the beginning, or after the sentence that servers before 7.0 put before it."""
@@ -109,15 +117,15 @@ _NO_TLS = (
 _TLS_ALERT = re.compile(r"\\x15\\x03|Protocol Error: b'\\x15|Protocol Error: b'\\x16")
 
 
-def meaning_of(error: Exception) -> tuple[Meaning, str]:
+def meaning_of(error: Exception) -> Explanation:
     """Return what an error of the server means, and advice to show with the server's words.
 
     The advice is empty if nothing is known.
     """
     # What follows this is part of our own command, perhaps the name of a lock.
     words = str(error).partition(", with args beginning with")[0]
-    for part, code in _BY_WORDS:
-        if part in words:
+    for phrase, code in _BY_WORDS.items():
+        if phrase in words:
             return _known(code, words)
     for code in _CODE.findall(words):
         if code in _BY_CODE:
@@ -125,14 +133,14 @@ def meaning_of(error: Exception) -> tuple[Meaning, str]:
     for cls in type(error).__mro__:
         if cls.__name__ in _BY_CLASS:
             return _known(_BY_CLASS[cls.__name__], words)
-    return Meaning.REFUSED, ""
+    return Explanation(Meaning.REFUSED)
 
 
-def _known(code: str, words: str) -> tuple[Meaning, str]:
+def _known(code: str, words: str) -> Explanation:
     meaning, advice = _BY_CODE[code]
     if "max number of clients" in words or not advice:
-        return meaning, ""
-    return meaning, advice if code in words else f"{code}: {advice}"
+        return Explanation(meaning)
+    return Explanation(meaning, advice if code in words else f"{code}: {advice}")
 
 
 def tls_fault(error: BaseException) -> str:
@@ -166,5 +174,4 @@ def tls_fault(error: BaseException) -> str:
 
 def words_of(error: BaseException) -> str:
     """Return the message of the error, or the name of its class if it has none."""
-    said: Any = str(error).strip()
-    return str(said) or type(error).__name__
+    return str(error).strip() or type(error).__name__

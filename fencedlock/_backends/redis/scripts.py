@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from functools import lru_cache
 from importlib import resources
-from typing import Any, Final
+from typing import Final
 from urllib.parse import unquote
 
 from fencedlock._core.capabilities import BATCH_TOKENS
@@ -65,7 +65,7 @@ class Script:
 _BY_SHA = b"$7\r\nEVALSHA\r\n$40\r\n"
 
 
-def lacks_script(reply: Any) -> bool:
+def lacks_script(reply: object) -> bool:
     """Return True if the server answers that it has not loaded a script.
 
     The reply may be a list of the replies to several commands.
@@ -140,7 +140,8 @@ class Scripts:
         self.inspect_holder: Script = Script("inspect", 1, constants, keys)
         self.raise_floor: Script = Script("raise_floor", 1, constants, keys)
         self.list: Script = Script("list", 3, constants, keys=0)
-        self._constants, self._keys = constants, keys
+        self._constants = constants
+        self._keys = keys
         self._shared: SharedLockScripts | None = None
 
     @property

@@ -11,6 +11,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.redis_py import socket_of
 from fencedlock._errors import (
     BackendMisconfiguredError,
     BackendUnavailableError,
@@ -238,7 +239,7 @@ def _master_only(
 
     class MasterOnly(connection_class):  # type: ignore[misc]
         def connect(self) -> None:
-            if self._sock is None:
+            if socket_of(self) is None:
                 self.connect_to(sentinels.get_master_address(self.socket_connect_timeout))
                 self.send_command("ROLE")
                 role = self.read_response()[0]

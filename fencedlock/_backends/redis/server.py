@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from typing import Any, Self
+from typing import Self
 
 from fencedlock._backends.redis.connections import (
     ConfirmedConnections,
@@ -63,9 +63,11 @@ class ServerTime:
         as far as they are tighter than those before. An answer that contradicts these means that a
         clock was set.
         """
-        most, least = server_us - asked_at * 1e6, server_us - now_seconds() * 1e6
+        most = server_us - asked_at * 1e6
+        least = server_us - now_seconds() * 1e6
         if not self.ahead_us or least > self.ahead_us or most < self.min_ahead_us:
-            self.ahead_us, self.min_ahead_us = most, least
+            self.ahead_us = most
+            self.min_ahead_us = least
             return
         self.ahead_us = min(self.ahead_us, most)
         self.min_ahead_us = max(self.min_ahead_us, least)
@@ -74,7 +76,7 @@ class ServerTime:
 def clock_jumps() -> BackendUnavailableError:
     """Return the error for a server that calls each packet late."""
     return BackendUnavailableError(
-        f"the lock server's clock jumps: it called {MAX_LATE} packets in a row late"
+        f"the lock server's clock jumps: it called {MAX_LATE} requests in a row late"
     )
 
 
@@ -88,7 +90,7 @@ _MIN_RECHECK_MS = 10
 """The least time after which a waiter asks again about a lease that has just run out."""
 
 
-_DEAF_RECHECK_MS = 500
+_UNSUBSCRIBED_RECHECK_MS = 500
 """The interval at which a waiter that hears no notification asks whether the lock is free."""
 
 
@@ -140,8 +142,6 @@ class _AcquireArguments(dict[tuple[str, float, str, bool], str]):
 class RedisServer(ServerTime):
     """The connections, scripts, times and floors that all locks of one client share."""
 
-    ahead_us: float
-
     def __init__(
         self,
         connector: Connector,
@@ -169,15 +169,14 @@ class RedisServer(ServerTime):
             if settings.min_replicas
             else Connections(connector, callbacks)
         )
-        channel_prefix = f"{settings.namespace}:inbox:"
-        self._channel_prefix = channel_prefix
+        self._channel_prefix = f"{settings.namespace}:inbox:"
         self._subscribers: dict[str, Subscriber] = {}
         """The subscribers by the client ids that claims begin with: the client's, and its loops'.
         """
         self._subscriber = self._make_subscriber(client_id)
         connector.watch(self.connections.hang_up)
         self._tell_switch: Callable[[], object] = lambda: None
-        self._usual_channels = f"{not in_cluster:d} {channel_prefix}"
+        self._usual_channels = f"{not in_cluster:d} {self._channel_prefix}"
         self._suspects_until = 0.0
         self._use_channels(self._usual_channels)
         self.floors: Floors = Floors()
@@ -299,9 +298,9 @@ class RedisServer(ServerTime):
             raise self.refused(reply)
         return reply, sent
 
-    def refused(self, reply: Any) -> Any:
+    def refused(self, reply: Exception) -> FencedLockError:
         """Return our error for one of the server, and any other reply as it is."""
-        if not isinstance(reply, Exception) or isinstance(reply, FencedLockError):
+        if isinstance(reply, FencedLockError):
             return reply
         error = self.connections.refusal(reply)
         error.__cause__ = reply
@@ -328,7 +327,9 @@ class RedisServer(ServerTime):
             if claim.permit_request is not None and kind in (b"+granted", b"+waiting", b"+busy"):
                 claim.saw_limit(int(words.pop()))
             if kind == b"+granted":
-                now_us, token, lease_ms = int(words[1]), int(words[2]), int(words[3])
+                now_us = int(words[1])
+                token = int(words[2])
+                lease_ms = int(words[3])
                 if lease_ms <= _MAX_TTL_MS and token <= MAX_TOKEN:
                     if claim.permit_request is not None:
                         claim.allot(token, Allocation.read(words[5].decode()))
@@ -341,7 +342,7 @@ class RedisServer(ServerTime):
                     self._subscriber if len(self._subscribers) == 1 else self._subscriber_of(claim)
                 )
                 if not subscriber.is_open:  # no notification will come
-                    recheck_ms = min(recheck_ms, _DEAF_RECHECK_MS)
+                    recheck_ms = min(recheck_ms, _UNSUBSCRIBED_RECHECK_MS)
                 recheck_at = now_seconds() + recheck_ms / 1000
                 return Waiting(asked_at, int(words[1]), recheck_at, _last(words, 4))
             if kind == b"+busy":
@@ -353,10 +354,10 @@ class RedisServer(ServerTime):
                 return None
             kind_in_use = words[1].decode()
         except (LookupError, ValueError) as error:
-            raise self._nonsense(reply) from error
+            raise self._unexpected_reply(reply) from error
         if kind == b"+refused":
             raise refusal(claim.bound.name, claim.permit_request, kind_in_use)
-        raise self._nonsense(reply)
+        raise self._unexpected_reply(reply)
 
     def _subscriber_of(self, claim: Claim) -> Subscriber:
         return self._subscribers.get(client_id_of(claim.id), self._subscriber)
@@ -375,10 +376,10 @@ class RedisServer(ServerTime):
             if words[0] == b"+late":
                 return None
         except (LookupError, ValueError) as error:
-            raise self._nonsense(reply) from error
-        raise self._nonsense(reply)
+            raise self._unexpected_reply(reply) from error
+        raise self._unexpected_reply(reply)
 
-    def _nonsense(self, reply: Any) -> BackendError:
+    def _unexpected_reply(self, reply: object) -> BackendError:
         """Return the error for an answer that the script that was asked can't have given.
 
         It may be the answer to another question, and then so are the next ones on its connection.

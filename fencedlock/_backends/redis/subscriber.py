@@ -6,11 +6,11 @@ import logging
 import re
 import socket
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
 
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.scripts import pack
-from fencedlock._backends.redis.wire import NOT_NOW, Wire, limit_waiting, make_poll
+from fencedlock._backends.redis.wire import NOT_NOW, Poll, Wire, limit_waiting, make_poll
 from fencedlock._core.backend import Listener
 from fencedlock._core.shared_locks import Allocation
 from fencedlock._errors import BackendError, BackendUnavailableError
@@ -25,11 +25,14 @@ from fencedlock._platform.interrupts import (
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
 
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 _CHUNK_BYTES = 4096
 _MAX_UNREAD_BYTES = 65536
-_SHARE = re.compile(rb"\d{1,16}(,\d{1,10})+")
+_ALLOCATION = re.compile(rb"\d{1,16}(,\d{1,10})+")
 _MESSAGE = re.compile(rb"\*3\r\n\$7\r\nmessage\r\n\$\d+\r\n[^\r]*\r\n\$\d+\r\n([^\r]*)\r\n")
 """Matches a whole message, and captures its content. redis-py's reader costs more than the rest of
 a hand-off.
@@ -81,10 +84,10 @@ class Subscriber:
         self._timeout_seconds = timeout_seconds
         self._may_be_issued = may_be_issued
         self._listener: Listener | None = None
-        self._worker = Worker(self._keep, "fencedlock-inbox")
+        self._worker = Worker(self._run, "fencedlock-inbox")
         self._tried = Event()
         """Set once the connection was opened, or could not be opened."""
-        self._keeper = Wakeup()
+        self._worker_wakeup = Wakeup()
         self._closed = False
         self._warned = False
         self._wire: Wire | None = None
@@ -98,7 +101,7 @@ class Subscriber:
         self._turn = make_mutex(released_in_waits=False)
         """The thread that has this mutex reads."""
         self._reader: Wakeup | None = None
-        self._loop: Any = None
+        self._loop: AbstractEventLoop | None = None
         """The event loop that reads, None if threads do."""
         self._sleepers: dict[Wakeup, None] = {}
         """The wakeups of the threads that sleep, including the reader."""
@@ -125,7 +128,7 @@ class Subscriber:
             self._tried.set()
         self._tried.wait(timeout_seconds)
 
-    def read_in(self, loop: Any) -> None:
+    def read_in(self, loop: AbstractEventLoop) -> None:
         """Have this event loop read, in place of threads. Called before :meth:`open`."""
         self._loop = loop
 
@@ -133,28 +136,28 @@ class Subscriber:
         """Have the event loop read no more. Called in its thread, before :meth:`close`."""
         stream = self._stream
         self._closed = True
-        if stream is not None and not self._loop.is_closed():
+        if stream is not None and self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(stream.descriptor)
 
-    def _begin_in_loop(self, stream: _Stream) -> None:
+    def _begin_in_loop(self, loop: AbstractEventLoop, stream: _Stream) -> None:
         if self._stream is stream and not self._closed:
-            self._loop.add_reader(stream.descriptor, self._read_in_loop, stream)
+            loop.add_reader(stream.descriptor, self._read_in_loop, loop, stream)
 
     def _end_if_silent(self, stream: _Stream) -> None:
         # Only the loop uses the connection, because TLS does not stand two threads.
         if self._stream is stream and not self._closed:
             stream.end_if_silent(now_seconds())
 
-    def _read_in_loop(self, stream: _Stream) -> None:
+    def _read_in_loop(self, loop: AbstractEventLoop, stream: _Stream) -> None:
         stream.read_ready()
         if stream.cut:
-            self._loop.remove_reader(stream.descriptor)
-            self._let_go(stream)
+            loop.remove_reader(stream.descriptor)
+            self._drop_stream(stream)
 
     def close(self, timeout_seconds: float) -> None:
         """Close the connection, and wait for the subscriber's thread until the timeout."""
         self._closed = True
-        self._keeper.wake()
+        self._worker_wakeup.wake()
         stream = self._stream
         if stream is not None:
             stream.wake()
@@ -171,7 +174,7 @@ class Subscriber:
         """Check that notifications come from the server of the calls, which may have changed."""
         if self._stream is not None:
             self._doubted = True
-            self._keeper.wake()
+            self._worker_wakeup.wake()
 
     def forget(self) -> None:
         """In a forked child, close the sockets that wake the reader.
@@ -203,7 +206,7 @@ class Subscriber:
                     self._reader = None
                     self._turn.release()
                 if stream.cut:
-                    self._let_go(stream)
+                    self._drop_stream(stream)
         finally:
             self._sleepers.pop(wakeup, None)  # first, so that no Ctrl-C can come before it
             while not inside and is_owned(self._turn):
@@ -224,16 +227,16 @@ class Subscriber:
                 wakeup.nudge()
                 return
 
-    def _let_go(self, stream: _Stream) -> None:
+    def _drop_stream(self, stream: _Stream) -> None:
         """Drop a stream that is cut, and have the connection opened anew."""
         stream.close()
         if self._stream is stream:
             self._stream = None
-            self._keeper.wake()
+            self._worker_wakeup.wake()
 
     # --- the subscriber's own thread
 
-    def _keep(self) -> None:
+    def _run(self) -> None:
         pause = 0.0
         while not self._closed:
             stream = self._stream
@@ -242,21 +245,21 @@ class Subscriber:
                     pause = 0.0
                 self._disconnect()
                 if pause:
-                    self._keeper.wait(pause)
+                    self._worker_wakeup.wait(pause)
                 if not self._closed:
-                    pause = self._open_anew(pause)
+                    pause = self._reconnect(pause)
                 continue
-            self._look_after(stream)
+            self._supervise(stream)
             if stream.cut:
                 continue
             if self._doubted:
                 self._doubted = False
                 self._leave_if_elsewhere(stream)
                 continue
-            self._keeper.wait(SILENCE_SECONDS)
+            self._worker_wakeup.wait(SILENCE_SECONDS)
         self._disconnect()
 
-    def _look_after(self, stream: _Stream) -> None:
+    def _supervise(self, stream: _Stream) -> None:
         """Read what is there if no thread reads. If a loop reads, check that something comes in."""
         if self._loop is not None:
             try:
@@ -264,20 +267,20 @@ class Subscriber:
             except RuntimeError:
                 pass  # the loop was closed
             if stream.cut:
-                self._keeper.wait(MAX_PAUSE_SECONDS)  # until the loop has let go
+                self._worker_wakeup.wait(MAX_PAUSE_SECONDS)  # until the loop has let go
         elif self._turn.acquire(blocking=False):
             try:
-                stream.read_until(self._keeper, now_seconds(), to_the_end=True)
+                stream.read_until(self._worker_wakeup, now_seconds(), to_the_end=True)
             except Exception:
                 logger.exception("unexpected error in the subscriber, which goes on")
             finally:
                 self._turn.release()
             if stream.cut:
-                self._let_go(stream)
+                self._drop_stream(stream)
             else:
                 self._pass_turn()
 
-    def _open_anew(self, pause: float) -> float:
+    def _reconnect(self, pause: float) -> float:
         """Connect. Return how long to pause before the next attempt, if one is needed soon."""
         listener = self._listener
         assert listener is not None
@@ -305,8 +308,8 @@ class Subscriber:
             stream = _Stream(wire.sock, listener, self._may_be_issued)
             self._stream = stream
             if self._loop is not None:
-                stream.wait_for_nothing()
-                self._loop.call_soon_threadsafe(self._begin_in_loop, stream)
+                stream.use_in_loop()
+                self._loop.call_soon_threadsafe(self._begin_in_loop, self._loop, stream)
         except Exception as error:
             raise self._connections.refusal(error) from error
 
@@ -321,7 +324,7 @@ class Subscriber:
             )
         except BackendUnavailableError:
             self._doubted = True
-            self._keeper.wait(MAX_PAUSE_SECONDS)
+            self._worker_wakeup.wait(MAX_PAUSE_SECONDS)
             return
         except (BackendError, TypeError, ValueError):
             return  # without this permission, the scripts can't look either, and always notify
@@ -329,7 +332,7 @@ class Subscriber:
             logger.debug("the subscriber was at another server than the calls, and is opened anew")
             stream.hang_up()
             if self._loop is None:  # otherwise the loop finds out, and lets go
-                self._let_go(stream)
+                self._drop_stream(stream)
 
     def _disconnect(self) -> None:
         if self._stream is not None:
@@ -353,7 +356,9 @@ class Subscriber:
 class _Stream:
     """The incoming messages of one connection. One thread at a time reads them."""
 
-    def __init__(self, sock: Any, listener: Listener, may_be_issued: Callable[[int], bool]) -> None:
+    def __init__(
+        self, sock: socket.socket, listener: Listener, may_be_issued: Callable[[int], bool]
+    ) -> None:
         self.cut: bool = False
         """True once no more messages come in."""
         self._sock = sock
@@ -368,10 +373,10 @@ class _Stream:
         """The local time until which something has to come in. If nothing does, the server is asked
         whether it lives, or counts as dead if it was asked already.
         """
-        self._asked = False
-        self._kick, self._kicked = socket.socketpair()
-        self._kick.setblocking(False)
-        self._poll: Any = None
+        self._pinged = False
+        self._wake_writer, self._wake_reader = socket.socketpair()
+        self._wake_writer.setblocking(False)
+        self._poll: Poll | None = None
         limit_waiting(sock, SILENCE_SECONDS)
 
     def read_until(self, wakeup: Wakeup, until: float, *, to_the_end: bool = False) -> None:
@@ -387,21 +392,21 @@ class _Stream:
                 wakeup.begin_poll(self.wake)
                 seconds = 0.0 if wakeup.woken else min(until, self._silent_at) - now_seconds()
                 # A poll object that is in use can't be used by a nested call.
-                poll = self._poll or make_poll(self.descriptor, self._kicked)
+                poll = self._poll or make_poll(self.descriptor, self._wake_reader)
                 self._poll = None
                 ready = poll.poll(1000 * max(0.0, seconds))
                 self._poll = poll
                 wakeup.end_poll()
                 for descriptor, _ in ready:
                     if descriptor == self.descriptor:
-                        self._take_in()
+                        self._receive()
                     else:
-                        self._kicked.recv(_CHUNK_BYTES)
+                        self._wake_reader.recv(_CHUNK_BYTES)
                 if wakeup.woken:
                     return
                 now = now_seconds()
                 if now >= self._silent_at:
-                    self._break_silence(now)
+                    self._ping_or_give_up(now)
                 if now >= until and not (to_the_end and ready):
                     return
         except (OSError, ValueError) as error:
@@ -412,7 +417,7 @@ class _Stream:
         finally:
             wakeup.end_poll()
 
-    def wait_for_nothing(self) -> None:
+    def use_in_loop(self) -> None:
         """Let no read or write on the connection wait, because an event loop reads it."""
         self._in_loop = True
         self._sock.setblocking(False)
@@ -420,7 +425,7 @@ class _Stream:
     def read_ready(self) -> None:
         """Read what is there, in an event loop. Sets :attr:`cut` when the connection has ended."""
         try:
-            self._take_in()
+            self._receive()
         except NOT_NOW:
             pass
         except (OSError, ValueError) as error:
@@ -434,7 +439,7 @@ class _Stream:
         """
         if now >= self._silent_at:
             try:
-                self._break_silence(now)
+                self._ping_or_give_up(now)
             except OSError as error:
                 logger.debug("the subscriber was cut: %s", error)
                 self.cut = True
@@ -443,8 +448,8 @@ class _Stream:
 
     def close(self) -> None:
         """Close the sockets that wake the reader, because nobody reads the stream any more."""
-        self._kick.close()
-        self._kicked.close()
+        self._wake_writer.close()
+        self._wake_reader.close()
 
     def hang_up(self) -> None:
         """End the connection. Its reader learns of that at once."""
@@ -458,18 +463,19 @@ class _Stream:
     def wake(self) -> None:
         """End the poll of the reader, because its wakeup has been set."""
         try:
-            self._kick.send(b".")
+            self._wake_writer.send(b".")
         except OSError:
             pass  # the reader will be woken anyway, or is not there any more
 
-    def _break_silence(self, now: float) -> None:
-        if self._asked:
+    def _ping_or_give_up(self, now: float) -> None:
+        if self._pinged:
             self.cut = True
         else:
-            self._asked, self._silent_at = True, now + SILENCE_SECONDS
+            self._pinged = True
+            self._silent_at = now + SILENCE_SECONDS
             self._sock.sendall(pack("PING"))
 
-    def _take_in(self) -> None:
+    def _receive(self) -> None:
         try:
             received = self._sock.recv(_CHUNK_BYTES)
             if self._pending is not None:
@@ -477,7 +483,8 @@ class _Stream:
                     received += self._sock.recv(_CHUNK_BYTES)
             if not received:
                 self.cut = True
-            self._asked, self._silent_at = False, now_seconds() + SILENCE_SECONDS
+            self._silent_at = now_seconds() + SILENCE_SECONDS
+            self._pinged = False
             self._read(received)
         except BaseException as error:
             if not (self._in_loop and isinstance(error, NOT_NOW)):
@@ -491,7 +498,8 @@ class _Stream:
             if len(lines) == _MESSAGE_LINES and lines[2] == b"message" and not lines[-1]:
                 self._deliver(lines[-2])
                 return
-        unread, end = self._unread + received, 0
+        unread = self._unread + received
+        end = 0
         for message in _MESSAGE.finditer(unread):
             self._deliver(message[1])
             end = message.end()
@@ -499,12 +507,13 @@ class _Stream:
 
     def _deliver(self, message: bytes) -> None:
         words = message.split(b" ")
-        has_share = len(words) == 4 and _SHARE.fullmatch(words[3])
-        share = Allocation.read(words.pop().decode()) if has_share else None
+        has_allocation = len(words) == 4 and _ALLOCATION.fullmatch(words[3])
+        allocation = Allocation.read(words.pop().decode()) if has_allocation else None
         if len(words) == 3 and words[1].isdigit() and len(words[1]) <= _MAX_TOKEN_DIGITS:
-            claim_id, token = words[0].decode(errors="replace"), int(words[1])
+            claim_id = words[0].decode(errors="replace")
+            token = int(words[1])
             if self._may_be_issued(token):
-                self._listener.notify(claim_id, token, words[2] == b"1", share)
+                self._listener.notify(claim_id, token, words[2] == b"1", allocation)
             else:
                 # The floor may have been raised, so the waiter asks the server.
                 self._listener.request_poll(claim_id)
@@ -512,5 +521,6 @@ class _Stream:
             self._listener.request_poll(words[0].decode(errors="replace"))
         else:
             logger.warning(
-                "ignored a message on the subscriber that is no notification: %r", message[:100]
+                "ignored a message on the subscriber's channel that is not a notification: %r",
+                message[:100],
             )

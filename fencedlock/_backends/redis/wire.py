@@ -15,13 +15,17 @@ import socket
 import ssl
 import struct
 import threading
-from typing import Any
+from typing import Any, Protocol, TypeAlias
 
+from fencedlock._backends.redis.redis_py import ClientConnection, error_parser_of, socket_of
 from fencedlock._errors import (
     BackendMisconfiguredError,
 )
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
+
+LineReply: TypeAlias = bytes | Exception
+"""The reply of a script: one line including its type byte and line end, or the server's error."""
 
 _CHUNK_BYTES = 4096
 
@@ -42,7 +46,7 @@ shorter: it describes a lock with some hundred thousand waiters.
 """
 
 
-def is_plain(sock: Any) -> bool:
+def is_plain(sock: socket.socket) -> bool:
     """Return True if the kernel does the waiting for this socket.
 
     TLS and the cooperative sockets of gevent and eventlet wait by other means.
@@ -50,7 +54,7 @@ def is_plain(sock: Any) -> bool:
     return getattr(type(sock), "recv", None) is _socket.socket.recv
 
 
-def limit_waiting(sock: Any, timeout_seconds: float) -> None:
+def limit_waiting(sock: socket.socket, timeout_seconds: float) -> None:
     """Let the kernel limit how long a call on this socket waits.
 
     A call that waits longer raises BlockingIOError. Python's own time limit polls before each call,
@@ -70,7 +74,14 @@ def limit_waiting(sock: Any, timeout_seconds: float) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
 
 
-def make_poll(*sockets: int | socket.socket) -> Any:
+class Poll(Protocol):
+    """The part of ``select.poll`` that the backend uses."""
+
+    def poll(self, timeout_ms: float, /) -> list[tuple[int, int]]:
+        """Wait until a socket is readable. Return the descriptor and the events of each."""
+
+
+def make_poll(*sockets: int | socket.socket) -> Poll:
     """Return a poll object that tells which of these sockets can be read."""
     poll = getattr(select, "poll", _Select)()  # eventlet removes select.poll
     for sock in sockets:
@@ -84,7 +95,7 @@ class _Select:
     def __init__(self) -> None:
         self._descriptors: list[int] = []
 
-    def register(self, descriptor: Any, _events: int) -> None:
+    def register(self, descriptor: int | socket.socket, _events: int) -> None:
         self._descriptors.append(descriptor if isinstance(descriptor, int) else descriptor.fileno())
 
     def poll(self, timeout_ms: float) -> list[tuple[int, int]]:
@@ -102,8 +113,8 @@ class BoundedSocket:
     Everything but reading is passed to the real socket.
     """
 
-    def __init__(self, sock: Any, give_up_at: float) -> None:
-        self.sock: Any = sock
+    def __init__(self, sock: socket.socket, give_up_at: float) -> None:
+        self.sock: socket.socket = sock
         self._give_up_at = give_up_at
         self._bytes_left = _MAX_BYTES
 
@@ -114,13 +125,13 @@ class BoundedSocket:
 
     def recv(self, size: int) -> bytes:
         self._wait()
-        received: bytes = self.sock.recv(size)
+        received = self.sock.recv(size)
         self._count(len(received))
         return received
 
     def recv_into(self, *arguments: Any) -> int:
         self._wait()
-        size: int = self.sock.recv_into(*arguments)
+        size = self.sock.recv_into(*arguments)
         self._count(size)
         return size
 
@@ -134,7 +145,7 @@ class BoundedSocket:
     def _count(self, size: int) -> None:
         self._bytes_left -= size
         if self._bytes_left < 0 or now_seconds() > self._give_up_at:
-            raise TimeoutError("the answer does not end")
+            raise TimeoutError("the reply does not end")
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.sock, name)
@@ -156,20 +167,21 @@ class Wire:
         "_connection",
         "_poll",
         "_polling_thread",
-        "answered",
         "connect_seconds",
         "generation",
+        "has_replied",
         "sock",
         "timeout_seconds",
         "used_at",
     )
 
-    def __init__(self, connection: Any, generation: int = 0) -> None:
+    def __init__(self, connection: ClientConnection, generation: int = 0) -> None:
         self._connection = connection
         self.generation: int = generation
         """How often the master had changed when the connection was asked for."""
         self.sock: Any = None
-        self._poll: Any = None
+        """The socket, which may be one of TLS, gevent or eventlet. None until :meth:`open`."""
+        self._poll: Poll | None = None
         self._polling_thread: int | None = None
         self.timeout_seconds: float = -1.0
         """How long a call may wait for its answer. It is set by :meth:`limit`."""
@@ -179,7 +191,7 @@ class Wire:
         """The local time at which the connection was opened, or at which the last question that
         was answered was asked.
         """
-        self.answered: bool = False
+        self.has_replied: bool = False
         """True once a question was answered. If the connection breaks after that, the server may
         have closed it while it was idle.
         """
@@ -189,15 +201,18 @@ class Wire:
 
         Only the look-up of a host name may take longer, because no system call limits it.
         """
-        connection, began_at = self._connection, now_seconds()
-        connection.socket_timeout = connection.socket_connect_timeout = timeout_seconds
+        connection = self._connection
+        began_at = now_seconds()
+        connection.socket_timeout = timeout_seconds
+        connection.socket_connect_timeout = timeout_seconds
         connection.connect()
-        sock = connection._sock
+        sock = socket_of(connection)
         if not isinstance(sock, BoundedSocket) or not hasattr(sock.sock, "recv"):
             raise BackendMisconfiguredError(
                 f"a {type(connection).__mro__[1].__name__} connects without a socket, so it leads "
                 "to no server that others can reach"
             )
+        error_parser_of(connection)  # Fail now if it is missing, and not at the first error reply.
         self.sock = sock.sock
         if is_plain(self.sock):
             self._poll = make_poll(self.sock)
@@ -213,7 +228,7 @@ class Wire:
     def replied(self, asked_at: float) -> None:
         """Record that the request that was sent at this local time got its reply."""
         self.used_at = asked_at
-        self.answered = True
+        self.has_replied = True
 
     def wait_for_reply(self) -> None:
         """In the main thread, wait until a reply can be read. Raises TimeoutError.
@@ -221,8 +236,10 @@ class Wire:
         Frequent signals, such as those of a profiler, would keep ``recv`` waiting for ever. Signals
         go to the main thread, so other threads save this system call.
         """
-        is_main = threading.get_ident() == self._polling_thread
-        if is_main and not self._poll.poll(1000 * self.timeout_seconds):
+        poll = self._poll
+        if poll is None or threading.get_ident() != self._polling_thread:
+            return
+        if not poll.poll(1000 * self.timeout_seconds):
             raise TimeoutError("no reply in time")
 
     def is_readable(self) -> bool:
@@ -240,7 +257,7 @@ class Wire:
             if raised_by_handler(error):
                 raise
 
-    def ask_lines(self, packed: bytes, count: int) -> list[Any]:
+    def ask_lines(self, packed: bytes, count: int) -> list[LineReply]:
         """Send ``count`` packed commands, and return their replies of one line each.
 
         An error that the server answered is returned as an exception object. redis-py's reader
@@ -250,7 +267,7 @@ class Wire:
         self.wait_for_reply()
         return self.lines(self.sock.recv(_CHUNK_BYTES), count)
 
-    def lines(self, received: bytes, count: int) -> list[Any]:
+    def lines(self, received: bytes, count: int) -> list[LineReply]:
         """Return the replies to commands that were sent already. They begin with ``received``."""
         received = self._rest_of_lines(received, count)
         lines = received[:-2].split(b"\r\n")
@@ -259,7 +276,7 @@ class Wire:
         return [self.reply(line) for line in lines]
 
     def _rest_of_lines(self, received: bytes, count: int) -> bytes:
-        sock = self._connection._sock
+        sock = socket_of(self._connection)
         sock.allow(self.timeout_seconds, _MAX_LINE_BYTES * count)
         received = as_lines(received)
         while not received.endswith(b"\r\n") or received.count(b"\r\n") < count:
@@ -269,21 +286,22 @@ class Wire:
             received = as_lines(received + more)
         return received
 
-    def reply(self, line: bytes) -> Any:
+    def reply(self, line: bytes) -> LineReply:
+        """Parse one line without its line end. Raise ValueError if no script returns it."""
         kind = line[:1]
         # One line too many would be taken for the answer to the next question.
         if kind in SIGNS and b"\n" not in line:
             return line + b"\r\n"
         if kind == b"-":
-            return self._connection._parser.parse_error(line[1:].decode(errors="replace"))
-        raise ValueError(f"not a line that a script of ours answers: {line!r:.200}")
+            return error_parser_of(self._connection)(line[1:].decode(errors="replace"))
+        raise ValueError(f"not a line that our scripts return: {line!r:.200}")
 
     def ask(self, packed: bytes) -> Any:
         """Send one packed command, and return its reply of any form.
 
         An error that the server answered is raised.
         """
-        self._connection._sock.allow(self.timeout_seconds)
+        socket_of(self._connection).allow(self.timeout_seconds)
         self._connection.send_packed_command([packed], check_health=False)
         return self._connection.read_response(disable_decoding=True)
 
@@ -303,8 +321,9 @@ class Wire:
 
         A shutdown would end the connection of the parent, too.
         """
-        if self._connection._sock is not None:
-            self._connection._sock.close()
+        sock = socket_of(self._connection)
+        if sock is not None:
+            sock.close()
 
 
 # Names of hosts are looked up by this codec. If the first use imported it, a fork or a signal

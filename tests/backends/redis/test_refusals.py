@@ -107,7 +107,7 @@ def _in_script(words: str) -> list[str]:
     ("words", "meaning"),
     [
         *(
-            (words, Meaning.MOVED_AWAY if code == "READONLY" else Meaning.PASSES)
+            (words, Meaning.MOVED_AWAY if code == "READONLY" else Meaning.TRANSIENT)
             for code, said in PASSES.items()
             for words in _in_script(said)
         ),

@@ -518,7 +518,7 @@ def test_a_line_is_read_as_the_first_of_several(
     parser = connections._idle[-1]._connection._parser
 
     def outcome(talk: Callable[[Wire, bytes], Any] | None) -> Any:
-        sock = BoundedSocket(_Scripted(pieces), now_seconds())
+        sock = BoundedSocket(cast("Any", _Scripted(pieces)), now_seconds())
         wire = Wire(SimpleNamespace(_parser=parser, _sock=sock, disconnect=lambda: None))
         wire.sock, wire.used_at, wire.timeout_seconds = sock.sock, now_seconds(), 5.0
         connections._idle.append(wire)

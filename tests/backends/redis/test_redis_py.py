@@ -1,0 +1,85 @@
+"""The private names of redis-py and valkey-py that the backend uses."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import redis
+import valkey
+
+import fencedlock
+from fencedlock._backends.redis.redis_py import error_parser_of, socket_of, with_socket_wrapper
+from tests.support.fixture_types import Connect
+from tests.support.servers import RedisServer
+
+each_package = pytest.mark.parametrize("package", [redis, valkey], ids=["redis", "valkey"])
+
+
+@pytest.fixture(scope="module")
+def server_kind() -> str:
+    return "valkey"
+
+
+@each_package
+def test_a_connection_uses_the_socket_that_the_wrapper_returns(
+    package: Any, server: RedisServer
+) -> None:
+    opened: dict[socket.socket, float] = {}
+
+    def wrap(connect: Callable[[], socket.socket], timeout_seconds: float) -> socket.socket:
+        sock = connect()
+        opened[sock] = timeout_seconds
+        return sock
+
+    connection = with_socket_wrapper(package.Connection, wrap)(port=server.port, socket_timeout=7)
+    assert socket_of(connection) is None
+    connection.connect()
+    assert opened == {socket_of(connection): 7}
+    connection.disconnect()
+    assert socket_of(connection) is None
+
+
+@each_package
+def test_error_replies_become_the_exceptions_of_the_package(package: Any) -> None:
+    parse = error_parser_of(package.Connection())
+    assert type(parse("NOSCRIPT No matching script.")) is package.exceptions.NoScriptError
+    assert type(parse("ERR something else")) is package.exceptions.ResponseError
+
+
+@pytest.mark.parametrize(
+    ("use", "name"),
+    [
+        (lambda cls: with_socket_wrapper(cls, lambda connect, _: connect()), "_connect"),
+        (lambda cls: socket_of(cls()), "_sock"),
+        (lambda cls: error_parser_of(cls()), "_parser"),
+    ],
+)
+def test_a_missing_name_is_reported(use: Callable[[type], object], name: str) -> None:
+    class Rewritten:
+        """A connection class of a future release."""
+
+    with pytest.raises(
+        fencedlock.BackendMisconfiguredError, match=f"Rewritten.*no attribute {name}.*upgrade"
+    ):
+        use(Rewritten)
+
+
+def test_a_missing_parser_is_reported_before_a_lock_is_requested(
+    server: RedisServer, connect: Connect, name: str
+) -> None:
+    class WithoutParser(redis.Connection):
+        def connect(self) -> None:
+            super().connect()
+            self.renamed_parser = vars(self).pop("_parser")
+
+        def disconnect(self, *arguments: Any, **options: Any) -> None:
+            vars(self).setdefault("_parser", vars(self).get("renamed_parser"))
+            super().disconnect(*arguments, **options)
+
+    pool = redis.ConnectionPool(connection_class=WithoutParser, port=server.port)
+    with pytest.raises(fencedlock.BackendMisconfiguredError, match=r"WithoutParser.*_parser"):
+        connect(redis.Redis(connection_pool=pool)).RLock(name).acquire(timeout=5)
+    assert not connect(server.url).RLock(name).locked()
