@@ -20,7 +20,8 @@ import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.quorum import lock as quorum_lock
-from fencedlock._backends.redis.quorum.nodes import LockAtServer, Messages, _Calls
+from fencedlock._backends.redis.quorum.calls import _Calls
+from fencedlock._backends.redis.quorum.nodes import LockAtServer, Messages
 from fencedlock._backends.redis.quorum.votes import Ballot, Vote, id_of_whole, id_parts, key_of
 from fencedlock._backends.redis.scripts import keys_of, lock_key
 from fencedlock._cli import main

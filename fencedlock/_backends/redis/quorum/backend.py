@@ -11,13 +11,15 @@ from typing import Any
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.diagnose import QuorumDiagnosis
 from fencedlock._backends.redis.floors import Floors
-from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
-from fencedlock._backends.redis.quorum.lock import (
-    SPLIT_SECONDS,
-    QuorumLock,
+from fencedlock._backends.redis.quorum.calls import (
+    ask_all,
+    finish,
+    have_most_answered,
     raise_if_few,
 )
-from fencedlock._backends.redis.quorum.nodes import Node, ask_all, finish, have_most_answered
+from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
+from fencedlock._backends.redis.quorum.lock import SPLIT_SECONDS, QuorumLock
+from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._backends.redis.quorum.votes import Standing, Vote
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener

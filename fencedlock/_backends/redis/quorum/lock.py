@@ -12,18 +12,17 @@ from functools import partial
 from typing import Any
 
 from fencedlock._backends.redis.lock import RedisLock
-from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
-from fencedlock._backends.redis.quorum.nodes import (
+from fencedlock._backends.redis.quorum.calls import (
     MIN_GRACE_SECONDS,
     UNDECIDED,
-    LockAtServer,
-    Node,
-    Steps,
-    StillAskingError,
     ask_all,
+    error_of_few,
     have_most_answered,
     is_clear,
+    raise_if_few,
 )
+from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
+from fencedlock._backends.redis.quorum.nodes import LockAtServer, Node, Steps, StillAskingError
 from fencedlock._backends.redis.quorum.votes import (
     Ballot,
     Standing,
@@ -553,36 +552,3 @@ def _waiters_of(found: Sequence[LockInfo], owner: str) -> tuple[Waiter, ...]:
         if whole != owner and known[whole] > len(found) // 2:
             waiters.setdefault(whole, replace(waiter, owner=whole))
     return tuple(waiters.values())
-
-
-def raise_if_few(nodes: Sequence[Node], results: Sequence[Any]) -> None:
-    """Raise an error if the servers that have answered are no majority."""
-    error = error_of_few(nodes, results)
-    if error is not None:
-        try:
-            raise error
-        finally:
-            # An error in a variable of a frame that it has passed keeps all frames alive.
-            del error
-
-
-def error_of_few(nodes: Sequence[Node], results: Sequence[Any]) -> Exception | None:
-    """Return an error if the servers that have answered are no majority.
-
-    It is that of a server, if all of them refuse for a reason that time does not mend.
-    """
-    errors = [result for result in results if isinstance(result, Exception)]
-    silent = sum(result is UNDECIDED for result in results)
-    answered = len(nodes) - len(errors) - silent
-    if answered > len(nodes) // 2:
-        return None
-    final = [error for error in errors if not isinstance(error, BackendUnavailableError)]
-    if len(final) > len(nodes) // 2:
-        return final[0]
-    reasons = "; ".join(dict.fromkeys(map(str, errors))) or "the others are silent"
-    error = BackendUnavailableError(
-        f"{answered} of the {len(nodes)} lock servers can be used, and {len(nodes) // 2 + 1} are "
-        f"needed: {reasons}"
-    )
-    error.sent = answered + silent > 0 or True in [getattr(each, "sent", True) for each in errors]
-    return error

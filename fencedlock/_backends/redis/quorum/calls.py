@@ -1,0 +1,229 @@
+"""Sends a request to all servers of a quorum concurrently, and evaluates the results.
+
+The calling thread sends the requests itself where it can, because waking a thread costs more than
+sending a request. Anything that may block on one server continues in the threads of that server.
+"""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Callable, Generator, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from fencedlock._backends.redis.connections import left_of
+from fencedlock._backends.redis.quorum.nodes import Node, Steps, StillAskingError
+from fencedlock._backends.redis.wire import Wire
+from fencedlock._errors import BackendUnavailableError, FencedLockError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.wakeup import Wakeup
+
+_T = TypeVar("_T")
+
+MIN_GRACE_SECONDS = 0.001
+"""How long the other servers have at least to answer when most of them have."""
+
+
+UNDECIDED = object()
+"""Stands for an answer that has not come."""
+
+
+class _Calls:
+    """Calls to the servers of a quorum, which go on until each has a result."""
+
+    def __init__(self, nodes: Sequence[Node], results: list[Any], timeout_seconds: float) -> None:
+        self._nodes = nodes
+        self._results = results
+        self._timeout_seconds = timeout_seconds
+        self._late_at = now_seconds() + timeout_seconds
+        self._sent: dict[int, tuple[int, Steps[Any], Wire, float]] = {}
+        """What the calling thread has asked, by the descriptors of the sockets: the place of the
+        server, the call, the connection, and when.
+        """
+        self._for_threads: list[tuple[int, Callable[[], Any]]] = []
+        """What is left of calls that need a thread, with the places of their servers."""
+        self._wakeup = Wakeup()
+
+    def go_on(self, place: int, steps: Steps[Any], reply: bytes | None = None) -> None:
+        """Begin or continue a call, until it has asked, has a result or needs a thread."""
+        node, wire = self._nodes[place], None
+        try:
+            packed, now = steps.send(reply), now_seconds()
+            wire = node.connections.take_ready(now) if packed else None
+            if wire is None or packed is None:
+                make = self._make_in_time if reply is None else finish
+                self._for_threads.append((place, partial(make, steps, b"")))
+                return
+            wire.post(packed)
+            self._sent[wire.sock.fileno()] = place, steps, wire, now
+        except StopIteration as end:
+            self._results[place] = end.value
+        except BaseException as error:
+            if wire is not None:
+                node.connections.drop(wire)
+            if not isinstance(error, FencedLockError):
+                raise
+            self._failed(place, error)
+
+    def wait(self, timeout_seconds: float) -> None:
+        """Wait until a call may have a result, or until the timeout."""
+        if self._for_threads:
+            self.use_threads()  # for all calls, because nobody can wait for both
+        if not self._sent:
+            self._wakeup.wait(timeout_seconds)
+            return
+        # It is made while the questions are under way, when that takes nobody's time.
+        poll = select.poll()
+        for descriptor in self._sent:
+            poll.register(descriptor, select.POLLIN)
+        while self._sent and (answered := poll.poll(1000 * timeout_seconds)):
+            for descriptor, _ in answered:
+                poll.unregister(descriptor)
+                place, steps, wire, asked_at = self._sent.pop(descriptor)
+                reply = self._nodes[place].connections.take_line(wire, asked_at)
+                if reply:
+                    self.go_on(place, steps, reply)
+                else:
+                    self._for_threads.append((place, partial(finish, steps, reply)))
+            timeout_seconds = 0.0  # whatever else is there is read before anybody decides
+
+    def use_threads(self) -> None:
+        """Let threads of the servers go on with all calls that have no result."""
+        while self._sent:
+            _, (place, steps, wire, asked_at) = self._sent.popitem()
+            read_late = partial(self._read_late, place, steps, wire, asked_at)
+            self._for_threads.append((place, read_late))
+        while self._for_threads:
+            place, call = self._for_threads.pop(0)
+            self._nodes[place].begin(partial(self._make, place, call))
+
+    def _read_late(self, place: int, steps: Steps[Any], wire: Wire, asked_at: float) -> Any:
+        wire.limit(left_of(self._timeout_seconds, asked_at))
+        return finish(steps, self._nodes[place].connections.take_line(wire, asked_at))
+
+    def _make(self, place: int, call: Callable[[], Any]) -> None:
+        try:
+            self._results[place] = call()
+        except Exception as error:
+            self._failed(place, error)
+        finally:
+            self._wakeup.wake()
+
+    def _make_in_time(self, steps: Steps[Any], reply: bytes) -> Any:
+        """Make a call, unless the threads of its server were busy until the timeout."""
+        if now_seconds() >= self._late_at:
+            error = StillAskingError("the questions before this one had no answer yet")
+            error.sent = False
+            steps.throw(error)
+        return finish(steps, reply)
+
+    def _failed(self, place: int, error: Exception) -> None:
+        # With its traceback, the error would keep these calls alive, and they the error. So a
+        # connection that an interrupt has dropped would stay open until the next collection.
+        self._results[place] = error.with_traceback(None)
+        self._nodes[place].failed(error)
+
+
+def finish(steps: Steps[_T], reply: bytes | None = None) -> _T:
+    """Make the steps that are left of a call, in a thread that may wait. Return its result."""
+    try:
+        while True:
+            steps.send(reply)
+            reply = b""
+    except StopIteration as end:
+        result: _T = end.value
+        return result
+
+
+def in_thread(call: Callable[[], _T]) -> Steps[_T]:
+    """Return the steps of a call that a thread has to make."""
+    yield None
+    return call()
+
+
+def ask_all(
+    nodes: Sequence[Node],
+    calls: Sequence[Callable[[], Any] | Steps[Any] | None],
+    timeout_seconds: float,
+    is_enough: Callable[[Sequence[Any]], bool],
+    grace_seconds: float | Callable[[], float] = MIN_GRACE_SECONDS,
+) -> list[Any]:
+    """Make a call for each server, all at the same time. Return the results, in the same order.
+
+    An error of a call is its result. Once the results are enough, the other servers have only
+    ``grace_seconds`` more, or half of the time so far, and then :data:`UNDECIDED` stands for their
+    results. Their calls go on. If the threads of a server are busy until the timeout, its call is
+    not made, and fails with :class:`StillAskingError`.
+    """
+    results: list[Any] = [None if call is None else UNDECIDED for call in calls]
+    began_at = now_seconds()
+    until = began_at + timeout_seconds
+    under_way = _Calls(nodes, results, timeout_seconds)
+    try:
+        for place, call in enumerate(calls):
+            if call is not None:
+                under_way.go_on(place, call if isinstance(call, Generator) else in_thread(call))
+        while UNDECIDED in results and (left := until - now_seconds()) > 0:
+            if is_enough(results):
+                now = now_seconds()
+                least = grace_seconds() if callable(grace_seconds) else grace_seconds
+                until = min(until, now + max(least, (now - began_at) / 2))
+                is_enough = _never
+            else:
+                under_way.wait(left)
+    finally:
+        under_way.use_threads()
+    return results[:]  # because late answers still change the list
+
+
+def have_most_answered(results: Sequence[Any]) -> bool:
+    """Return True if most servers have answered without an error."""
+    answered = [
+        result
+        for result in results
+        if result is not UNDECIDED and not isinstance(result, Exception)
+    ]
+    return len(answered) > len(results) // 2
+
+
+def is_clear(results: Sequence[Any], votes: int, needed: int) -> bool:
+    """Return True if the servers that are silent can't change whether there are votes enough."""
+    return have_most_answered(results) and not votes < needed <= votes + results.count(UNDECIDED)
+
+
+def _never(_results: Sequence[Any]) -> bool:
+    """Return False, to wait for all servers until the timeout."""
+    return False
+
+
+def raise_if_few(nodes: Sequence[Node], results: Sequence[Any]) -> None:
+    """Raise an error if the servers that have answered are no majority."""
+    error = error_of_few(nodes, results)
+    if error is not None:
+        try:
+            raise error
+        finally:
+            # An error in a variable of a frame that it has passed keeps all frames alive.
+            del error
+
+
+def error_of_few(nodes: Sequence[Node], results: Sequence[Any]) -> Exception | None:
+    """Return an error if the servers that have answered are no majority.
+
+    It is that of a server, if all of them refuse for a reason that time does not mend.
+    """
+    errors = [result for result in results if isinstance(result, Exception)]
+    silent = sum(result is UNDECIDED for result in results)
+    answered = len(nodes) - len(errors) - silent
+    if answered > len(nodes) // 2:
+        return None
+    final = [error for error in errors if not isinstance(error, BackendUnavailableError)]
+    if len(final) > len(nodes) // 2:
+        return final[0]
+    reasons = "; ".join(dict.fromkeys(map(str, errors))) or "the others are silent"
+    error = BackendUnavailableError(
+        f"{answered} of the {len(nodes)} lock servers can be used, and {len(nodes) // 2 + 1} are "
+        f"needed: {reasons}"
+    )
+    error.sent = answered + silent > 0 or True in [getattr(each, "sent", True) for each in errors]
+    return error
