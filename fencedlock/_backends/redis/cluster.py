@@ -365,7 +365,7 @@ class ClusterBackend(Backend):
             node = self._masters[place] = RedisBackend(
                 self._nodes.connector_of(place), self._settings, self._client_id, in_cluster=True
             )
-            node.floors = self.floors
+            node.share_floors(self.floors)
             node.set_callbacks(self._on_switch, self._wake_by)
         return node
 

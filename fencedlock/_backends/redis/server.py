@@ -181,6 +181,10 @@ class RedisServer(ServerTime):
         self._use_channels(self._usual_channels)
         self.floors: Floors = Floors()
 
+    def share_floors(self, floors: Floors) -> None:
+        """Use the floors of a cluster or a quorum. Call this before the first request."""
+        self.floors = floors
+
     def with_single_key(self, connections: Connections) -> Self:
         """Return a shallow copy whose scripts take only a lock's hash, and use these connections.
 

@@ -34,9 +34,6 @@ AHEAD_US = 2000
 """How far a proposed token is ahead of the clocks, so that all servers accept it as it is."""
 
 
-REGAIN_SECONDS = 0.05
-"""The first pause before a holder tries again to get a server that another claim has."""
-
 Answers = dict[Hold, list[RenewResponse]]
 """The answers of the servers to the renewals of some holds."""
 
@@ -63,7 +60,12 @@ class QuorumBackend(Backend):
         self._looks: dict[str, float] = {}
         """Claims that only some servers have granted, with the local time to look at them."""
         for node in nodes:
-            node.floors = self.floors
+            node.share_floors(self.floors)
+
+    @property
+    def nodes(self) -> Sequence[Node]:
+        """The servers of the quorum."""
+        return self._nodes
 
     def _propose(self) -> None:
         now = now_seconds()
@@ -77,7 +79,8 @@ class QuorumBackend(Backend):
             vote = self._votes.get(claim_id)
             if vote is None or vote.claim.id != claim_id or vote.ended:
                 return
-            now, ballot = now_seconds(), vote.ballot()
+            now = now_seconds()
+            ballot = vote.ballot()
             vote.claim.notified(token, abandoned, now)
             decides = (
                 vote.claim.take_poll_request()
@@ -168,7 +171,7 @@ class QuorumBackend(Backend):
         def renew(place: int, node: Node) -> None:
             self._renew_at(place, node, answers, timeout_seconds, exact)
 
-        def is_enough(_results: Sequence[Any]) -> bool:
+        def is_enough(_results: Sequence[object]) -> bool:
             return None not in [self._verdict(hold, answers[hold]) for hold in holds]
 
         results = self._ask_nodes(renew, timeout_seconds, is_enough)
@@ -217,7 +220,7 @@ class QuorumBackend(Backend):
         may have had the lock in between.
         """
         if now_seconds() >= hold.deadline:
-            vote.is_lost = True
+            vote.missed_lease()
             return
         with self._mutex:
             if vote.claim.issued is not None:
@@ -229,7 +232,7 @@ class QuorumBackend(Backend):
                     answers.append(Renewed(answer[1]))
                 else:
                     vote.begin_anew()
-                    vote.is_lost = True
+                    vote.missed_lease()
         else:
             self._regain_soon(hold, vote)
 
@@ -238,8 +241,7 @@ class QuorumBackend(Backend):
 
         Waiters give a single server up soon. Until the hold has it, no other server may fail.
         """
-        vote.regain_seconds = min(2 * vote.regain_seconds or REGAIN_SECONDS, hold.lease_seconds / 3)
-        at = now_seconds() + vote.regain_seconds
+        at = now_seconds() + vote.back_off(hold.lease_seconds)
         self._looks[hold.claim_id.rpartition("/")[0]] = at  # which means the owner's holds
         self.maintain_by(at)
 
@@ -254,7 +256,7 @@ class QuorumBackend(Backend):
             return NotOurs() if lost > len(self._nodes) - ballot.majority else None
 
     def _renewed(
-        self, hold: Hold, answers: Sequence[RenewResponse], results: Sequence[Any]
+        self, hold: Hold, answers: Sequence[RenewResponse], results: Sequence[object]
     ) -> RenewResponse | Exception:
         verdict = self._verdict(hold, answers)
         if verdict is not None:
@@ -272,8 +274,8 @@ class QuorumBackend(Backend):
         self,
         ask: Callable[[int, Node], object],
         timeout_seconds: float,
-        is_enough: Callable[[Sequence[Any]], bool] = have_most_answered,
-    ) -> list[Any]:
+        is_enough: Callable[[Sequence[object]], bool] = have_most_answered,
+    ) -> list[object]:
         calls = [partial(ask, place, node) for place, node in enumerate(self._nodes)]
         return ask_all(self._nodes, calls, timeout_seconds, is_enough)
 
@@ -296,14 +298,14 @@ class QuorumBackend(Backend):
         (known or self._nodes)[0].saw(name, token, now)
 
     # Each question is made by threads anyway.
-    def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> ThreadCalls:  # noqa: ARG002
+    def calls_of_loop(self, loop: object, client_id: str, threads: Executor) -> ThreadCalls:  # noqa: ARG002
         return ThreadCalls(self, threads)
 
     def inherit(self, parent: Backend) -> None:
         assert isinstance(parent, QuorumBackend)
         self.floors = parent.floors.inherited()
         for node in self._nodes:
-            node.floors = self.floors
+            node.share_floors(self.floors)
 
     # --- connections
 
@@ -315,7 +317,8 @@ class QuorumBackend(Backend):
         self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
     ) -> None:
         # No other server takes over: one that was replaced has forgotten its locks.
-        self._beat_holds, self._wake_by = verify_holds, maintain_by
+        self._beat_holds = verify_holds
+        self._wake_by = maintain_by
 
     def was_disconnected(self) -> bool:
         return True in [node.was_disconnected() for node in self._nodes]

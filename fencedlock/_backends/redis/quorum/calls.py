@@ -9,7 +9,7 @@ from __future__ import annotations
 import select
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import NamedTuple, TypeVar
 
 from fencedlock._backends.redis.connections import left_of
 from fencedlock._backends.redis.quorum.nodes import Node, Steps, StillAskingError
@@ -28,34 +28,55 @@ UNDECIDED = object()
 """Stands for an answer that has not come."""
 
 
+class _SentRequest(NamedTuple):
+    """A request that the calling thread has sent, and whose reply has not been read yet."""
+
+    server: int
+    """The index of the server."""
+    steps: Steps[object]
+    wire: Wire
+    sent_at: float
+
+
+class _ThreadJob(NamedTuple):
+    """The rest of a call, which has to run in a thread of its server."""
+
+    server: int
+    run: Callable[[], object]
+
+
 class _Calls:
     """Calls to the servers of a quorum, which go on until each has a result."""
 
-    def __init__(self, nodes: Sequence[Node], results: list[Any], timeout_seconds: float) -> None:
+    def __init__(
+        self, nodes: Sequence[Node], results: list[object], timeout_seconds: float
+    ) -> None:
         self._nodes = nodes
         self._results = results
         self._timeout_seconds = timeout_seconds
         self._late_at = now_seconds() + timeout_seconds
-        self._sent: dict[int, tuple[int, Steps[Any], Wire, float]] = {}
+        self._sent: dict[int, _SentRequest] = {}
         """What the calling thread has asked, by the descriptors of the sockets: the place of the
         server, the call, the connection, and when.
         """
-        self._for_threads: list[tuple[int, Callable[[], Any]]] = []
+        self._for_threads: list[_ThreadJob] = []
         """What is left of calls that need a thread, with the places of their servers."""
         self._wakeup = Wakeup()
 
-    def go_on(self, place: int, steps: Steps[Any], reply: bytes | None = None) -> None:
+    def go_on(self, place: int, steps: Steps[object], reply: bytes | None = None) -> None:
         """Begin or continue a call, until it has asked, has a result or needs a thread."""
-        node, wire = self._nodes[place], None
+        node = self._nodes[place]
+        wire = None
         try:
-            packed, now = steps.send(reply), now_seconds()
+            packed = steps.send(reply)
+            now = now_seconds()
             wire = node.connections.take_ready(now) if packed else None
             if wire is None or packed is None:
                 make = self._make_in_time if reply is None else finish
-                self._for_threads.append((place, partial(make, steps, b"")))
+                self._for_threads.append(_ThreadJob(place, partial(make, steps, b"")))
                 return
             wire.post(packed)
-            self._sent[wire.sock.fileno()] = place, steps, wire, now
+            self._sent[wire.sock.fileno()] = _SentRequest(place, steps, wire, now)
         except StopIteration as end:
             self._results[place] = end.value
         except BaseException as error:
@@ -84,24 +105,24 @@ class _Calls:
                 if reply:
                     self.go_on(place, steps, reply)
                 else:
-                    self._for_threads.append((place, partial(finish, steps, reply)))
+                    self._for_threads.append(_ThreadJob(place, partial(finish, steps, reply)))
             timeout_seconds = 0.0  # whatever else is there is read before anybody decides
 
     def use_threads(self) -> None:
         """Let threads of the servers go on with all calls that have no result."""
         while self._sent:
-            _, (place, steps, wire, asked_at) = self._sent.popitem()
-            read_late = partial(self._read_late, place, steps, wire, asked_at)
-            self._for_threads.append((place, read_late))
+            _, sent = self._sent.popitem()
+            self._for_threads.append(_ThreadJob(sent.server, partial(self._read_late, sent)))
         while self._for_threads:
             place, call = self._for_threads.pop(0)
             self._nodes[place].begin(partial(self._make, place, call))
 
-    def _read_late(self, place: int, steps: Steps[Any], wire: Wire, asked_at: float) -> Any:
-        wire.limit(left_of(self._timeout_seconds, asked_at))
-        return finish(steps, self._nodes[place].connections.take_line(wire, asked_at))
+    def _read_late(self, sent: _SentRequest) -> object:
+        sent.wire.limit(left_of(self._timeout_seconds, sent.sent_at))
+        reply = self._nodes[sent.server].connections.take_line(sent.wire, sent.sent_at)
+        return finish(sent.steps, reply)
 
-    def _make(self, place: int, call: Callable[[], Any]) -> None:
+    def _make(self, place: int, call: Callable[[], object]) -> None:
         try:
             self._results[place] = call()
         except Exception as error:
@@ -109,11 +130,11 @@ class _Calls:
         finally:
             self._wakeup.wake()
 
-    def _make_in_time(self, steps: Steps[Any], reply: bytes) -> Any:
+    def _make_in_time(self, steps: Steps[object], reply: bytes) -> object:
         """Make a call, unless the threads of its server were busy until the timeout."""
         if now_seconds() >= self._late_at:
             error = StillAskingError("the questions before this one had no answer yet")
-            error.sent = False
+            error.record_attempt(sent=False)
             steps.throw(error)
         return finish(steps, reply)
 
@@ -143,11 +164,11 @@ def in_thread(call: Callable[[], _T]) -> Steps[_T]:
 
 def ask_all(
     nodes: Sequence[Node],
-    calls: Sequence[Callable[[], Any] | Steps[Any] | None],
+    calls: Sequence[Callable[[], object] | Steps[object] | None],
     timeout_seconds: float,
-    is_enough: Callable[[Sequence[Any]], bool],
+    is_enough: Callable[[Sequence[object]], bool],
     grace_seconds: float | Callable[[], float] = MIN_GRACE_SECONDS,
-) -> list[Any]:
+) -> list[object]:
     """Make a call for each server, all at the same time. Return the results, in the same order.
 
     An error of a call is its result. Once the results are enough, the other servers have only
@@ -155,7 +176,7 @@ def ask_all(
     results. Their calls go on. If the threads of a server are busy until the timeout, its call is
     not made, and fails with :class:`StillAskingError`.
     """
-    results: list[Any] = [None if call is None else UNDECIDED for call in calls]
+    results: list[object] = [None if call is None else UNDECIDED for call in calls]
     began_at = now_seconds()
     until = began_at + timeout_seconds
     under_way = _Calls(nodes, results, timeout_seconds)
@@ -176,27 +197,31 @@ def ask_all(
     return results[:]  # because late answers still change the list
 
 
-def have_most_answered(results: Sequence[Any]) -> bool:
-    """Return True if most servers have answered without an error."""
-    answered = [
+def responses_in(results: Sequence[object]) -> list[object]:
+    """Return the results without errors and without those of silent servers."""
+    return [
         result
         for result in results
         if result is not UNDECIDED and not isinstance(result, Exception)
     ]
-    return len(answered) > len(results) // 2
 
 
-def is_clear(results: Sequence[Any], votes: int, needed: int) -> bool:
+def have_most_answered(results: Sequence[object]) -> bool:
+    """Return True if most servers have answered without an error."""
+    return len(responses_in(results)) > len(results) // 2
+
+
+def is_clear(results: Sequence[object], votes: int, needed: int) -> bool:
     """Return True if the servers that are silent can't change whether there are votes enough."""
     return have_most_answered(results) and not votes < needed <= votes + results.count(UNDECIDED)
 
 
-def _never(_results: Sequence[Any]) -> bool:
+def _never(_results: Sequence[object]) -> bool:
     """Return False, to wait for all servers until the timeout."""
     return False
 
 
-def raise_if_few(nodes: Sequence[Node], results: Sequence[Any]) -> None:
+def raise_if_few(nodes: Sequence[Node], results: Sequence[object]) -> None:
     """Raise an error if the servers that have answered are no majority."""
     error = error_of_few(nodes, results)
     if error is not None:
@@ -207,7 +232,7 @@ def raise_if_few(nodes: Sequence[Node], results: Sequence[Any]) -> None:
             del error
 
 
-def error_of_few(nodes: Sequence[Node], results: Sequence[Any]) -> Exception | None:
+def error_of_few(nodes: Sequence[Node], results: Sequence[object]) -> Exception | None:
     """Return an error if the servers that have answered are no majority.
 
     It is that of a server, if all of them refuse for a reason that time does not mend.
@@ -225,5 +250,8 @@ def error_of_few(nodes: Sequence[Node], results: Sequence[Any]) -> Exception | N
         f"{answered} of the {len(nodes)} lock servers can be used, and {len(nodes) // 2 + 1} are "
         f"needed: {reasons}"
     )
-    error.sent = answered + silent > 0 or True in [getattr(each, "sent", True) for each in errors]
+    unsent = [
+        each for each in errors if isinstance(each, BackendUnavailableError) and not each.sent
+    ]
+    error.record_attempt(sent=len(unsent) < len(nodes))
     return error

@@ -6,20 +6,19 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, MutableMapping, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import NamedTuple, TypeVar, cast
 
 from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._backends.redis.quorum.calls import (
     MIN_GRACE_SECONDS,
-    UNDECIDED,
     ask_all,
     error_of_few,
     have_most_answered,
     is_clear,
     raise_if_few,
+    responses_in,
 )
 from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
 from fencedlock._backends.redis.quorum.nodes import LockAtServer, Node, Steps, StillAskingError
@@ -45,6 +44,7 @@ from fencedlock._core.responses import (
 )
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import Mutex
 
 FIRST_SECONDS = 0.5
 """How long the first claim of a client waits for the servers to tell their time."""
@@ -62,6 +62,23 @@ AGAIN_SECONDS = 1.0
 """The longest time after which a waiter asks the servers again that have not answered."""
 
 
+_T = TypeVar("_T")
+
+
+class _Inspection(NamedTuple):
+    """What one server reports about the lock."""
+
+    lock: LockAtServer
+    info: LockInfo
+
+
+class _Tally(NamedTuple):
+    """The claim that the most servers name as the holder, and how many servers name it."""
+
+    holder_id: str
+    votes: int
+
+
 class QuorumLock:
     """Implements :class:`fencedlock._core.backend.BoundLock` at the servers of a quorum."""
 
@@ -75,7 +92,7 @@ class QuorumLock:
         name: str,
         client_id: str,
         votes: MutableMapping[str, Vote],
-        mutex: AbstractContextManager[bool],
+        mutex: Mutex,
         propose: Callable[[], None],
     ) -> None:
         self.name: str = name
@@ -96,8 +113,8 @@ class QuorumLock:
         if not ballot.votes:
             parts = id_parts(claim.id, self._client_id, self._server_us())
             votes = [Vote(ballot, claim, lock, parts) for lock in self._locks]
-            with self._mutex:  # whoever closes the client may have made and ended them meanwhile
-                ballot.votes = ballot.votes or votes
+            with self._mutex:
+                ballot.open(votes)
         return ballot
 
     def _server_us(self) -> int:
@@ -126,7 +143,8 @@ class QuorumLock:
 
     def hold_at(self, hold: Hold, vote: Vote) -> Hold:
         """Return a hold as the server of this vote knows it."""
-        claim, grant = vote.claim, vote.claim.grant
+        claim = vote.claim
+        grant = claim.grant
         assert grant is not None
         return hold.copy_for(claim, grant[0], grant[1])
 
@@ -137,7 +155,9 @@ class QuorumLock:
 
         Raises BackendUnavailableError, also if the server may have forgotten who has the lock.
         """
-        node, lock, ballot = self._nodes[place], self._locks[place], vote.ballot()
+        node = self._nodes[place]
+        lock = self._locks[place]
+        ballot = vote.ballot()
         if vote.earlier or not node.is_ready():
             yield None
             node.withdraw_left(timeout_seconds)
@@ -146,8 +166,8 @@ class QuorumLock:
         with self._mutex:
             if vote.is_asking or vote.ended:
                 raise StillAskingError("the question before this one has no answer yet")
-            vote.is_asking, vote.run_id, asked = True, node.run_id, vote.claim
-            asked.sending()
+            asked = vote.claim
+            vote.begin_request(node.run_id)
             known = asked.grant
             if join:
                 self._votes[asked.id] = vote
@@ -158,7 +178,7 @@ class QuorumLock:
                 node.raise_if_young()
             node.served()
         finally:
-            vote.is_asking = False
+            vote.end_request()
         with self._mutex:
             is_wanted = vote.claim is asked and not vote.ended
             if is_wanted:
@@ -179,13 +199,13 @@ class QuorumLock:
         for earlier in list(vote.earlier):
             lock.withdraw(earlier, timeout_seconds)
             with self._mutex:
-                if earlier in vote.earlier:
-                    vote.earlier.remove(earlier)
+                vote.withdrawn(earlier)
 
     # --- acquire
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
-        ballot, asked_at = self.ballot_of(claim), now_seconds()
+        ballot = self.ballot_of(claim)
+        asked_at = now_seconds()
         give_up_at = asked_at + timeout_seconds
         for _ in range(MAX_SPLITS):
             results = self._ask(ballot, join, give_up_at)
@@ -215,7 +235,7 @@ class QuorumLock:
             time.sleep(max(0.0, min(again_at - now, SPLIT_SECONDS)))
         return Busy(ballot.holder_id, reason)
 
-    def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[Any]:
+    def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[object]:
         """Ask all servers that have not granted the lock to this claim."""
         now = now_seconds()
         won = ballot.won(now)
@@ -233,7 +253,7 @@ class QuorumLock:
 
         calls = [call_for(place, vote) for place, vote in enumerate(ballot.votes)]
 
-        def is_enough(results: Sequence[Any]) -> bool:
+        def is_enough(results: Sequence[object]) -> bool:
             return (
                 have_most_answered(results) or len(ballot.grants(now_seconds())) >= ballot.majority
             )
@@ -243,28 +263,25 @@ class QuorumLock:
 
         return ask_all(self._nodes, calls, left, is_enough, grace_seconds=grace_seconds)
 
-    def _opens_at(self, results: Sequence[Any], now: float) -> float:
+    def _opens_at(self, results: Sequence[object], now: float) -> float:
         """Return the local time at which servers that have restarted make up a majority.
 
         Somebody of whom they have forgotten may have the lock until then. Return 0 if most servers
         count already, or if too few of them answer.
         """
-        usable = sum(
-            result is not UNDECIDED and not isinstance(result, Exception) for result in results
-        )
+        usable = len(responses_in(results))
         missing = len(self._nodes) // 2 + 1 - usable
         young = sorted(node.counts_from for node in self._nodes if node.counts_from > now)
         return young[missing - 1] if 0 < missing <= len(young) else 0.0
 
     def _settle(
-        self, claim: Claim, standing: Standing, results: Sequence[Any], now: float
+        self, claim: Claim, standing: Standing, results: Sequence[object], now: float
     ) -> float:
         """Give up single servers if that helps. Return the local time at which to ask again."""
         ballot: Ballot = claim.backend_state
-        was_split, ballot.is_split = ballot.is_split, standing is not Standing.WAITS
+        was_split = ballot.is_split
+        ballot.record_standing(standing)
         if ballot.is_split:
-            for vote in ballot.votes:
-                vote.rests_until = 0.0  # there is no holder that it could be left to
             # Most splits end by messages that are on their way.
             if standing is Standing.YIELDS and was_split:
                 for vote in ballot.won(now):
@@ -273,8 +290,7 @@ class QuorumLock:
         if won := ballot.won(now):
             # The holder has most servers, but may lose one of them. Its next beat takes this one.
             for vote in won:
-                vote.begin_anew()
-                vote.rests_until = now + claim.lease_seconds / 2
+                vote.leave_to_holder(now + claim.lease_seconds / 2)
             return now
         if [result for result in results if isinstance(result, Gone)]:
             return now  # to take a new place there, before others overtake this claim
@@ -293,7 +309,8 @@ class QuorumLock:
         """
         now = now_seconds()
         with self._mutex:
-            grants, doubtful_until = ballot.grants(now), ballot.doubtful_until(now)
+            grants = ballot.grants(now)
+            doubtful_until = ballot.doubtful_until(now)
         if len(grants) < ballot.majority or doubtful_until:
             return None
         token = max(grants)[0]
@@ -307,7 +324,7 @@ class QuorumLock:
                 for vote in ballot.votes
             ]
 
-            def is_enough(results: Sequence[Any]) -> bool:
+            def is_enough(results: Sequence[object]) -> bool:
                 return results.count(True) + len(agreed) >= ballot.majority
 
             if not is_enough(ask_all(self._nodes, calls, left, is_enough)):
@@ -316,7 +333,7 @@ class QuorumLock:
         deadline = ballot.deadline_of(grants)
         if not deadline:
             return None
-        ballot.token = token
+        ballot.agreed(token)
         return (
             token,
             deadline,
@@ -330,28 +347,23 @@ class QuorumLock:
         No claim was ever told of the token that is replaced, even if that is higher. Return False
         if the server does not have the hold.
         """
-        claim, grant = vote.claim, vote.claim.grant
+        claim = vote.claim
+        grant = claim.grant
         if grant is None or grant[0] == token:
             return grant is not None
         assert isinstance(claim.bound, RedisLock)
         with self._mutex:
-            if vote.claim is claim:
-                vote.lifts_to = token  # until there is an answer, whatever happens to the request
+            vote.begin_lift(claim, token)
         lifted = claim.bound.lift(claim, grant[0], token, timeout_seconds)
         with self._mutex:
-            if vote.claim is claim:
-                vote.lifts_to = 0
-                if lifted:
-                    claim.granted((token, *grant[1:]))
-                else:
-                    vote.begin_anew()
+            vote.end_lift(claim, (token, *grant[1:]) if lifted else None)
         return lifted
 
     # --- the end of claims
 
     def _end(
         self, claim: Claim, hold: Hold | None, timeout_seconds: float, attempts: int = 1
-    ) -> list[Any]:
+    ) -> list[object]:
         """End a claim at all servers: its hold where it has one, and otherwise whatever is there.
 
         Return the answers. An answer is None where nothing was to be ended. A server that is away
@@ -359,12 +371,11 @@ class QuorumLock:
         """
         ballot = self.ballot_of(claim)
         with self._mutex:
-            for vote in ballot.votes:
-                vote.claim.close()
-                vote.ended = True
+            ballot.end()
 
         def end(place: int) -> Steps[ReleaseResponse | None]:
-            lock, vote = self._locks[place], ballot.votes[place]
+            lock = self._locks[place]
+            vote = ballot.votes[place]
             try:
                 answer = yield from self._end_at(lock, vote, hold, timeout_seconds, attempts)
                 if vote.earlier:
@@ -377,7 +388,7 @@ class QuorumLock:
                 raise
             return answer
 
-        def is_enough(results: Sequence[Any]) -> bool:
+        def is_enough(results: Sequence[object]) -> bool:
             lost = len([result for result in results if isinstance(result, NotOurs)])
             return is_clear(results, lost, len(results) - ballot.majority + 1)
 
@@ -401,7 +412,9 @@ class QuorumLock:
             return NotOurs()  # a release would hide that the hold was abandoned
         answer: ReleaseResponse | None = None
         if hold is not None and vote.claim.grant is not None:
-            claim, token, was_lifted = vote.claim, vote.claim.grant[0], vote.lifts_to > 0
+            claim = vote.claim
+            token = vote.claim.grant[0]
+            was_lifted = vote.lifts_to > 0
             was_asking = vote.is_asking
             answer = yield from lock.end(self.hold_at(hold, vote), timeout_seconds, attempts)
             if isinstance(answer, NotOurs) and answer.replayed and answer.ended >= token:
@@ -439,11 +452,11 @@ class QuorumLock:
 
     def _at_all(
         self,
-        ask: Callable[[LockAtServer], Any],
+        ask: Callable[[LockAtServer], _T],
         timeout_seconds: float,
-        is_enough: Callable[[Sequence[Any]], bool] = have_most_answered,
+        is_enough: Callable[[Sequence[object]], bool] = have_most_answered,
         grace_seconds: float = MIN_GRACE_SECONDS,
-    ) -> list[Any]:
+    ) -> list[_T]:
         """Ask all servers. Raises BackendUnavailableError if most of them do not answer."""
         results = ask_all(
             self._nodes,
@@ -453,42 +466,39 @@ class QuorumLock:
             grace_seconds=grace_seconds,
         )
         raise_if_few(self._nodes, results)
-        return [
-            result
-            for result in results
-            if result is not UNDECIDED and not isinstance(result, Exception)
-        ]
+        return cast("list[_T]", responses_in(results))
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         majority = len(self._nodes) // 2 + 1
 
-        def look(lock: LockAtServer) -> tuple[Node, LockInfo]:
+        def inspect(lock: LockAtServer) -> _Inspection:
             info = lock.inspect(timeout_seconds, detail)
             lock.node.learn_run()
-            return lock.node, info
+            return _Inspection(lock, info)
 
-        def is_enough(results: Sequence[Any]) -> bool:
-            _, votes = _owner_of([result[1] for result in results if isinstance(result, tuple)])
-            return is_clear(results, votes, majority)
+        def is_enough(results: Sequence[object]) -> bool:
+            infos = [result.info for result in results if isinstance(result, _Inspection)]
+            return is_clear(results, _tally(infos).votes, majority)
 
-        # The rest of the lease depends on the last server too.
-        looks: list[tuple[Node, LockInfo]] = self._at_all(
-            look, timeout_seconds, is_enough, LAST_SECONDS
-        )
-        found, now = [info for _, info in looks], now_seconds()
-        owner, votes = _owner_of(found)
+        # The remaining lease depends on the slowest server too, so wait a little longer for it.
+        inspections = self._at_all(inspect, timeout_seconds, is_enough, LAST_SECONDS)
+        now = now_seconds()
+        found = [each.info for each in inspections]
+        owner, votes = _tally(found)
         waiters = _waiters_of(found, owner if votes >= majority else "")
         issued = max((info.issued for info in found if info.issued), default=None)
         if votes < majority:
             return LockInfo(self.name, False, None, None, None, 0, 0.0, issued, waiters)
         same = [info for info in found if info.owner and id_of_whole(info.owner) == owner]
-        # Until then, nobody else gets most servers. One that has restarted grants nothing yet, and
-        # one that does not answer may know of the longest lease.
-        remaining = sorted(
-            max(info.remaining if info in same else 0.0, node.counts_from - now)
-            for node, info in looks
-        )[::-1]
-        remaining = [*remaining[:1] * (len(self._nodes) - len(looks)), *remaining]
+        # The lease remains for as long as no other claim can win a majority. A server in quarantine
+        # grants nothing yet, and a silent server is assumed to know the longest lease.
+        remaining = [
+            max(info.remaining if info in same else 0.0, lock.node.counts_from - now)
+            for lock, info in inspections
+        ]
+        silent = len(self._nodes) - len(inspections)
+        remaining += [max(remaining)] * silent
+        remaining.sort(reverse=True)
         return replace(
             same[0],
             owner=owner,
@@ -502,7 +512,7 @@ class QuorumLock:
     def force_release(self, token: int, timeout_seconds: float) -> bool:
         # A server that has granted the lock late may not know the token of the hold yet.
         found = self._at_all(
-            lambda lock: (lock, lock.inspect(timeout_seconds)),
+            lambda lock: _Inspection(lock, lock.inspect(timeout_seconds)),
             timeout_seconds,
             grace_seconds=LAST_SECONDS,
         )
@@ -511,10 +521,10 @@ class QuorumLock:
             lock: info.token for lock, info in found if id_of_whole(info.owner or "") in owners
         }
 
-        def force_release(lock: RedisLock) -> bool:
+        def force_release(lock: LockAtServer) -> bool:
             return lock.force_release(tokens.get(lock) or token, timeout_seconds)
 
-        def have_most_ended_it(results: Sequence[Any]) -> bool:
+        def have_most_ended_it(results: Sequence[object]) -> bool:
             return results.count(True) > len(results) // 2
 
         return any(self._at_all(force_release, timeout_seconds, have_most_ended_it))
@@ -526,10 +536,10 @@ class QuorumLock:
         self._at_all(lambda lock: lock.raise_floor(token, timeout_seconds), timeout_seconds)
 
 
-def _owner_of(found: Sequence[LockInfo]) -> tuple[str, int]:
+def _tally(found: Sequence[LockInfo]) -> _Tally:
     """Return the claim that most of these servers name, and how many do."""
     owners = Counter(id_of_whole(info.owner) for info in found if info.owner)
-    return next(iter(owners.most_common(1)), ("", 0))
+    return _Tally(*owners.most_common(1)[0]) if owners else _Tally("", 0)
 
 
 def _waiters_of(found: Sequence[LockInfo], owner: str) -> tuple[Waiter, ...]:

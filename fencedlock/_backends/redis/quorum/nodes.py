@@ -10,7 +10,7 @@ import itertools
 import logging
 from collections import deque
 from collections.abc import Callable, Generator
-from typing import TypeAlias, TypeVar
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.connections import left_of
@@ -35,6 +35,7 @@ UPTIME_SECONDS = 0.5
 """How long a server may take to say since when it runs."""
 
 READ_SECONDS = 3600.0
+"""The timeout of one wait for notifications. Closing the server ends the wait early."""
 
 
 _T = TypeVar("_T")
@@ -76,7 +77,8 @@ class LockAtServer(RedisLock):
 
     def ask_for(self, claim: Claim, join: bool, timeout_seconds: float) -> Steps[ClaimResponse]:
         """Do what :meth:`acquire` does."""
-        backend_state, asked_at = claim.backend_state, now_seconds()
+        backend_state = claim.backend_state
+        asked_at = now_seconds()
         before_us = backend_state.not_after_us
         not_after_us = int((asked_at + timeout_seconds) * 1e6 + self._server.ahead_us)
         backend_state.sending(not_after_us, before_us)
@@ -104,6 +106,22 @@ class LockAtServer(RedisLock):
         return answer
 
 
+class _Run(NamedTuple):
+    """The time from a start of a server to its end."""
+
+    id: str
+    began_at: float
+    """A local time that is no earlier than the start."""
+
+
+class _Withdrawal(NamedTuple):
+    """A claim that ended while its server was unavailable, and still has to be withdrawn."""
+
+    claim: Claim
+    expires_at: float
+    """The local time by which the server has dropped the claim by itself."""
+
+
 class Node(RedisBackend):
     """One server of a quorum.
 
@@ -124,7 +142,7 @@ class Node(RedisBackend):
         """The number of the newest connection. The server may have restarted before each."""
         self._checked = -1
         """The number of the connection after which the server was asked about its run."""
-        self._left: deque[tuple[float, Claim]] = deque()
+        self._left: deque[_Withdrawal] = deque()
         """Claims that ended while the server was away, with the times until which it knows them."""
         self._threads = ThreadPool(THREADS, "fencedlock-quorum")
         self._mutex = make_mutex()
@@ -152,7 +170,9 @@ class Node(RedisBackend):
             counts_from = began_at + self.quarantine_seconds
             if run_id == self.run_id:
                 counts_from = min(counts_from, self.counts_from)
-            self.run_id, self.counts_from, self._checked = run_id, counts_from, newest
+            self.run_id = run_id
+            self.counts_from = counts_from
+            self._checked = newest
 
     def may_have_restarted(self) -> None:
         """Ask the server since when it runs before it counts again."""
@@ -173,7 +193,7 @@ class Node(RedisBackend):
                 "before have ended (see quarantine= in the documentation)"
             )
 
-    def _ask_run(self) -> tuple[str, float]:
+    def _ask_run(self) -> _Run:
         """Return the id of the server's run, and the local time at which it began or later."""
         reply = self.connections.ask(pack("INFO", "server"), UPTIME_SECONDS)
         lines = [line.partition(":") for line in reply.decode(errors="replace").splitlines()]
@@ -184,7 +204,7 @@ class Node(RedisBackend):
             )
         # It is the difference of two times in whole seconds, so it may be almost one too many.
         min_seconds = max(0, int(told["uptime_in_seconds"]) - 1)
-        return told.get("run_id", ""), now_seconds() - min_seconds
+        return _Run(told.get("run_id", ""), now_seconds() - min_seconds)
 
     def failed(self, error: Exception) -> None:
         """Tell the log once that this server does not serve. The others may, so no call fails."""
@@ -202,7 +222,8 @@ class Node(RedisBackend):
 
     def served(self) -> None:
         """Record that the server has answered a question about a lock."""
-        since, self._away_since = self._away_since, None
+        since = self._away_since
+        self._away_since = None
         if since is not None:
             logger.warning(
                 "the lock server at %s serves its quorum again, after %.1f s",
@@ -218,9 +239,9 @@ class Node(RedisBackend):
         """Withdraw a claim of this server when it is asked for anything again."""
         now = now_seconds()
         with self._mutex:
-            while self._left and self._left[0][0] <= now:
+            while self._left and self._left[0].expires_at <= now:
                 self._left.popleft()
-            self._left.append((now + claim.lease_seconds, claim))
+            self._left.append(_Withdrawal(claim, now + claim.lease_seconds))
 
     def withdraw_left(self, timeout_seconds: float) -> None:
         """Withdraw the claims that ended while the server was away."""
@@ -228,13 +249,13 @@ class Node(RedisBackend):
             with self._mutex:
                 if not self._left:  # other threads do this as well
                     return
-                until, claim = self._left.popleft()
-            if now_seconds() < until:
+                pending = self._left.popleft()
+            if now_seconds() < pending.expires_at:
                 try:
-                    claim.bound.withdraw(claim, timeout_seconds)
+                    pending.claim.bound.withdraw(pending.claim, timeout_seconds)
                 except BackendUnavailableError:
                     with self._mutex:
-                        self._left.appendleft((until, claim))
+                        self._left.appendleft(pending)
                     raise
 
     # --- threads

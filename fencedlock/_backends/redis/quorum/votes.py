@@ -11,6 +11,7 @@ import weakref
 from collections import Counter
 from collections.abc import Sequence
 from enum import Enum, auto
+from typing import NamedTuple
 
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.responses import (
@@ -26,7 +27,18 @@ from fencedlock._core.responses import (
 BUSY_SECONDS = 0.1
 """How long the answer counts that a server is busy, which does not tell how long it will be."""
 
+REGAIN_SECONDS = 0.05
+"""The first delay before a holder tries again to win a server that another claim has."""
+
+
 _serials = itertools.count(1)
+
+
+class IdParts(NamedTuple):
+    """The text around the serial number in the ids that one claim has at the servers."""
+
+    before: str
+    after: str
 
 
 class Vote:
@@ -52,9 +64,7 @@ class Vote:
     rests_until: float = 0.0
     """The local time until which a waiting claim leaves the server to the holder."""
 
-    def __init__(
-        self, ballot: Ballot, whole: Claim, lock: BoundLock, id_parts: tuple[str, str]
-    ) -> None:
+    def __init__(self, ballot: Ballot, whole: Claim, lock: BoundLock, id_parts: IdParts) -> None:
         self.ballot: weakref.ref[Ballot] = weakref.ref(ballot)
         self.whole_id: str = whole.id
         """The id of the whole claim."""
@@ -82,6 +92,16 @@ class Vote:
         """Return True if the server may know of a claim that has to be withdrawn."""
         return bool(self.earlier) or self.claim.may_exist
 
+    def begin_request(self, run_id: str) -> None:
+        """Record that an acquire request is about to be sent to this run of the server."""
+        self.is_asking = True
+        self.run_id = run_id
+        self.claim.sending()
+
+    def end_request(self) -> None:
+        """Record that the acquire request has got a response or has failed."""
+        self.is_asking = False
+
     def take(self, answer: ClaimResponse, known: Grant | None, now: float) -> None:
         """Record the answer to a question or a beat.
 
@@ -90,7 +110,8 @@ class Vote:
         """
         if not isinstance(answer, tuple) and self.claim.grant is not known:
             return
-        claim, self.holder_id = self.claim, ""
+        claim = self.claim
+        self.holder_id = ""
         if isinstance(answer, tuple):
             claim.granted(answer)
             return
@@ -142,6 +163,52 @@ class Vote:
         self.holder_id = ""  # it had the lock there before this claim did
         self.lifts_to = 0
 
+    def withdrawn(self, earlier: Claim) -> None:
+        """Record that an earlier claim has been withdrawn, unless another thread was faster."""
+        if earlier in self.earlier:
+            self.earlier.remove(earlier)
+
+    def leave_to_holder(self, until: float) -> None:
+        """Give up the grant, and do not request it again before this local time."""
+        self.begin_anew()
+        self.rests_until = until
+
+    def stop_resting(self) -> None:
+        """Allow requests again after :meth:`leave_to_holder`."""
+        self.rests_until = 0.0
+
+    def begin_lift(self, claim: Claim, token: int) -> None:
+        """Record that a request is about to change the token of this claim at the server.
+
+        The token is uncertain until :meth:`end_lift`, and remains so if the request fails.
+        """
+        if self.claim is claim:
+            self.lifts_to = token
+
+    def end_lift(self, claim: Claim, grant: Grant | None) -> None:
+        """Record the grant with its new token, or None if the server does not have the hold."""
+        if self.claim is not claim:
+            return
+        self.lifts_to = 0
+        if grant is None:
+            self.begin_anew()
+        else:
+            claim.granted(grant)
+
+    def missed_lease(self) -> None:
+        """Record that the lease of the hold ended before this server had granted the lock."""
+        self.is_lost = True
+
+    def back_off(self, lease_seconds: float) -> float:
+        """Record that another claim has this server. Return the holder's delay before a retry."""
+        self.regain_seconds = min(2 * self.regain_seconds or REGAIN_SECONDS, lease_seconds / 3)
+        return self.regain_seconds
+
+    def end(self) -> None:
+        """Record that the whole claim is over."""
+        self.claim.close()
+        self.ended = True
+
 
 class Standing(Enum):
     """How a claim stands among its rivals."""
@@ -188,6 +255,26 @@ class Ballot:
     def unanswered(self) -> bool:
         """True if a server may know of the claim."""
         return True in [vote.may_exist() for vote in self.votes]
+
+    def open(self, votes: Sequence[Vote]) -> None:
+        """Use these votes, unless a thread that closes the client has already made its own."""
+        self.votes = self.votes or votes
+
+    def record_standing(self, standing: Standing) -> None:
+        """Record the standing after a round of requests that has not won the lock."""
+        self.is_split = standing is not Standing.WAITS
+        if self.is_split:
+            for vote in self.votes:
+                vote.stop_resting()  # There is no holder to leave the server to.
+
+    def agreed(self, token: int) -> None:
+        """Record that a majority of the servers know the hold by this token."""
+        self.token = token
+
+    def end(self) -> None:
+        """Record that the claim is over, so that later responses are ignored."""
+        for vote in self.votes:
+            vote.end()
 
     def won(self, now: float) -> list[Vote]:
         """Return the votes that the claim has."""
@@ -251,14 +338,14 @@ class Ballot:
         return deadlines[-self.majority] if len(deadlines) >= self.majority else 0.0
 
 
-def id_parts(claim_id: str, client_id: str, arrival_us: int) -> tuple[str, str]:
+def id_parts(claim_id: str, client_id: str, arrival_us: int) -> IdParts:
     """Return what stands before and after the number in the ids of a claim at single servers.
 
     They tell when the claim was made. Messages for them come to the subscriber of the client, also
     if the claim is that of an event loop, which has a client id of its own.
     """
     of_loop, owner, key = claim_id.split("/")
-    return f"{client_id}/{owner}/{key}.{arrival_us:x}.", of_loop.removeprefix(client_id)
+    return IdParts(f"{client_id}/{owner}/{key}.{arrival_us:x}.", of_loop.removeprefix(client_id))
 
 
 def id_of_whole(id_at_server: str) -> str:
