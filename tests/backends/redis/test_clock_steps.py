@@ -141,7 +141,9 @@ def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The holder lacks another server. So a rival can get most of them: this one and that."""
-    monkeypatch.setattr(quorum_lock, "LAST_SECONDS", 5)  # a slower server counts as a failed one
+    monkeypatch.setattr(
+        quorum_lock, "STRAGGLER_SECONDS", 5
+    )  # a slower server counts as a failed one
     others = [own_server() for _ in range(2)]
     url = url_of([clocked.server, *others])
     lock, rival = connect(url, ttl=60).FairLock("x"), connect(url, ttl=60).RLock("x")

@@ -21,7 +21,7 @@ from fencedlock import BackendUnavailableError, ConfigurationError
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.quorum import lock as quorum_lock
 from fencedlock._backends.redis.quorum.calls import _Calls
-from fencedlock._backends.redis.quorum.nodes import LockAtServer, Messages
+from fencedlock._backends.redis.quorum.nodes import LockAtServer, NodeListener
 from fencedlock._backends.redis.quorum.votes import Ballot, Vote, id_of_whole, id_parts, key_of
 from fencedlock._backends.redis.scripts import keys_of, lock_key
 from fencedlock._cli import main
@@ -487,7 +487,7 @@ def test_a_waiter_whose_places_are_gone_takes_new_ones_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Servers pass over a waiter that seems to be dead. Until it is back, it is overtaken."""
-    monkeypatch.setattr(quorum_lock, "AGAIN_SECONDS", 60)
+    monkeypatch.setattr(quorum_lock, "RETRY_SECONDS", 60)
     client, waiter = connect(url_of(nodes)), contender(kind, connect(url_of(nodes)))
     with client.FairLock("x"):
         queue_up(client, "x", waiter)
@@ -714,9 +714,9 @@ def test_an_answer_from_before_a_message_takes_no_grant_away(
         vote = bound.ballot_of(hold.claim).votes[0]
         granted = vote.claim.grant
         for answer in (Waiting(0, 0, 0), Busy(), Gone()):
-            vote.take(answer, None, now_seconds())  # it was sent when no grant was known
+            vote.record_response(answer, None, now_seconds())  # it was sent when no grant was known
             assert vote.claim.grant is granted
-        vote.take(Gone(), granted, now_seconds())
+        vote.record_response(Gone(), granted, now_seconds())
         assert vote.claim.grant is None
 
 
@@ -736,12 +736,12 @@ def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
     assert not ballot.doubtful_until(now), "it has all servers"
     votes[2].begin_anew()
     assert not ballot.doubtful_until(now), "the last server names nobody"
-    votes[2].take(Waiting(now, 0, until, "c/1/other.1.1"), None, now)
+    votes[2].record_response(Waiting(now, 0, until, "c/1/other.1.1"), None, now)
     assert now + 1 < ballot.doubtful_until(now + 1) < now + 10
     assert not ballot.doubtful_until(now + 10), "it has been silent"
-    votes[2].take(Waiting(now, 0, now + 1, "c/1/other.1.1"), None, now)
+    votes[2].record_response(Waiting(now, 0, now + 1, "c/1/other.1.1"), None, now)
     assert not ballot.doubtful_until(now + 1), "the last lease is over"
-    votes[2].take(Waiting(now, 0, until, "c/1/other.1.1"), None, now)
+    votes[2].record_response(Waiting(now, 0, until, "c/1/other.1.1"), None, now)
     votes[0].claim.grant = 1, until, False, False
     assert not ballot.doubtful_until(now), "the hold before was released"
     with suppress(fencedlock.LockLostError):
@@ -828,5 +828,5 @@ def test_a_message_of_a_server_that_may_have_forgotten_holds_makes_the_claim_ask
         reconnected=lambda: None,
     )
     node: Any = SimpleNamespace(counts=lambda: counts)
-    Messages(node, listener).notify("c-1/2/3", 1, False)
+    NodeListener(node, listener).notify("c-1/2/3", 1, False)
     assert told == ["granted" if counts else "ask"]

@@ -14,8 +14,8 @@ from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.quorum.calls import (
     ask_all,
     finish,
-    have_most_answered,
-    raise_if_few,
+    majority_responded,
+    raise_if_no_majority,
 )
 from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
 from fencedlock._backends.redis.quorum.lock import SPLIT_SECONDS, QuorumLock
@@ -34,7 +34,7 @@ AHEAD_US = 2000
 """How far a proposed token is ahead of the clocks, so that all servers accept it as it is."""
 
 
-Answers = dict[Hold, list[RenewResponse]]
+Responses = dict[Hold, list[RenewResponse]]
 """The answers of the servers to the renewals of some holds."""
 
 
@@ -55,9 +55,9 @@ class QuorumBackend(Backend):
         self._mutex = make_mutex()
         self._votes: weakref.WeakValueDictionary[str, Vote] = weakref.WeakValueDictionary()
         self._listener: Listener | None = None
-        self._beat_holds: Callable[[], object] = lambda: None
-        self._wake_by: Callable[[float], object] = lambda _at: None
-        self._looks: dict[str, float] = {}
+        self._verify_holds: Callable[[], object] = lambda: None
+        self._maintain_by: Callable[[float], object] = lambda _at: None
+        self._polls_due: dict[str, float] = {}
         """Claims that only some servers have granted, with the local time to look at them."""
         for node in nodes:
             node.share_floors(self.floors)
@@ -88,9 +88,9 @@ class QuorumBackend(Backend):
                 or ballot.standing(now) is Standing.WON
             )
             if not decides:  # the other servers are about to say the same
-                self._looks[vote.whole_id] = now + SPLIT_SECONDS
+                self._polls_due[vote.whole_id] = now + SPLIT_SECONDS
         if decides:
-            self._looks.pop(vote.whole_id, None)
+            self._polls_due.pop(vote.whole_id, None)
             self.request_poll(vote.whole_id)
         else:
             self.maintain_by(now + SPLIT_SECONDS)
@@ -101,7 +101,7 @@ class QuorumBackend(Backend):
         if self._listener is not None:
             self._listener.request_poll(claim_id if vote is None else vote.whole_id)
         else:  # the client has never waited, so it has only holds
-            self._beat_holds()
+            self._verify_holds()
 
     def reconnected(self) -> None:
         """Have all waiting claims send a beat."""
@@ -110,7 +110,7 @@ class QuorumBackend(Backend):
 
     def maintain_by(self, at: float) -> None:
         """Have :meth:`maintain` called at this local time."""
-        self._wake_by(at)
+        self._maintain_by(at)
 
     # --- the operations of many locks
 
@@ -125,28 +125,28 @@ class QuorumBackend(Backend):
         asked_at = now_seconds()
         ballots = [_bound(claim).ballot_of(claim) for claim in claims]
 
-        def beat(place: int, node: Node) -> None:
-            node.raise_if_young()
+        def keep_alive(index: int, node: Node) -> None:
+            node.raise_if_quarantined()
             with self._mutex:
-                votes = [ballot.votes[place] for ballot in ballots]
+                votes = [ballot.votes[index] for ballot in ballots]
                 waiting = {
                     vote: vote.claim
                     for vote in votes
                     if vote.claim.issued is not None or vote.claim.grant is not None
                 }
                 known = {vote: claim.grant for vote, claim in waiting.items()}
-            answers = node.keep_alive(list(waiting.values()), timeout_seconds) if waiting else []
-            node.raise_if_young()
+            responses = node.keep_alive(list(waiting.values()), timeout_seconds) if waiting else []
+            node.raise_if_quarantined()
             with self._mutex:
-                for (vote, claim), answer in zip(waiting.items(), answers, strict=True):
-                    if isinstance(answer, Exception):
-                        raise answer
+                for (vote, claim), response in zip(waiting.items(), responses, strict=True):
+                    if isinstance(response, Exception):
+                        raise response
                     if vote.claim is claim and not vote.ended:
-                        vote.take(answer, known[vote], now_seconds())
+                        vote.record_response(response, known[vote], now_seconds())
 
-        results = self._ask_nodes(beat, timeout_seconds)
+        results = self._ask_nodes(keep_alive, timeout_seconds)
         try:
-            raise_if_few(self._nodes, results)
+            raise_if_no_majority(self._nodes, results)
         except FencedLockError as error:
             return [error for _ in claims]
         now = now_seconds()
@@ -166,23 +166,23 @@ class QuorumBackend(Backend):
     ) -> list[RenewResponse | Exception]:
         for hold in holds:
             hold.next_update()
-        answers: Answers = {hold: [] for hold in holds}
+        responses: Responses = {hold: [] for hold in holds}
 
-        def renew(place: int, node: Node) -> None:
-            self._renew_at(place, node, answers, timeout_seconds, exact)
+        def renew(index: int, node: Node) -> None:
+            self._renew_at(index, node, responses, timeout_seconds, exact)
 
         def is_enough(_results: Sequence[object]) -> bool:
-            return None not in [self._verdict(hold, answers[hold]) for hold in holds]
+            return None not in [self._verdict(hold, responses[hold]) for hold in holds]
 
         results = self._ask_nodes(renew, timeout_seconds, is_enough)
-        return [self._renewed(hold, answers[hold], results) for hold in holds]
+        return [self._renewed(hold, responses[hold], results) for hold in holds]
 
     def _renew_at(
-        self, place: int, node: Node, answers: Answers, timeout_seconds: float, exact: bool
+        self, index: int, node: Node, responses: Responses, timeout_seconds: float, exact: bool
     ) -> None:
         """Renew holds at one server, and try to get it for those that do not have it."""
         with self._mutex:
-            votes = {hold: _bound(hold).ballot_of(hold.claim).votes[place] for hold in answers}
+            votes = {hold: _bound(hold).ballot_of(hold.claim).votes[index] for hold in responses}
             mine = {
                 hold: _bound(hold).hold_at(hold, vote)
                 for hold, vote in votes.items()
@@ -192,26 +192,26 @@ class QuorumBackend(Backend):
         now = now_seconds()
         if mine:
             node.learn_run()  # it may have restarted with the hold, or without it
-        for (hold, at_node), answer in zip(mine.items(), renewed, strict=True):
-            if isinstance(answer, Exception):
-                raise answer
+        for (hold, at_node), response in zip(mine.items(), renewed, strict=True):
+            if isinstance(response, Exception):
+                raise response
             with self._mutex:
-                answers[hold].append(answer)
-                votes[hold].renewed(at_node, answer, now, node.run_id)
+                responses[hold].append(response)
+                votes[hold].renewed(at_node, response, now, node.run_id)
         if mine:
             node.served()
         for hold, vote in votes.items():
             if hold in mine and not (vote.ended or vote.is_lost):
                 _bound(hold).agree(vote, hold.granted, timeout_seconds)
             if vote.claim.grant is None and not (vote.ended or vote.is_lost):
-                self._join(place, hold, vote, answers[hold], timeout_seconds)
+                self._join(index, hold, vote, responses[hold], timeout_seconds)
 
     def _join(
         self,
-        place: int,
+        index: int,
         hold: Hold,
         vote: Vote,
-        answers: list[RenewResponse],
+        responses: list[RenewResponse],
         timeout_seconds: float,
     ) -> None:
         """Try to get a server for a hold that does not have it, because it was away before.
@@ -225,11 +225,11 @@ class QuorumBackend(Backend):
         with self._mutex:
             if vote.claim.issued is not None:
                 vote.begin_anew()  # its place in the queue would outlive the grant
-        answer = finish(_bound(hold).ask_at(place, vote, False, timeout_seconds))
-        if isinstance(answer, tuple):
+        response = finish(_bound(hold).ask_at(index, vote, False, timeout_seconds))
+        if isinstance(response, tuple):
             with self._mutex:
                 if now_seconds() < hold.deadline:
-                    answers.append(Renewed(answer[1]))
+                    responses.append(Renewed(response[1]))
                 else:
                     vote.begin_anew()
                     vote.missed_lease()
@@ -242,31 +242,31 @@ class QuorumBackend(Backend):
         Waiters give a single server up soon. Until the hold has it, no other server may fail.
         """
         at = now_seconds() + vote.back_off(hold.lease_seconds)
-        self._looks[hold.claim_id.rpartition("/")[0]] = at  # which means the owner's holds
+        self._polls_due[hold.claim_id.rpartition("/")[0]] = at  # which means the owner's holds
         self.maintain_by(at)
 
-    def _verdict(self, hold: Hold, answers: Sequence[RenewResponse]) -> RenewResponse | None:
+    def _verdict(self, hold: Hold, responses: Sequence[RenewResponse]) -> RenewResponse | None:
         """Return what most servers say to a renewal, or None if they do not agree yet."""
         with self._mutex:
             ballot = _bound(hold).ballot_of(hold.claim)
-            renewed = [answer for answer in answers if isinstance(answer, Renewed)]
+            renewed = [response for response in responses if isinstance(response, Renewed)]
             if len(renewed) >= ballot.majority:
                 return Renewed(ballot.deadline_of(ballot.grants(now_seconds())))
             lost = sum(vote.is_lost for vote in ballot.votes)
             return NotOurs() if lost > len(self._nodes) - ballot.majority else None
 
     def _renewed(
-        self, hold: Hold, answers: Sequence[RenewResponse], results: Sequence[object]
+        self, hold: Hold, responses: Sequence[RenewResponse], results: Sequence[object]
     ) -> RenewResponse | Exception:
-        verdict = self._verdict(hold, answers)
+        verdict = self._verdict(hold, responses)
         if verdict is not None:
             return verdict
         try:
-            raise_if_few(self._nodes, results)
+            raise_if_no_majority(self._nodes, results)
         except FencedLockError as error:
             return error
         return BackendUnavailableError(
-            f"{sum(isinstance(answer, Renewed) for answer in answers)} of the "
+            f"{sum(isinstance(response, Renewed) for response in responses)} of the "
             f"{len(self._nodes)} lock servers have renewed the lease"
         )
 
@@ -274,9 +274,9 @@ class QuorumBackend(Backend):
         self,
         ask: Callable[[int, Node], object],
         timeout_seconds: float,
-        is_enough: Callable[[Sequence[object]], bool] = have_most_answered,
+        is_enough: Callable[[Sequence[object]], bool] = majority_responded,
     ) -> list[object]:
-        calls = [partial(ask, place, node) for place, node in enumerate(self._nodes)]
+        calls = [partial(ask, index, node) for index, node in enumerate(self._nodes)]
         return ask_all(self._nodes, calls, timeout_seconds, is_enough)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
@@ -290,7 +290,7 @@ class QuorumBackend(Backend):
                         yield name
             except BackendError as error:
                 errors.append(error)
-        raise_if_few(self._nodes, [*errors, *[None] * (len(self._nodes) - len(errors))])
+        raise_if_no_majority(self._nodes, [*errors, *[None] * (len(self._nodes) - len(errors))])
 
     def saw(self, name: str, token: int, now: float) -> None:
         # The time of a server that has never answered is not known.
@@ -317,21 +317,21 @@ class QuorumBackend(Backend):
         self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
     ) -> None:
         # No other server takes over: one that was replaced has forgotten its locks.
-        self._beat_holds = verify_holds
-        self._wake_by = maintain_by
+        self._verify_holds = verify_holds
+        self._maintain_by = maintain_by
 
     def was_disconnected(self) -> bool:
         return True in [node.was_disconnected() for node in self._nodes]
 
     def maintain(self, now: float) -> float | None:
-        for claim_id, at in self._looks.copy().items():
-            if at <= now and self._looks.pop(claim_id, None) is not None:
+        for claim_id, at in self._polls_due.copy().items():
+            if at <= now and self._polls_due.pop(claim_id, None) is not None:
                 self.request_poll(claim_id)
         due = [node.maintain(now) for node in self._nodes]
-        return min((at for at in (*due, *self._looks.values()) if at is not None), default=None)
+        return min((at for at in (*due, *self._polls_due.values()) if at is not None), default=None)
 
     def ping(self, timeout_seconds: float) -> None:
-        raise_if_few(
+        raise_if_no_majority(
             self._nodes,
             self._ask_nodes(lambda _, node: node.ping(timeout_seconds), timeout_seconds),
         )

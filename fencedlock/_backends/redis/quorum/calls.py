@@ -12,7 +12,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from fencedlock._backends.redis.connections import left_of
-from fencedlock._backends.redis.quorum.nodes import Node, Steps, StillAskingError
+from fencedlock._backends.redis.quorum.nodes import Node, RequestPendingError, Steps
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
@@ -63,9 +63,9 @@ class _Calls:
         """What is left of calls that need a thread, with the places of their servers."""
         self._wakeup = Wakeup()
 
-    def go_on(self, place: int, steps: Steps[object], reply: bytes | None = None) -> None:
+    def advance(self, index: int, steps: Steps[object], reply: bytes | None = None) -> None:
         """Begin or continue a call, until it has asked, has a result or needs a thread."""
-        node = self._nodes[place]
+        node = self._nodes[index]
         wire = None
         try:
             packed = steps.send(reply)
@@ -73,18 +73,18 @@ class _Calls:
             wire = node.connections.take_ready(now) if packed else None
             if wire is None or packed is None:
                 make = self._make_in_time if reply is None else finish
-                self._for_threads.append(_ThreadJob(place, partial(make, steps, b"")))
+                self._for_threads.append(_ThreadJob(index, partial(make, steps, b"")))
                 return
             wire.post(packed)
-            self._sent[wire.sock.fileno()] = _SentRequest(place, steps, wire, now)
+            self._sent[wire.sock.fileno()] = _SentRequest(index, steps, wire, now)
         except StopIteration as end:
-            self._results[place] = end.value
+            self._results[index] = end.value
         except BaseException as error:
             if wire is not None:
                 node.connections.drop(wire)
             if not isinstance(error, FencedLockError):
                 raise
-            self._failed(place, error)
+            self._failed(index, error)
 
     def wait(self, timeout_seconds: float) -> None:
         """Wait until a call may have a result, or until the timeout."""
@@ -97,15 +97,15 @@ class _Calls:
         poll = select.poll()
         for descriptor in self._sent:
             poll.register(descriptor, select.POLLIN)
-        while self._sent and (answered := poll.poll(1000 * timeout_seconds)):
-            for descriptor, _ in answered:
+        while self._sent and (responded := poll.poll(1000 * timeout_seconds)):
+            for descriptor, _ in responded:
                 poll.unregister(descriptor)
-                place, steps, wire, asked_at = self._sent.pop(descriptor)
-                reply = self._nodes[place].connections.take_line(wire, asked_at)
+                index, steps, wire, asked_at = self._sent.pop(descriptor)
+                reply = self._nodes[index].connections.take_line(wire, asked_at)
                 if reply:
-                    self.go_on(place, steps, reply)
+                    self.advance(index, steps, reply)
                 else:
-                    self._for_threads.append(_ThreadJob(place, partial(finish, steps, reply)))
+                    self._for_threads.append(_ThreadJob(index, partial(finish, steps, reply)))
             timeout_seconds = 0.0  # whatever else is there is read before anybody decides
 
     def use_threads(self) -> None:
@@ -114,35 +114,35 @@ class _Calls:
             _, sent = self._sent.popitem()
             self._for_threads.append(_ThreadJob(sent.server, partial(self._read_late, sent)))
         while self._for_threads:
-            place, call = self._for_threads.pop(0)
-            self._nodes[place].begin(partial(self._make, place, call))
+            index, call = self._for_threads.pop(0)
+            self._nodes[index].begin(partial(self._make, index, call))
 
     def _read_late(self, sent: _SentRequest) -> object:
         sent.wire.limit(left_of(self._timeout_seconds, sent.sent_at))
         reply = self._nodes[sent.server].connections.take_line(sent.wire, sent.sent_at)
         return finish(sent.steps, reply)
 
-    def _make(self, place: int, call: Callable[[], object]) -> None:
+    def _make(self, index: int, call: Callable[[], object]) -> None:
         try:
-            self._results[place] = call()
+            self._results[index] = call()
         except Exception as error:
-            self._failed(place, error)
+            self._failed(index, error)
         finally:
             self._wakeup.wake()
 
     def _make_in_time(self, steps: Steps[object], reply: bytes) -> object:
         """Make a call, unless the threads of its server were busy until the timeout."""
         if now_seconds() >= self._late_at:
-            error = StillAskingError("the questions before this one had no answer yet")
+            error = RequestPendingError("the requests before this one had no response yet")
             error.record_attempt(sent=False)
             steps.throw(error)
         return finish(steps, reply)
 
-    def _failed(self, place: int, error: Exception) -> None:
+    def _failed(self, index: int, error: Exception) -> None:
         # With its traceback, the error would keep these calls alive, and they the error. So a
         # connection that an interrupt has dropped would stay open until the next collection.
-        self._results[place] = error.with_traceback(None)
-        self._nodes[place].failed(error)
+        self._results[index] = error.with_traceback(None)
+        self._nodes[index].failed(error)
 
 
 def finish(steps: Steps[_T], reply: bytes | None = None) -> _T:
@@ -174,16 +174,16 @@ def ask_all(
     An error of a call is its result. Once the results are enough, the other servers have only
     ``grace_seconds`` more, or half of the time so far, and then :data:`UNDECIDED` stands for their
     results. Their calls go on. If the threads of a server are busy until the timeout, its call is
-    not made, and fails with :class:`StillAskingError`.
+    not made, and fails with :class:`RequestPendingError`.
     """
     results: list[object] = [None if call is None else UNDECIDED for call in calls]
     began_at = now_seconds()
     until = began_at + timeout_seconds
     under_way = _Calls(nodes, results, timeout_seconds)
     try:
-        for place, call in enumerate(calls):
+        for index, call in enumerate(calls):
             if call is not None:
-                under_way.go_on(place, call if isinstance(call, Generator) else in_thread(call))
+                under_way.advance(index, call if isinstance(call, Generator) else in_thread(call))
         while UNDECIDED in results and (left := until - now_seconds()) > 0:
             if is_enough(results):
                 now = now_seconds()
@@ -206,14 +206,14 @@ def responses_in(results: Sequence[object]) -> list[object]:
     ]
 
 
-def have_most_answered(results: Sequence[object]) -> bool:
+def majority_responded(results: Sequence[object]) -> bool:
     """Return True if most servers have answered without an error."""
     return len(responses_in(results)) > len(results) // 2
 
 
 def is_clear(results: Sequence[object], votes: int, needed: int) -> bool:
     """Return True if the servers that are silent can't change whether there are votes enough."""
-    return have_most_answered(results) and not votes < needed <= votes + results.count(UNDECIDED)
+    return majority_responded(results) and not votes < needed <= votes + results.count(UNDECIDED)
 
 
 def _never(_results: Sequence[object]) -> bool:
@@ -221,9 +221,9 @@ def _never(_results: Sequence[object]) -> bool:
     return False
 
 
-def raise_if_few(nodes: Sequence[Node], results: Sequence[object]) -> None:
+def raise_if_no_majority(nodes: Sequence[Node], results: Sequence[object]) -> None:
     """Raise an error if the servers that have answered are no majority."""
-    error = error_of_few(nodes, results)
+    error = no_majority_error(nodes, results)
     if error is not None:
         try:
             raise error
@@ -232,22 +232,22 @@ def raise_if_few(nodes: Sequence[Node], results: Sequence[object]) -> None:
             del error
 
 
-def error_of_few(nodes: Sequence[Node], results: Sequence[object]) -> Exception | None:
+def no_majority_error(nodes: Sequence[Node], results: Sequence[object]) -> Exception | None:
     """Return an error if the servers that have answered are no majority.
 
     It is that of a server, if all of them refuse for a reason that time does not mend.
     """
     errors = [result for result in results if isinstance(result, Exception)]
     silent = sum(result is UNDECIDED for result in results)
-    answered = len(nodes) - len(errors) - silent
-    if answered > len(nodes) // 2:
+    responded = len(nodes) - len(errors) - silent
+    if responded > len(nodes) // 2:
         return None
     final = [error for error in errors if not isinstance(error, BackendUnavailableError)]
     if len(final) > len(nodes) // 2:
         return final[0]
     reasons = "; ".join(dict.fromkeys(map(str, errors))) or "the others are silent"
     error = BackendUnavailableError(
-        f"{answered} of the {len(nodes)} lock servers can be used, and {len(nodes) // 2 + 1} are "
+        f"{responded} of the {len(nodes)} lock servers can be used, and {len(nodes) // 2 + 1} are "
         f"needed: {reasons}"
     )
     unsent = [

@@ -14,14 +14,14 @@ from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._backends.redis.quorum.calls import (
     MIN_GRACE_SECONDS,
     ask_all,
-    error_of_few,
-    have_most_answered,
     is_clear,
-    raise_if_few,
+    majority_responded,
+    no_majority_error,
+    raise_if_no_majority,
     responses_in,
 )
 from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
-from fencedlock._backends.redis.quorum.nodes import LockAtServer, Node, Steps, StillAskingError
+from fencedlock._backends.redis.quorum.nodes import LockAtServer, Node, RequestPendingError, Steps
 from fencedlock._backends.redis.quorum.votes import (
     Ballot,
     Standing,
@@ -46,7 +46,7 @@ from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Mutex
 
-FIRST_SECONDS = 0.5
+CLOCK_TIMEOUT_SECONDS = 0.5
 """How long the first claim of a client waits for the servers to tell their time."""
 
 SPLIT_SECONDS = 0.004
@@ -55,10 +55,10 @@ SPLIT_SECONDS = 0.004
 MAX_SPLITS = 10
 """How often a single try looks again for that reason."""
 
-LAST_SECONDS = 0.1
+STRAGGLER_SECONDS = 0.1
 """How long the last servers have to say who holds the lock when most have said it."""
 
-AGAIN_SECONDS = 1.0
+RETRY_SECONDS = 1.0
 """The longest time after which a waiter asks the servers again that have not answered."""
 
 
@@ -127,8 +127,8 @@ class QuorumLock:
         if not times:
             ask_all(
                 self._nodes,
-                [partial(node.ask_time, FIRST_SECONDS) for node in self._nodes],
-                FIRST_SECONDS,
+                [partial(node.ask_time, CLOCK_TIMEOUT_SECONDS) for node in self._nodes],
+                CLOCK_TIMEOUT_SECONDS,
                 lambda _: bool(self._times_us()),
             )
             times = self._times_us()
@@ -149,51 +149,51 @@ class QuorumLock:
         return hold.copy_for(claim, grant[0], grant[1])
 
     def ask_at(
-        self, place: int, vote: Vote, join: bool, timeout_seconds: float
+        self, index: int, vote: Vote, join: bool, timeout_seconds: float
     ) -> Steps[ClaimResponse]:
         """Ask one server for the lock, and record its answer.
 
         Raises BackendUnavailableError, also if the server may have forgotten who has the lock.
         """
-        node = self._nodes[place]
-        lock = self._locks[place]
+        node = self._nodes[index]
+        lock = self._locks[index]
         ballot = vote.ballot()
         if vote.earlier or not node.is_ready():
             yield None
-            node.withdraw_left(timeout_seconds)
-            node.raise_if_young()
+            node.withdraw_pending(timeout_seconds)
+            node.raise_if_quarantined()
             self._withdraw_earlier(vote, lock, timeout_seconds)
         with self._mutex:
-            if vote.is_asking or vote.ended:
-                raise StillAskingError("the question before this one has no answer yet")
-            asked = vote.claim
+            if vote.is_requesting or vote.ended:
+                raise RequestPendingError("the request before this one has no response yet")
+            requested = vote.claim
             vote.begin_request(node.run_id)
-            known = asked.grant
+            known = requested.grant
             if join:
-                self._votes[asked.id] = vote
+                self._votes[requested.id] = vote
         try:
-            answer = yield from lock.ask_for(asked, join, timeout_seconds)
+            response = yield from lock.ask_for(requested, join, timeout_seconds)
             if not node.counts():  # the question may have been repeated after a restart
                 yield None
-                node.raise_if_young()
+                node.raise_if_quarantined()
             node.served()
         finally:
             vote.end_request()
         with self._mutex:
-            is_wanted = vote.claim is asked and not vote.ended
+            is_wanted = vote.claim is requested and not vote.ended
             if is_wanted:
-                vote.take(answer, known, now_seconds())
-            is_being_ended = vote.claim is asked and vote.ended
+                vote.record_response(response, known, now_seconds())
+            is_being_ended = vote.claim is requested and vote.ended
         if is_being_ended:
             pass  # whoever ends it withdraws it after that, so that a release comes first
         elif not is_wanted:
             # The claim was given up meanwhile, perhaps before the question was sent.
             yield None
-            lock.withdraw(asked, timeout_seconds)
+            lock.withdraw(requested, timeout_seconds)
         elif ballot is not None and ballot.token:
             yield None
             self.agree(vote, ballot.token, timeout_seconds)
-        return answer
+        return response
 
     def _withdraw_earlier(self, vote: Vote, lock: RedisLock, timeout_seconds: float) -> None:
         for earlier in list(vote.earlier):
@@ -215,24 +215,24 @@ class QuorumLock:
             now = now_seconds()
             opens_at = self._opens_at(results, now)
             if claim.blocking and opens_at:
-                reason = str(error_of_few(self._nodes, results))
+                reason = str(no_majority_error(self._nodes, results))
                 if join:
                     return Waiting(asked_at, 0, opens_at, no_service=reason)
                 return Busy(no_service=reason)
-            raise_if_few(self._nodes, results)
+            raise_if_no_majority(self._nodes, results)
             with self._mutex:
                 standing = ballot.standing(now)
                 is_busy = ballot.holder_id or [
                     each for each in results if isinstance(each, (Busy, Waiting, Gone))
                 ]
                 reason = "" if is_busy else "too few lock servers have confirmed the grant in time"
-                again_at = ballot.doubtful_until(now) or self._settle(claim, standing, results, now)
+                retry_at = ballot.doubtful_until(now) or self._settle(claim, standing, results, now)
             if join:
-                return Waiting(asked_at, 0, again_at, ballot.holder_id, reason)
+                return Waiting(asked_at, 0, retry_at, ballot.holder_id, reason)
             # Other claims may be about to end, like one that was released a moment ago.
-            if ballot.is_outvoted(now) or again_at >= give_up_at:
+            if ballot.is_outvoted(now) or retry_at >= give_up_at:
                 break
-            time.sleep(max(0.0, min(again_at - now, SPLIT_SECONDS)))
+            time.sleep(max(0.0, min(retry_at - now, SPLIT_SECONDS)))
         return Busy(ballot.holder_id, reason)
 
     def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[object]:
@@ -244,22 +244,22 @@ class QuorumLock:
         self._propose()
         left = max(0.01, give_up_at - now)
 
-        def call_for(place: int, vote: Vote) -> Callable[[], object] | Steps[ClaimResponse] | None:
+        def call_for(index: int, vote: Vote) -> Callable[[], object] | Steps[ClaimResponse] | None:
             # Once the claim has a server again, the holder may have released the others too.
             if vote.rests_until > now and not won:
-                earlier = partial(self._withdraw_earlier, vote, self._locks[place], left)
+                earlier = partial(self._withdraw_earlier, vote, self._locks[index], left)
                 return earlier if vote.earlier else None
-            return None if vote.is_won(now) else self.ask_at(place, vote, join, left)
+            return None if vote.is_won(now) else self.ask_at(index, vote, join, left)
 
-        calls = [call_for(place, vote) for place, vote in enumerate(ballot.votes)]
+        calls = [call_for(index, vote) for index, vote in enumerate(ballot.votes)]
 
         def is_enough(results: Sequence[object]) -> bool:
             return (
-                have_most_answered(results) or len(ballot.grants(now_seconds())) >= ballot.majority
+                majority_responded(results) or len(ballot.grants(now_seconds())) >= ballot.majority
             )
 
         def grace_seconds() -> float:
-            return LAST_SECONDS if ballot.after_leases(now_seconds()) else MIN_GRACE_SECONDS
+            return STRAGGLER_SECONDS if ballot.after_leases(now_seconds()) else MIN_GRACE_SECONDS
 
         return ask_all(self._nodes, calls, left, is_enough, grace_seconds=grace_seconds)
 
@@ -271,8 +271,8 @@ class QuorumLock:
         """
         usable = len(responses_in(results))
         missing = len(self._nodes) // 2 + 1 - usable
-        young = sorted(node.counts_from for node in self._nodes if node.counts_from > now)
-        return young[missing - 1] if 0 < missing <= len(young) else 0.0
+        quarantine_ends = sorted(node.counts_from for node in self._nodes if node.counts_from > now)
+        return quarantine_ends[missing - 1] if 0 < missing <= len(quarantine_ends) else 0.0
 
     def _settle(
         self, claim: Claim, standing: Standing, results: Sequence[object], now: float
@@ -296,10 +296,10 @@ class QuorumLock:
             return now  # to take a new place there, before others overtake this claim
         rechecks = sorted(result.recheck_at for result in results if isinstance(result, Waiting))
         needed = ballot.majority - len(ballot.won(now))
-        again_at = rechecks[needed - 1] if len(rechecks) >= needed else now + AGAIN_SECONDS
+        retry_at = rechecks[needed - 1] if len(rechecks) >= needed else now + RETRY_SECONDS
         if len(rechecks) < len(ballot.votes) - len(ballot.won(now)):
-            again_at = min(again_at, now + AGAIN_SECONDS)
-        return again_at
+            retry_at = min(retry_at, now + RETRY_SECONDS)
+        return retry_at
 
     def grant_of(self, ballot: Ballot, give_up_at: float) -> Grant | None:
         """Return the grant, if most servers have granted the lock and know its token.
@@ -373,30 +373,30 @@ class QuorumLock:
         with self._mutex:
             ballot.end()
 
-        def end(place: int) -> Steps[ReleaseResponse | None]:
-            lock = self._locks[place]
-            vote = ballot.votes[place]
+        def end(index: int) -> Steps[ReleaseResponse | None]:
+            lock = self._locks[index]
+            vote = ballot.votes[index]
             try:
-                answer = yield from self._end_at(lock, vote, hold, timeout_seconds, attempts)
+                response = yield from self._end_at(lock, vote, hold, timeout_seconds, attempts)
                 if vote.earlier:
                     yield None
                     self._withdraw_earlier(vote, lock, timeout_seconds)
             except BackendUnavailableError:
                 for left in (*vote.earlier, vote.claim):
                     if left.may_exist:
-                        self._nodes[place].withdraw_later(left)
+                        self._nodes[index].withdraw_later(left)
                 raise
-            return answer
+            return response
 
         def is_enough(results: Sequence[object]) -> bool:
             lost = len([result for result in results if isinstance(result, NotOurs)])
             return is_clear(results, lost, len(results) - ballot.majority + 1)
 
         calls = [
-            end(place) if vote.may_exist() else None for place, vote in enumerate(ballot.votes)
+            end(index) if vote.may_exist() else None for index, vote in enumerate(ballot.votes)
         ]
         # Where nothing is to be ended, nothing is freed. So the others have some time.
-        grace_seconds = LAST_SECONDS if None in calls else MIN_GRACE_SECONDS
+        grace_seconds = STRAGGLER_SECONDS if None in calls else MIN_GRACE_SECONDS
         return ask_all(self._nodes, calls, timeout_seconds, is_enough, grace_seconds=grace_seconds)
 
     def _end_at(
@@ -408,45 +408,45 @@ class QuorumLock:
         attempts: int,
     ) -> Steps[ReleaseResponse | None]:
         """End a hold at one server. Leave anything else to be withdrawn."""
-        if vote.is_lost and not (vote.claim.backend_state.unanswered or vote.is_asking):
+        if vote.is_lost and not (vote.claim.backend_state.unanswered or vote.is_requesting):
             return NotOurs()  # a release would hide that the hold was abandoned
-        answer: ReleaseResponse | None = None
+        response: ReleaseResponse | None = None
         if hold is not None and vote.claim.grant is not None:
             claim = vote.claim
             token = vote.claim.grant[0]
             was_lifted = vote.lifts_to > 0
-            was_asking = vote.is_asking
-            answer = yield from lock.end(self.hold_at(hold, vote), timeout_seconds, attempts)
-            if isinstance(answer, NotOurs) and answer.replayed and answer.ended >= token:
-                answer = RELEASED  # by an earlier copy
-            if answer is RELEASED and not was_asking:
+            was_requesting = vote.is_requesting
+            response = yield from lock.end(self.hold_at(hold, vote), timeout_seconds, attempts)
+            if isinstance(response, NotOurs) and response.replayed and response.ended >= token:
+                response = RELEASED  # by an earlier copy
+            if response is RELEASED and not was_requesting:
                 claim.released()
             else:
                 claim.sending()
-            if isinstance(answer, NotOurs) and was_lifted:
+            if isinstance(response, NotOurs) and was_lifted:
                 # It was not lost, but has another token by now, and has to be withdrawn.
-                answer = None
+                response = None
         with self._mutex:
             if vote.claim.may_exist:
                 vote.begin_anew()
             else:
                 vote.claim.forget_grant()
-        return answer
+        return response
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         results = self._end(hold.claim, hold, timeout_seconds, attempts)
-        raise_if_few(self._nodes, results)
+        raise_if_no_majority(self._nodes, results)
         # Another claim can have had most servers only if so many did not know of this hold.
         lost = [result for result in results if isinstance(result, NotOurs)]
         if len(lost) <= len(self._nodes) - self.ballot_of(hold.claim).majority:
             return RELEASED
         return NotOurs(
-            ended=max(answer.ended for answer in lost),
-            replayed=True in [answer.replayed for answer in lost],
+            ended=max(response.ended for response in lost),
+            replayed=True in [response.replayed for response in lost],
         )
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
-        raise_if_few(self._nodes, self._end(claim, None, timeout_seconds))
+        raise_if_no_majority(self._nodes, self._end(claim, None, timeout_seconds))
 
     # --- inspection and repair
 
@@ -454,7 +454,7 @@ class QuorumLock:
         self,
         ask: Callable[[LockAtServer], _T],
         timeout_seconds: float,
-        is_enough: Callable[[Sequence[object]], bool] = have_most_answered,
+        is_enough: Callable[[Sequence[object]], bool] = majority_responded,
         grace_seconds: float = MIN_GRACE_SECONDS,
     ) -> list[_T]:
         """Ask all servers. Raises BackendUnavailableError if most of them do not answer."""
@@ -465,7 +465,7 @@ class QuorumLock:
             is_enough,
             grace_seconds=grace_seconds,
         )
-        raise_if_few(self._nodes, results)
+        raise_if_no_majority(self._nodes, results)
         return cast("list[_T]", responses_in(results))
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
@@ -481,7 +481,7 @@ class QuorumLock:
             return is_clear(results, _tally(infos).votes, majority)
 
         # The remaining lease depends on the slowest server too, so wait a little longer for it.
-        inspections = self._at_all(inspect, timeout_seconds, is_enough, LAST_SECONDS)
+        inspections = self._at_all(inspect, timeout_seconds, is_enough, STRAGGLER_SECONDS)
         now = now_seconds()
         found = [each.info for each in inspections]
         owner, votes = _tally(found)
@@ -514,7 +514,7 @@ class QuorumLock:
         found = self._at_all(
             lambda lock: _Inspection(lock, lock.inspect(timeout_seconds)),
             timeout_seconds,
-            grace_seconds=LAST_SECONDS,
+            grace_seconds=STRAGGLER_SECONDS,
         )
         owners = {id_of_whole(info.owner or "") for _, info in found if info.token == token}
         tokens = {
@@ -524,10 +524,10 @@ class QuorumLock:
         def force_release(lock: LockAtServer) -> bool:
             return lock.force_release(tokens.get(lock) or token, timeout_seconds)
 
-        def have_most_ended_it(results: Sequence[object]) -> bool:
+        def majority_ended_it(results: Sequence[object]) -> bool:
             return results.count(True) > len(results) // 2
 
-        return any(self._at_all(force_release, timeout_seconds, have_most_ended_it))
+        return any(self._at_all(force_release, timeout_seconds, majority_ended_it))
 
     def set_limit(self, claim: Claim, adds: bool, timeout_seconds: float) -> None:  # noqa: ARG002
         raise CAPABILITIES.refusal("semaphore")

@@ -31,7 +31,7 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 THREADS = 4
 """The number of threads for each server, and so of the questions that it can have at once."""
 
-UPTIME_SECONDS = 0.5
+INFO_TIMEOUT_SECONDS = 0.5
 """How long a server may take to say since when it runs."""
 
 READ_SECONDS = 3600.0
@@ -49,7 +49,7 @@ After either, it runs in a thread of the server, where it may wait. To get there
 """
 
 
-class StillAskingError(BackendUnavailableError):
+class RequestPendingError(BackendUnavailableError):
     """A server was not asked, because it has not answered an earlier question yet."""
 
 
@@ -88,9 +88,9 @@ class LockAtServer(RedisLock):
         if reply is not None:
             backend_state.settled(before_us)
         if reply:
-            answer = self._server.read_claim_response(claim, reply, asked_at)
-            if answer is not None:
-                return answer
+            response = self._server.read_claim_response(claim, reply, asked_at)
+            if response is not None:
+                return response
             yield None
         return self.acquire(claim, join, left_of(timeout_seconds, asked_at))
 
@@ -100,10 +100,10 @@ class LockAtServer(RedisLock):
         reply = yield self.pack_release(hold)
         if reply:
             return released_or_not(reply, 1)
-        answer = self.release(hold, left_of(timeout_seconds, asked_at), attempts)
-        if reply is None and isinstance(answer, NotOurs):
-            return answer._replace(replayed=True)
-        return answer
+        response = self.release(hold, left_of(timeout_seconds, asked_at), attempts)
+        if reply is None and isinstance(response, NotOurs):
+            return response._replace(replayed=True)
+        return response
 
 
 class _Run(NamedTuple):
@@ -142,7 +142,7 @@ class Node(RedisBackend):
         """The number of the newest connection. The server may have restarted before each."""
         self._checked = -1
         """The number of the connection after which the server was asked about its run."""
-        self._left: deque[_Withdrawal] = deque()
+        self._withdrawals: deque[_Withdrawal] = deque()
         """Claims that ended while the server was away, with the times until which it knows them."""
         self._threads = ThreadPool(THREADS, "fencedlock-quorum")
         self._mutex = make_mutex()
@@ -182,7 +182,7 @@ class Node(RedisBackend):
         """Return True if the server is known to remember who holds its locks."""
         return self._checked >= self._newest and self.counts_from <= now_seconds()
 
-    def raise_if_young(self) -> None:
+    def raise_if_quarantined(self) -> None:
         """Raise BackendUnavailableError if the server has restarted a short time ago."""
         self.learn_run()
         left = self.counts_from - now_seconds()
@@ -195,16 +195,16 @@ class Node(RedisBackend):
 
     def _ask_run(self) -> _Run:
         """Return the id of the server's run, and the local time at which it began or later."""
-        reply = self.connections.ask(pack("INFO", "server"), UPTIME_SECONDS)
+        reply = self.connections.ask(pack("INFO", "server"), INFO_TIMEOUT_SECONDS)
         lines = [line.partition(":") for line in reply.decode(errors="replace").splitlines()]
-        told = {name: value for name, _, value in lines}
-        if "uptime_in_seconds" not in told:
+        fields = {name: value for name, _, value in lines}
+        if "uptime_in_seconds" not in fields:
             raise BackendError(
                 f"the lock server at {self.connector.where} does not say since when it runs (INFO)"
             )
         # It is the difference of two times in whole seconds, so it may be almost one too many.
-        min_seconds = max(0, int(told["uptime_in_seconds"]) - 1)
-        return _Run(told.get("run_id", ""), now_seconds() - min_seconds)
+        min_seconds = max(0, int(fields["uptime_in_seconds"]) - 1)
+        return _Run(fields.get("run_id", ""), now_seconds() - min_seconds)
 
     def failed(self, error: Exception) -> None:
         """Tell the log once that this server does not serve. The others may, so no call fails."""
@@ -212,7 +212,7 @@ class Node(RedisBackend):
             self._away_since is None
             and not self._closed
             and isinstance(error, BackendUnavailableError)
-            and not isinstance(error, StillAskingError)
+            and not isinstance(error, RequestPendingError)
         ):
             self._away_since = now_seconds()
             logger.warning(
@@ -233,29 +233,29 @@ class Node(RedisBackend):
 
     def is_ready(self) -> bool:
         """Return True if nothing has to be done before the server is asked for a lock."""
-        return not self._left and self.counts()
+        return not self._withdrawals and self.counts()
 
     def withdraw_later(self, claim: Claim) -> None:
         """Withdraw a claim of this server when it is asked for anything again."""
         now = now_seconds()
         with self._mutex:
-            while self._left and self._left[0].expires_at <= now:
-                self._left.popleft()
-            self._left.append(_Withdrawal(claim, now + claim.lease_seconds))
+            while self._withdrawals and self._withdrawals[0].expires_at <= now:
+                self._withdrawals.popleft()
+            self._withdrawals.append(_Withdrawal(claim, now + claim.lease_seconds))
 
-    def withdraw_left(self, timeout_seconds: float) -> None:
+    def withdraw_pending(self, timeout_seconds: float) -> None:
         """Withdraw the claims that ended while the server was away."""
-        while self._left:
+        while self._withdrawals:
             with self._mutex:
-                if not self._left:  # other threads do this as well
+                if not self._withdrawals:  # other threads do this as well
                     return
-                pending = self._left.popleft()
+                pending = self._withdrawals.popleft()
             if now_seconds() < pending.expires_at:
                 try:
                     pending.claim.bound.withdraw(pending.claim, timeout_seconds)
                 except BackendUnavailableError:
                     with self._mutex:
-                        self._left.appendleft(pending)
+                        self._withdrawals.appendleft(pending)
                     raise
 
     # --- threads
@@ -269,7 +269,7 @@ class Node(RedisBackend):
             call()
 
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        super().listen(Messages(self, listener), timeout_seconds)
+        super().listen(NodeListener(self, listener), timeout_seconds)
         try:
             self._reader.start()
         except RuntimeError as error:
@@ -288,7 +288,7 @@ class Node(RedisBackend):
         self._reader.wait(timeout_seconds)
 
 
-class Messages:
+class NodeListener:
     """Passes on the messages of one server.
 
     A grant by a server that may have forgotten who holds its locks does not count, so the claim has

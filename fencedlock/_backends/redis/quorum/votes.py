@@ -55,7 +55,7 @@ class Vote:
     """The run of the server that has granted the lock."""
     is_lost: bool = False
     """True if the server has ended its part of a hold. It must not be taken back."""
-    is_asking: bool = False
+    is_requesting: bool = False
     """True while a question to the server has no answer."""
     lifts_to: int = 0
     """The token by which the server may know the hold, while that is not certain, or 0."""
@@ -94,45 +94,45 @@ class Vote:
 
     def begin_request(self, run_id: str) -> None:
         """Record that an acquire request is about to be sent to this run of the server."""
-        self.is_asking = True
+        self.is_requesting = True
         self.run_id = run_id
         self.claim.sending()
 
     def end_request(self) -> None:
         """Record that the acquire request has got a response or has failed."""
-        self.is_asking = False
+        self.is_requesting = False
 
-    def take(self, answer: ClaimResponse, known: Grant | None, now: float) -> None:
+    def record_response(self, response: ClaimResponse, known: Grant | None, now: float) -> None:
         """Record the answer to a question or a beat.
 
         ``known`` is the grant that was known when it was sent. A message may have told of another
         one since. Then an answer that tells of none is older than that.
         """
-        if not isinstance(answer, tuple) and self.claim.grant is not known:
+        if not isinstance(response, tuple) and self.claim.grant is not known:
             return
         claim = self.claim
         self.holder_id = ""
-        if isinstance(answer, tuple):
-            claim.granted(answer)
+        if isinstance(response, tuple):
+            claim.granted(response)
             return
         if claim.grant is not None:
             self.begin_anew()  # the hold has ended there, and a claim is granted only once
             claim = self.claim
-        elif isinstance(answer, Gone):
+        elif isinstance(response, Gone):
             self.begin_anew()
-        elif isinstance(answer, Waiting):
-            claim.waiting(answer)  # which may find a grant by a message that came before
+        elif isinstance(response, Waiting):
+            claim.waiting(response)  # which may find a grant by a message that came before
         elif not claim.backend_state.unanswered:
             claim.released()
-        if isinstance(answer, (Waiting, Busy)) and claim.grant is None:
-            self.holder_id = answer.owner
+        if isinstance(response, (Waiting, Busy)) and claim.grant is None:
+            self.holder_id = response.owner
             self.holder_known_until = now + BUSY_SECONDS
-            if isinstance(answer, Waiting):  # the next beat asks again
+            if isinstance(response, Waiting):  # the next beat asks again
                 self.holder_known_until = min(
-                    answer.recheck_at, now + 1.5 * claim.keepalive_interval_seconds
+                    response.recheck_at, now + 1.5 * claim.keepalive_interval_seconds
                 )
 
-    def renewed(self, hold: Hold, answer: RenewResponse, now: float, run_id: str) -> None:
+    def renewed(self, hold: Hold, response: RenewResponse, now: float, run_id: str) -> None:
         """Record the answer of the present run of the server to the renewal of its hold.
 
         If the hold is not there, it was ended on purpose. But if the server could not be asked for
@@ -141,8 +141,8 @@ class Vote:
         grant = self.claim.grant
         if self.claim is not hold.claim or grant is None:
             return
-        if isinstance(answer, Renewed):
-            self.claim.granted((grant[0], answer.deadline, False, False))
+        if isinstance(response, Renewed):
+            self.claim.granted((grant[0], response.deadline, False, False))
             self.run_id = run_id
         elif self.lifts_to or grant[0] != hold.token:
             pass  # the server knows the hold by another token, and the next renewal names that
@@ -341,7 +341,7 @@ class Ballot:
 def id_parts(claim_id: str, client_id: str, arrival_us: int) -> IdParts:
     """Return what stands before and after the number in the ids of a claim at single servers.
 
-    They tell when the claim was made. Messages for them come to the subscriber of the client, also
+    They tell when the claim was made. NodeListener for them come to the subscriber of the client, also
     if the claim is that of an event loop, which has a client id of its own.
     """
     of_loop, owner, key = claim_id.split("/")
