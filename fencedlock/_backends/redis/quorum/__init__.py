@@ -1,1 +1,1 @@
-"""Several independent Redis servers as one lock server. A hold has the lock at most of them."""
+"""A backend on several independent Redis servers. A lock is held on a majority of them."""

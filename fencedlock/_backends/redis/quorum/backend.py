@@ -1,4 +1,4 @@
-"""The operations on many locks of a quorum, and the messages and beats of its servers."""
+"""The quorum backend: renewals, keepalives and notifications across all of its servers."""
 
 from __future__ import annotations
 
@@ -31,15 +31,22 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 
 AHEAD_US = 2000
-"""How far a proposed token is ahead of the clocks, so that all servers accept it as it is."""
+"""How far a proposed token is ahead of the servers' clocks, so that they all accept it unchanged.
+"""
 
 
 Responses = dict[Hold, list[RenewResponse]]
-"""The answers of the servers to the renewals of some holds."""
+"""The servers' responses to a renewal, for each hold."""
 
 
 class QuorumBackend(Backend):
-    """Implements :class:`fencedlock._core.backend.Backend` on several servers."""
+    """Implements :class:`fencedlock._core.backend.Backend` on a majority of several servers.
+
+    The backend is also the listener of its servers, and passes a notification on to the client once
+    it matters for the whole claim. Its mutex, which it shares with its locks, guards the votes and
+    ballots of all claims. ``_polls_due`` needs no mutex, because each change to it is a single
+    dictionary operation.
+    """
 
     capabilities: Capabilities = CAPABILITIES
 
@@ -58,20 +65,15 @@ class QuorumBackend(Backend):
         self._verify_holds: Callable[[], object] = lambda: None
         self._maintain_by: Callable[[float], object] = lambda _at: None
         self._polls_due: dict[str, float] = {}
-        """Claims that only some servers have granted, with the local time to look at them."""
+        """The local times at which to request a poll, by the id of a claim or of an owner."""
         for node in nodes:
             node.share_floors(self.floors)
-
-    @property
-    def nodes(self) -> Sequence[Node]:
-        """The servers of the quorum."""
-        return self._nodes
 
     def _propose(self) -> None:
         now = now_seconds()
         self.floors.lift_all(max([node.server_us(now) for node in self._nodes]) + AHEAD_US)
 
-    # --- messages: this is the Listener of the servers
+    # --- notifications: the Listener interface for the servers
 
     def notify(self, claim_id: str, token: int, abandoned: bool, share: object = None) -> None:  # noqa: ARG002
         """Record that one server has granted the lock to a waiting claim."""
@@ -87,7 +89,7 @@ class QuorumBackend(Backend):
                 or ballot is None
                 or ballot.standing(now) is Standing.WON
             )
-            if not decides:  # the other servers are about to say the same
+            if not decides:  # The other servers are probably about to notify us too.
                 self._polls_due[vote.whole_id] = now + SPLIT_SECONDS
         if decides:
             self._polls_due.pop(vote.whole_id, None)
@@ -96,20 +98,20 @@ class QuorumBackend(Backend):
             self.maintain_by(now + SPLIT_SECONDS)
 
     def request_poll(self, claim_id: str) -> None:
-        """Have a claim, or all claims of an owner, ask again."""
+        """Make a claim, or all claims of an owner, poll the servers."""
         vote = self._votes.get(claim_id)
         if self._listener is not None:
             self._listener.request_poll(claim_id if vote is None else vote.whole_id)
-        else:  # the client has never waited, so it has only holds
+        else:  # The client has never waited, so it has only holds.
             self._verify_holds()
 
     def reconnected(self) -> None:
-        """Have all waiting claims send a beat."""
+        """Make all waiting claims send a keepalive."""
         if self._listener is not None:
             self._listener.reconnected()
 
     def maintain_by(self, at: float) -> None:
-        """Have :meth:`maintain` called at this local time."""
+        """Schedule a call of :meth:`maintain` for this local time."""
         self._maintain_by(at)
 
     # --- the operations of many locks
@@ -151,12 +153,12 @@ class QuorumBackend(Backend):
             return [error for _ in claims]
         now = now_seconds()
         with self._mutex:
-            # A claim has to ask if it has some servers, or has lost its place at one.
+            # A claim must poll if it has won some servers, or has lost its place on one.
             return [
                 Gone()
                 if ballot.standing(now) is not Standing.WAITS
                 or any(vote.claim.issued is None and vote.earlier for vote in ballot.votes)
-                # It asks again when it meant to, because it may have no place at any server.
+                # Keep the planned poll, because the claim may not be queued on any server.
                 else Waiting(asked_at, 0, claim.recheck_at)
                 for claim, ballot in zip(claims, ballots, strict=True)
             ]
@@ -180,7 +182,7 @@ class QuorumBackend(Backend):
     def _renew_at(
         self, index: int, node: Node, responses: Responses, timeout_seconds: float, exact: bool
     ) -> None:
-        """Renew holds at one server, and try to get it for those that do not have it."""
+        """Renew the holds on one server, and try to win the server for those that lack it."""
         with self._mutex:
             votes = {hold: _bound(hold).ballot_of(hold.claim).votes[index] for hold in responses}
             mine = {
@@ -191,7 +193,7 @@ class QuorumBackend(Backend):
         renewed = node.renew(list(mine.values()), timeout_seconds, exact=exact) if mine else []
         now = now_seconds()
         if mine:
-            node.learn_run()  # it may have restarted with the hold, or without it
+            node.learn_run()  # The server may have restarted, with or without the hold.
         for (hold, at_node), response in zip(mine.items(), renewed, strict=True):
             if isinstance(response, Exception):
                 raise response
@@ -214,17 +216,17 @@ class QuorumBackend(Backend):
         responses: list[RenewResponse],
         timeout_seconds: float,
     ) -> None:
-        """Try to get a server for a hold that does not have it, because it was away before.
+        """Try to win a server for a hold that lacks it, for example after an outage of the server.
 
-        The server counts only if the hold was still valid when it answered. Otherwise another claim
-        may have had the lock in between.
+        The grant counts only if the hold was still valid when the response arrived. Otherwise
+        another claim may have held the lock in between.
         """
         if now_seconds() >= hold.deadline:
             vote.missed_lease()
             return
         with self._mutex:
             if vote.claim.issued is not None:
-                vote.begin_anew()  # its place in the queue would outlive the grant
+                vote.begin_anew()  # Its place in the queue would outlive the grant.
         response = finish(_bound(hold).ask_at(index, vote, False, timeout_seconds))
         if isinstance(response, tuple):
             with self._mutex:
@@ -237,16 +239,18 @@ class QuorumBackend(Backend):
             self._regain_soon(hold, vote)
 
     def _regain_soon(self, hold: Hold, vote: Vote) -> None:
-        """Have the next beat of a hold sent earlier, because another claim has a server of its.
+        """Bring the next renewal of a hold forward, because another claim has one of its servers.
 
-        Waiters give a single server up soon. Until the hold has it, no other server may fail.
+        A waiter soon gives up a server that is no majority. Until the hold has won that server, it
+        may not survive the failure of another server.
         """
         at = now_seconds() + vote.back_off(hold.lease_seconds)
-        self._polls_due[hold.claim_id.rpartition("/")[0]] = at  # which means the owner's holds
+        # The id without its last part stands for all holds of the owner.
+        self._polls_due[hold.claim_id.rpartition("/")[0]] = at
         self.maintain_by(at)
 
     def _verdict(self, hold: Hold, responses: Sequence[RenewResponse]) -> RenewResponse | None:
-        """Return what most servers say to a renewal, or None if they do not agree yet."""
+        """Return the majority's response to a renewal, or None if there is no majority yet."""
         with self._mutex:
             ballot = _bound(hold).ballot_of(hold.claim)
             renewed = [response for response in responses if isinstance(response, Renewed)]
@@ -293,11 +297,11 @@ class QuorumBackend(Backend):
         raise_if_no_majority(self._nodes, [*errors, *[None] * (len(self._nodes) - len(errors))])
 
     def saw(self, name: str, token: int, now: float) -> None:
-        # The time of a server that has never answered is not known.
+        # The clock of a server that has never responded is unknown.
         known = [node for node in self._nodes if node.ahead_us]
         (known or self._nodes)[0].saw(name, token, now)
 
-    # Each question is made by threads anyway.
+    # Requests to a quorum need threads anyway, so there is no native asyncio path.
     def calls_of_loop(self, loop: object, client_id: str, threads: Executor) -> ThreadCalls:  # noqa: ARG002
         return ThreadCalls(self, threads)
 
@@ -316,7 +320,7 @@ class QuorumBackend(Backend):
     def set_callbacks(
         self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
     ) -> None:
-        # No other server takes over: one that was replaced has forgotten its locks.
+        # There is no failover to report: a server that was replaced has forgotten its locks.
         self._verify_holds = verify_holds
         self._maintain_by = maintain_by
 

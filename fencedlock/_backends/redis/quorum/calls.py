@@ -21,11 +21,11 @@ from fencedlock._platform.wakeup import Wakeup
 _T = TypeVar("_T")
 
 MIN_GRACE_SECONDS = 0.001
-"""How long the other servers have at least to answer when most of them have."""
+"""The minimum time for which the remaining servers are awaited once the results are sufficient."""
 
 
 UNDECIDED = object()
-"""Stands for an answer that has not come."""
+"""The result of a server that has not responded yet."""
 
 
 class _SentRequest(NamedTuple):
@@ -46,7 +46,11 @@ class _ThreadJob(NamedTuple):
 
 
 class _Calls:
-    """Calls to the servers of a quorum, which go on until each has a result."""
+    """One call to each server of a quorum, from its start until it has a result.
+
+    The calling thread owns this object. The threads of the servers only store their own result and
+    wake the caller, so there is no mutex.
+    """
 
     def __init__(
         self, nodes: Sequence[Node], results: list[object], timeout_seconds: float
@@ -56,15 +60,13 @@ class _Calls:
         self._timeout_seconds = timeout_seconds
         self._late_at = now_seconds() + timeout_seconds
         self._sent: dict[int, _SentRequest] = {}
-        """What the calling thread has asked, by the descriptors of the sockets: the place of the
-        server, the call, the connection, and when.
-        """
+        """The requests whose replies the calling thread awaits, by the descriptor of the socket."""
         self._for_threads: list[_ThreadJob] = []
-        """What is left of calls that need a thread, with the places of their servers."""
+        """The calls that need a thread and have not been handed to one yet."""
         self._wakeup = Wakeup()
 
     def advance(self, index: int, steps: Steps[object], reply: bytes | None = None) -> None:
-        """Begin or continue a call, until it has asked, has a result or needs a thread."""
+        """Run a call until it has sent a request, has a result, or needs a thread."""
         node = self._nodes[index]
         wire = None
         try:
@@ -89,11 +91,12 @@ class _Calls:
     def wait(self, timeout_seconds: float) -> None:
         """Wait until a call may have a result, or until the timeout."""
         if self._for_threads:
-            self.use_threads()  # for all calls, because nobody can wait for both
+            # Hand over all calls, because we cannot wait for sockets and threads together.
+            self.use_threads()
         if not self._sent:
             self._wakeup.wait(timeout_seconds)
             return
-        # It is made while the questions are under way, when that takes nobody's time.
+        # Creating the poll object costs no time here, because the requests are in flight.
         poll = select.poll()
         for descriptor in self._sent:
             poll.register(descriptor, select.POLLIN)
@@ -106,10 +109,11 @@ class _Calls:
                     self.advance(index, steps, reply)
                 else:
                     self._for_threads.append(_ThreadJob(index, partial(finish, steps, reply)))
-            timeout_seconds = 0.0  # whatever else is there is read before anybody decides
+            # Read all other replies that have arrived before the caller decides.
+            timeout_seconds = 0.0
 
     def use_threads(self) -> None:
-        """Let threads of the servers go on with all calls that have no result."""
+        """Hand all unfinished calls over to the threads of their servers."""
         while self._sent:
             _, sent = self._sent.popitem()
             self._for_threads.append(_ThreadJob(sent.server, partial(self._read_late, sent)))
@@ -131,7 +135,7 @@ class _Calls:
             self._wakeup.wake()
 
     def _make_in_time(self, steps: Steps[object], reply: bytes) -> object:
-        """Make a call, unless the threads of its server were busy until the timeout."""
+        """Finish a call, unless it has waited for a free thread until the timeout."""
         if now_seconds() >= self._late_at:
             error = RequestPendingError("the requests before this one had no response yet")
             error.record_attempt(sent=False)
@@ -139,14 +143,14 @@ class _Calls:
         return finish(steps, reply)
 
     def _failed(self, index: int, error: Exception) -> None:
-        # With its traceback, the error would keep these calls alive, and they the error. So a
-        # connection that an interrupt has dropped would stay open until the next collection.
+        # The traceback would form a reference cycle with this object. A connection that an
+        # interrupt has dropped would then stay open until the next garbage collection.
         self._results[index] = error.with_traceback(None)
         self._nodes[index].failed(error)
 
 
 def finish(steps: Steps[_T], reply: bytes | None = None) -> _T:
-    """Make the steps that are left of a call, in a thread that may wait. Return its result."""
+    """Run the remaining steps of a call in a thread that may block, and return the result."""
     try:
         while True:
             steps.send(reply)
@@ -157,7 +161,7 @@ def finish(steps: Steps[_T], reply: bytes | None = None) -> _T:
 
 
 def in_thread(call: Callable[[], _T]) -> Steps[_T]:
-    """Return the steps of a call that a thread has to make."""
+    """Wrap a blocking call in steps that run it in a thread of the server."""
     yield None
     return call()
 
@@ -169,12 +173,19 @@ def ask_all(
     is_enough: Callable[[Sequence[object]], bool],
     grace_seconds: float | Callable[[], float] = MIN_GRACE_SECONDS,
 ) -> list[object]:
-    """Make a call for each server, all at the same time. Return the results, in the same order.
+    """Make one call to each server concurrently, and return the results in the same order.
 
-    An error of a call is its result. Once the results are enough, the other servers have only
-    ``grace_seconds`` more, or half of the time so far, and then :data:`UNDECIDED` stands for their
-    results. Their calls go on. If the threads of a server are busy until the timeout, its call is
-    not made, and fails with :class:`RequestPendingError`.
+    A result is the call's return value, the exception that it raised, or :data:`UNDECIDED` if it
+    has not finished. Unfinished calls continue in the background. A call that finds no free thread
+    before the timeout is not made, and fails with :class:`RequestPendingError`.
+
+    Args:
+        nodes: The servers.
+        calls: The call for each server. None skips the server, and its result is None.
+        timeout_seconds: The longest time to wait.
+        is_enough: Returns True if the results so far are sufficient.
+        grace_seconds: How long to wait for the other servers after that. Half of the time that has
+            passed is used instead if it is longer.
     """
     results: list[object] = [None if call is None else UNDECIDED for call in calls]
     began_at = now_seconds()
@@ -194,7 +205,7 @@ def ask_all(
                 under_way.wait(left)
     finally:
         under_way.use_threads()
-    return results[:]  # because late answers still change the list
+    return results[:]  # Copy the list, because late responses still change it.
 
 
 def responses_in(results: Sequence[object]) -> list[object]:
@@ -207,12 +218,15 @@ def responses_in(results: Sequence[object]) -> list[object]:
 
 
 def majority_responded(results: Sequence[object]) -> bool:
-    """Return True if most servers have answered without an error."""
+    """Return True if a majority of the servers have responded without an error."""
     return len(responses_in(results)) > len(results) // 2
 
 
 def is_clear(results: Sequence[object], votes: int, needed: int) -> bool:
-    """Return True if the servers that are silent can't change whether there are votes enough."""
+    """Return True if a majority has responded, and the silent servers cannot change the outcome.
+
+    The outcome is whether ``votes`` reaches ``needed``.
+    """
     return majority_responded(results) and not votes < needed <= votes + results.count(UNDECIDED)
 
 
@@ -222,20 +236,20 @@ def _never(_results: Sequence[object]) -> bool:
 
 
 def raise_if_no_majority(nodes: Sequence[Node], results: Sequence[object]) -> None:
-    """Raise an error if the servers that have answered are no majority."""
+    """Raise the error of :func:`no_majority_error`, if there is one."""
     error = no_majority_error(nodes, results)
     if error is not None:
         try:
             raise error
         finally:
-            # An error in a variable of a frame that it has passed keeps all frames alive.
+            # Break the reference cycle between the exception and this frame.
             del error
 
 
 def no_majority_error(nodes: Sequence[Node], results: Sequence[object]) -> Exception | None:
-    """Return an error if the servers that have answered are no majority.
+    """Return an error unless a majority of the servers have responded.
 
-    It is that of a server, if all of them refuse for a reason that time does not mend.
+    If a majority has failed for a reason that a retry will not fix, return the first such error.
     """
     errors = [result for result in results if isinstance(result, Exception)]
     silent = sum(result is UNDECIDED for result in results)

@@ -1,4 +1,4 @@
-"""One lock at all servers of a quorum."""
+"""The operations on one lock across all servers of a quorum."""
 
 from __future__ import annotations
 
@@ -47,19 +47,19 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Mutex
 
 CLOCK_TIMEOUT_SECONDS = 0.5
-"""How long the first claim of a client waits for the servers to tell their time."""
+"""How long the first claim of a client waits for the servers to report their time."""
 
 SPLIT_SECONDS = 0.004
-"""The longest pause before a claim looks again, when several claims have some of the servers."""
+"""The longest delay before a retry after a split vote, in which no claim has won a majority."""
 
 MAX_SPLITS = 10
-"""How often a single try looks again for that reason."""
+"""How many rounds of requests a non-waiting attempt makes while the vote is split."""
 
 STRAGGLER_SECONDS = 0.1
-"""How long the last servers have to say who holds the lock when most have said it."""
+"""How long to wait for the slowest servers where their responses may affect the result."""
 
 RETRY_SECONDS = 1.0
-"""The longest time after which a waiter asks the servers again that have not answered."""
+"""The longest delay before a waiter retries the servers that have not responded."""
 
 
 _T = TypeVar("_T")
@@ -80,7 +80,11 @@ class _Tally(NamedTuple):
 
 
 class QuorumLock:
-    """Implements :class:`fencedlock._core.backend.BoundLock` at the servers of a quorum."""
+    """Implements :class:`fencedlock._core.backend.BoundLock` on the servers of a quorum.
+
+    The lock has no state of its own that changes. The state of each claim is in its
+    :class:`Ballot`, which is guarded by the backend's mutex.
+    """
 
     __slots__ = ("_client_id", "_locks", "_mutex", "_nodes", "_propose", "_votes", "name")
 
@@ -100,15 +104,15 @@ class QuorumLock:
         self._locks: list[LockAtServer] = [node.bind_lock(name) for node in nodes]
         self._client_id = client_id
         self._votes = votes
-        """The votes by the ids of waiting claims at single servers, for messages."""
+        """The backend's index of votes by the id of their claim, for routing notifications."""
         self._mutex = mutex
         self._propose = propose
-        """Raises the floor of tokens to one that is new for all servers, so that they agree."""
+        """Raises the token floor above all servers' clocks, so that they issue the same token."""
 
-    # --- claims at single servers
+    # --- the claims on the individual servers
 
     def ballot_of(self, claim: Claim) -> Ballot:
-        """Return the votes for a claim."""
+        """Return the ballot of a claim, and create its votes on first use."""
         ballot: Ballot = claim.backend_state
         if not ballot.votes:
             parts = id_parts(claim.id, self._client_id, self._server_us())
@@ -118,10 +122,10 @@ class QuorumLock:
         return ballot
 
     def _server_us(self) -> int:
-        """Return the latest time by the clocks of the servers.
+        """Return the current time according to the server whose clock is furthest ahead.
 
-        If none tells it, that is the time of this host. By a wrong one, the claim would stand at a
-        wrong place of the queue.
+        If no server reports its time, use the clock of this host. The time determines the claim's
+        position in the queues.
         """
         times = self._times_us()
         if not times:
@@ -135,14 +139,14 @@ class QuorumLock:
         return max(times, default=time.time_ns() // 1000)
 
     def _times_us(self) -> list[int]:
-        """Return the times by the clocks of the servers that have told them."""
+        """Return the current time of each server whose clock is known."""
         now = now_seconds()
-        # A generator that is left early runs once more when it is freed, where Python drops the
-        # exception of a signal handler. So there is none where the thread of a caller may be.
+        # This is not a generator, because Python discards an exception that a signal handler raises
+        # while an unfinished generator is being finalized.
         return [node.server_us(now) for node in self._nodes if node.ahead_us]
 
     def hold_at(self, hold: Hold, vote: Vote) -> Hold:
-        """Return a hold as the server of this vote knows it."""
+        """Return a copy of the hold with the claim and the token that this vote's server knows."""
         claim = vote.claim
         grant = claim.grant
         assert grant is not None
@@ -151,9 +155,11 @@ class QuorumLock:
     def ask_at(
         self, index: int, vote: Vote, join: bool, timeout_seconds: float
     ) -> Steps[ClaimResponse]:
-        """Ask one server for the lock, and record its answer.
+        """Request the lock from one server, and record the response in the vote.
 
-        Raises BackendUnavailableError, also if the server may have forgotten who has the lock.
+        Raises:
+            BackendUnavailableError: The server is unavailable or in quarantine, or an earlier
+                request of this vote is still pending.
         """
         node = self._nodes[index]
         lock = self._locks[index]
@@ -173,7 +179,7 @@ class QuorumLock:
                 self._votes[requested.id] = vote
         try:
             response = yield from lock.ask_for(requested, join, timeout_seconds)
-            if not node.counts():  # the question may have been repeated after a restart
+            if not node.counts():  # The request may have been resent after a restart.
                 yield None
                 node.raise_if_quarantined()
             node.served()
@@ -185,9 +191,9 @@ class QuorumLock:
                 vote.record_response(response, known, now_seconds())
             is_being_ended = vote.claim is requested and vote.ended
         if is_being_ended:
-            pass  # whoever ends it withdraws it after that, so that a release comes first
+            pass  # The thread that ends the claim withdraws it, so that a release comes first.
         elif not is_wanted:
-            # The claim was given up meanwhile, perhaps before the question was sent.
+            # The claim was given up in the meantime, perhaps before the request was sent.
             yield None
             lock.withdraw(requested, timeout_seconds)
         elif ballot is not None and ballot.token:
@@ -229,23 +235,24 @@ class QuorumLock:
                 retry_at = ballot.doubtful_until(now) or self._settle(claim, standing, results, now)
             if join:
                 return Waiting(asked_at, 0, retry_at, ballot.holder_id, reason)
-            # Other claims may be about to end, like one that was released a moment ago.
+            # Unless another claim has a majority, retry: the claims that block this one may be
+            # about to end, like a hold that was released a moment ago.
             if ballot.is_outvoted(now) or retry_at >= give_up_at:
                 break
             time.sleep(max(0.0, min(retry_at - now, SPLIT_SECONDS)))
         return Busy(ballot.holder_id, reason)
 
     def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[object]:
-        """Ask all servers that have not granted the lock to this claim."""
+        """Request the lock from all servers that have not granted it to this claim."""
         now = now_seconds()
         won = ballot.won(now)
         if len(won) >= ballot.majority and not ballot.after_leases(now):
-            return []  # messages have told it
+            return []  # Notifications have already reported a majority.
         self._propose()
         left = max(0.01, give_up_at - now)
 
         def call_for(index: int, vote: Vote) -> Callable[[], object] | Steps[ClaimResponse] | None:
-            # Once the claim has a server again, the holder may have released the others too.
+            # Stop resting once the claim wins a server, because the holder may have released.
             if vote.rests_until > now and not won:
                 earlier = partial(self._withdraw_earlier, vote, self._locks[index], left)
                 return earlier if vote.earlier else None
@@ -264,10 +271,10 @@ class QuorumLock:
         return ask_all(self._nodes, calls, left, is_enough, grace_seconds=grace_seconds)
 
     def _opens_at(self, results: Sequence[object], now: float) -> float:
-        """Return the local time at which servers that have restarted make up a majority.
+        """Return the local time at which enough servers leave quarantine to form a majority.
 
-        Somebody of whom they have forgotten may have the lock until then. Return 0 if most servers
-        count already, or if too few of them answer.
+        Until then, a holder that they have forgotten may still have the lock. Return 0 if there
+        already is a majority, or if too few servers respond to form one.
         """
         usable = len(responses_in(results))
         missing = len(self._nodes) // 2 + 1 - usable
@@ -277,23 +284,25 @@ class QuorumLock:
     def _settle(
         self, claim: Claim, standing: Standing, results: Sequence[object], now: float
     ) -> float:
-        """Give up single servers if that helps. Return the local time at which to ask again."""
+        """Give up servers if that helps another claim. Return the local time for a retry."""
         ballot: Ballot = claim.backend_state
         was_split = ballot.is_split
         ballot.record_standing(standing)
         if ballot.is_split:
-            # Most splits end by messages that are on their way.
+            # Most splits are resolved by notifications that are on their way, so yield only if the
+            # split persists.
             if standing is Standing.YIELDS and was_split:
                 for vote in ballot.won(now):
                     vote.begin_anew()
             return now + random.uniform(SPLIT_SECONDS / 4, SPLIT_SECONDS)  # noqa: S311
         if won := ballot.won(now):
-            # The holder has most servers, but may lose one of them. Its next beat takes this one.
+            # The holder has a majority, but may lose one of its servers. Free these servers, so
+            # that the holder's next renewal can take them.
             for vote in won:
                 vote.leave_to_holder(now + claim.lease_seconds / 2)
             return now
         if [result for result in results if isinstance(result, Gone)]:
-            return now  # to take a new place there, before others overtake this claim
+            return now  # Rejoin that queue at once, before other claims overtake this one.
         rechecks = sorted(result.recheck_at for result in results if isinstance(result, Waiting))
         needed = ballot.majority - len(ballot.won(now))
         retry_at = rechecks[needed - 1] if len(rechecks) >= needed else now + RETRY_SECONDS
@@ -302,10 +311,10 @@ class QuorumLock:
         return retry_at
 
     def grant_of(self, ballot: Ballot, give_up_at: float) -> Grant | None:
-        """Return the grant, if most servers have granted the lock and know its token.
+        """Return the grant if a majority has granted the lock and knows its token, or else None.
 
-        The token is the highest that any of them has issued. Any later majority contains a server
-        that knows it, which issues a higher one.
+        The token is the highest one that those servers have issued. Any later majority includes a
+        server that knows this token, and that server will issue a higher one.
         """
         now = now_seconds()
         with self._mutex:
@@ -342,10 +351,10 @@ class QuorumLock:
         )
 
     def agree(self, vote: Vote, token: int, timeout_seconds: float) -> bool:
-        """Let a server know the token of a hold, if it has granted the lock with another one.
+        """Make a server use the hold's token, if it has granted the lock with a different one.
 
-        No claim was ever told of the token that is replaced, even if that is higher. Return False
-        if the server does not have the hold.
+        The replaced token was never returned to a caller, even if it is higher. Return False if the
+        server does not have the hold.
         """
         claim = vote.claim
         grant = claim.grant
@@ -364,10 +373,10 @@ class QuorumLock:
     def _end(
         self, claim: Claim, hold: Hold | None, timeout_seconds: float, attempts: int = 1
     ) -> list[object]:
-        """End a claim at all servers: its hold where it has one, and otherwise whatever is there.
+        """End a claim on all servers: release it where it has a hold, and withdraw it elsewhere.
 
-        Return the answers. An answer is None where nothing was to be ended. A server that is away
-        frees the lock when it is back.
+        Return the results, with None for a server that had no hold to release. For a server that is
+        unavailable, the withdrawal is postponed until it is back.
         """
         ballot = self.ballot_of(claim)
         with self._mutex:
@@ -395,7 +404,7 @@ class QuorumLock:
         calls = [
             end(index) if vote.may_exist() else None for index, vote in enumerate(ballot.votes)
         ]
-        # Where nothing is to be ended, nothing is freed. So the others have some time.
+        # A skipped server counts as a response but frees nothing, so wait longer for the others.
         grace_seconds = STRAGGLER_SECONDS if None in calls else MIN_GRACE_SECONDS
         return ask_all(self._nodes, calls, timeout_seconds, is_enough, grace_seconds=grace_seconds)
 
@@ -407,9 +416,9 @@ class QuorumLock:
         timeout_seconds: float,
         attempts: int,
     ) -> Steps[ReleaseResponse | None]:
-        """End a hold at one server. Leave anything else to be withdrawn."""
+        """Release the hold on one server. Whatever else remains goes to ``vote.earlier``."""
         if vote.is_lost and not (vote.claim.backend_state.unanswered or vote.is_requesting):
-            return NotOurs()  # a release would hide that the hold was abandoned
+            return NotOurs()  # A release would hide that the hold was abandoned.
         response: ReleaseResponse | None = None
         if hold is not None and vote.claim.grant is not None:
             claim = vote.claim
@@ -418,13 +427,13 @@ class QuorumLock:
             was_requesting = vote.is_requesting
             response = yield from lock.end(self.hold_at(hold, vote), timeout_seconds, attempts)
             if isinstance(response, NotOurs) and response.replayed and response.ended >= token:
-                response = RELEASED  # by an earlier copy
+                response = RELEASED  # An earlier copy of the request released it.
             if response is RELEASED and not was_requesting:
                 claim.released()
             else:
                 claim.sending()
             if isinstance(response, NotOurs) and was_lifted:
-                # It was not lost, but has another token by now, and has to be withdrawn.
+                # The hold was not lost. It has a new token by now, and must be withdrawn.
                 response = None
         with self._mutex:
             if vote.claim.may_exist:
@@ -436,7 +445,7 @@ class QuorumLock:
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         results = self._end(hold.claim, hold, timeout_seconds, attempts)
         raise_if_no_majority(self._nodes, results)
-        # Another claim can have had most servers only if so many did not know of this hold.
+        # The hold was lost only if so many servers did not know it that it had no majority left.
         lost = [result for result in results if isinstance(result, NotOurs)]
         if len(lost) <= len(self._nodes) - self.ballot_of(hold.claim).majority:
             return RELEASED
@@ -457,7 +466,11 @@ class QuorumLock:
         is_enough: Callable[[Sequence[object]], bool] = majority_responded,
         grace_seconds: float = MIN_GRACE_SECONDS,
     ) -> list[_T]:
-        """Ask all servers. Raises BackendUnavailableError if most of them do not answer."""
+        """Call a function for the lock on every server, and return the successful results.
+
+        Raises:
+            BackendUnavailableError: No majority has responded.
+        """
         results = ask_all(
             self._nodes,
             [partial(ask, lock) for lock in self._locks],
@@ -510,7 +523,7 @@ class QuorumLock:
         )
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
-        # A server that has granted the lock late may not know the token of the hold yet.
+        # A server that granted the lock late may still know the hold by a different token.
         found = self._at_all(
             lambda lock: _Inspection(lock, lock.inspect(timeout_seconds)),
             timeout_seconds,
@@ -537,15 +550,15 @@ class QuorumLock:
 
 
 def _tally(found: Sequence[LockInfo]) -> _Tally:
-    """Return the claim that most of these servers name, and how many do."""
+    """Count which claim the most servers name as the holder."""
     owners = Counter(id_of_whole(info.owner) for info in found if info.owner)
     return _Tally(*owners.most_common(1)[0]) if owners else _Tally("", 0)
 
 
 def _waiters_of(found: Sequence[LockInfo], owner: str) -> tuple[Waiter, ...]:
-    """Return who waits at most of the servers, or has some of them while nobody has most.
+    """Return the claims, other than the owner, that wait or hold on most of these servers.
 
-    The earliest comes first, though it may have given up its place at a server.
+    They are ordered by arrival, even if a claim has given up its place on one of the servers.
     """
     known = Counter(
         whole

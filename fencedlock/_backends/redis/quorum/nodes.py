@@ -1,8 +1,4 @@
-"""The servers of a quorum, and how all of them are asked at the same time.
-
-The calling thread asks them itself where it can, because waking threads costs more than asking.
-Whatever may have to wait for a single server goes on in the threads of that server.
-"""
+"""One server of a quorum: its locks, its threads, and its quarantine after a restart."""
 
 from __future__ import annotations
 
@@ -29,10 +25,10 @@ from fencedlock._platform.wakeup import Wakeup
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 THREADS = 4
-"""The number of threads for each server, and so of the questions that it can have at once."""
+"""The number of threads for each server, which limits its concurrent blocking requests."""
 
 INFO_TIMEOUT_SECONDS = 0.5
-"""How long a server may take to say since when it runs."""
+"""The timeout of the request for a server's uptime."""
 
 READ_SECONDS = 3600.0
 """The timeout of one wait for notifications. Closing the server ends the wait early."""
@@ -41,28 +37,29 @@ READ_SECONDS = 3600.0
 _T = TypeVar("_T")
 
 Steps: TypeAlias = Generator[bytes | None, bytes | None, _T]
-"""A call to one server that lets others send its question.
+"""A call to one server, written as a generator so that its driver can send the request.
 
-It yields the packed command, and receives the answer, which is one line. It receives None instead
-if there is no answer, and an empty one if the command was not sent or the server has refused it.
-After either, it runs in a thread of the server, where it may wait. To get there, it yields None.
+The generator yields a packed command and receives the one-line reply. It receives None if no reply
+arrived, and empty bytes if the command was not sent or the server refused it. In both cases it
+continues in a thread of the server, where it may block. It can also yield None to move to such a
+thread.
 """
 
 
 class RequestPendingError(BackendUnavailableError):
-    """A server was not asked, because it has not answered an earlier question yet."""
+    """A request was not sent, because the server has not responded to an earlier one yet."""
 
 
 class ServerClaimState(RedisClaimState):
-    """Gives a claim the same place in the queues of all servers."""
+    """Queues a claim by its arrival time, so that its position is the same on all servers."""
 
     joins = "arrival"
 
 
 class LockAtServer(RedisLock):
-    """A lock at one server of a quorum.
+    """A lock on one server of a quorum.
 
-    The frequent operations are there once more in :data:`Steps`.
+    It adds versions of the two frequent operations as :data:`Steps`.
     """
 
     __slots__ = ()
@@ -76,7 +73,7 @@ class LockAtServer(RedisLock):
         return self._server
 
     def ask_for(self, claim: Claim, join: bool, timeout_seconds: float) -> Steps[ClaimResponse]:
-        """Do what :meth:`acquire` does."""
+        """Request the lock like :meth:`acquire`, as steps."""
         backend_state = claim.backend_state
         asked_at = now_seconds()
         before_us = backend_state.not_after_us
@@ -95,7 +92,7 @@ class LockAtServer(RedisLock):
         return self.acquire(claim, join, left_of(timeout_seconds, asked_at))
 
     def end(self, hold: Hold, timeout_seconds: float, attempts: int) -> Steps[ReleaseResponse]:
-        """Do what :meth:`release` does."""
+        """Release the hold like :meth:`release`, as steps."""
         asked_at = now_seconds()
         reply = yield self.pack_release(hold)
         if reply:
@@ -126,7 +123,11 @@ class Node(RedisBackend):
     """One server of a quorum.
 
     A server that has restarted may have forgotten who holds its locks, and would grant them again.
-    So its grants do not count until all leases from before have ended.
+    It is therefore in quarantine: its grants do not count until all earlier leases have ended.
+
+    Any thread may call any method. The mutex guards only ``_withdrawals``. The fields about the run
+    are set by :meth:`learn_run`, which sets ``_checked`` last, so that :meth:`counts` does not
+    trust the server before the other fields are up to date.
     """
 
     def __init__(self, connector: Connector, settings: BackendSettings, client_id: str) -> None:
@@ -134,23 +135,23 @@ class Node(RedisBackend):
         given = settings.quarantine_seconds
         self.quarantine_seconds: float = settings.ttl_seconds if given is None else given
         self.counts_from: float = 0.0
-        """The local time from which the server's grants count."""
+        """The local time at which the quarantine ends and the server's grants count."""
         self.run_id: str = ""
-        """Names the run of the server. It has another one after each restart."""
+        """The server's ``run_id``, which changes with each restart."""
         self._numbers = itertools.count(1)
         self._newest = 0
-        """The number of the newest connection. The server may have restarted before each."""
+        """The number of the newest connection. Any new connection may follow a restart."""
         self._checked = -1
-        """The number of the connection after which the server was asked about its run."""
+        """The value of ``_newest`` when the server's uptime was last requested."""
         self._withdrawals: deque[_Withdrawal] = deque()
-        """Claims that ended while the server was away, with the times until which it knows them."""
+        """The withdrawals that wait for the server to come back, oldest first."""
         self._threads = ThreadPool(THREADS, "fencedlock-quorum")
         self._mutex = make_mutex()
         self._wakeup = Wakeup()
         self._reader = Worker(self._read, "fencedlock-inbox")
         self._closed = False
         self._away_since: float | None = None
-        """The local time since which the server does not serve, while the log knows of that."""
+        """The local time at which an outage was logged, or None while the server works."""
 
     def bind_lock(self, name: str) -> LockAtServer:
         return LockAtServer(self, name, keys_of(lock_key(self._namespace, name)))
@@ -160,10 +161,10 @@ class Node(RedisBackend):
         super()._connected_anew()
 
     def suspect_failover(self) -> None:
-        """Do nothing: no replica replaces this server, and the other servers keep the order."""
+        """Do nothing: no replica replaces this server, and the other servers preserve the order."""
 
     def learn_run(self) -> None:
-        """Ask the server since when it runs, if it may have restarted since the last answer."""
+        """Request the server's uptime, if it may have restarted since the last such request."""
         while self._checked < self._newest:
             newest = self._newest
             run_id, began_at = self._ask_run()
@@ -175,7 +176,7 @@ class Node(RedisBackend):
             self._checked = newest
 
     def may_have_restarted(self) -> None:
-        """Ask the server since when it runs before it counts again."""
+        """Distrust the server until its uptime has been checked again."""
         self._newest = next(self._numbers)
 
     def counts(self) -> bool:
@@ -183,7 +184,7 @@ class Node(RedisBackend):
         return self._checked >= self._newest and self.counts_from <= now_seconds()
 
     def raise_if_quarantined(self) -> None:
-        """Raise BackendUnavailableError if the server has restarted a short time ago."""
+        """Raise BackendUnavailableError if the server is in quarantine after a restart."""
         self.learn_run()
         left = self.counts_from - now_seconds()
         if left > 0:
@@ -194,7 +195,7 @@ class Node(RedisBackend):
             )
 
     def _ask_run(self) -> _Run:
-        """Return the id of the server's run, and the local time at which it began or later."""
+        """Request the id and the start time of the server's current run."""
         reply = self.connections.ask(pack("INFO", "server"), INFO_TIMEOUT_SECONDS)
         lines = [line.partition(":") for line in reply.decode(errors="replace").splitlines()]
         fields = {name: value for name, _, value in lines}
@@ -202,12 +203,12 @@ class Node(RedisBackend):
             raise BackendError(
                 f"the lock server at {self.connector.where} does not say since when it runs (INFO)"
             )
-        # It is the difference of two times in whole seconds, so it may be almost one too many.
+        # The uptime is a difference of whole seconds, so it may be almost a second too long.
         min_seconds = max(0, int(fields["uptime_in_seconds"]) - 1)
         return _Run(fields.get("run_id", ""), now_seconds() - min_seconds)
 
     def failed(self, error: Exception) -> None:
-        """Tell the log once that this server does not serve. The others may, so no call fails."""
+        """Log an outage of this server once. Callers may not notice it while a majority works."""
         if (
             self._away_since is None
             and not self._closed
@@ -221,7 +222,7 @@ class Node(RedisBackend):
             )
 
     def served(self) -> None:
-        """Record that the server has answered a question about a lock."""
+        """Record that the server has responded to a lock request, and log the end of an outage."""
         since = self._away_since
         self._away_since = None
         if since is not None:
@@ -232,11 +233,11 @@ class Node(RedisBackend):
             )
 
     def is_ready(self) -> bool:
-        """Return True if nothing has to be done before the server is asked for a lock."""
+        """Return True if the lock can be requested without any preparatory requests."""
         return not self._withdrawals and self.counts()
 
     def withdraw_later(self, claim: Claim) -> None:
-        """Withdraw a claim of this server when it is asked for anything again."""
+        """Withdraw a claim before the next acquire request to this server."""
         now = now_seconds()
         with self._mutex:
             while self._withdrawals and self._withdrawals[0].expires_at <= now:
@@ -244,10 +245,10 @@ class Node(RedisBackend):
             self._withdrawals.append(_Withdrawal(claim, now + claim.lease_seconds))
 
     def withdraw_pending(self, timeout_seconds: float) -> None:
-        """Withdraw the claims that ended while the server was away."""
+        """Withdraw the claims that ended while the server was unavailable."""
         while self._withdrawals:
             with self._mutex:
-                if not self._withdrawals:  # other threads do this as well
+                if not self._withdrawals:  # Another thread was faster.
                     return
                 pending = self._withdrawals.popleft()
             if now_seconds() < pending.expires_at:
@@ -261,10 +262,10 @@ class Node(RedisBackend):
     # --- threads
 
     def begin(self, call: Callable[[], object]) -> None:
-        """Make a call in a thread, or in this one if no thread can be started any more."""
+        """Run a call in one of the server's threads, or in this thread if none can be started."""
         try:
             self._threads.begin(call)
-        except RuntimeError as error:  # the interpreter ends, or the client is closed
+        except RuntimeError as error:  # The interpreter is exiting, or the client is closed.
             raise_if_handlers(error)
             call()
 
@@ -273,10 +274,10 @@ class Node(RedisBackend):
         try:
             self._reader.start()
         except RuntimeError as error:
-            raise_if_handlers(error)  # the interpreter ends; waiters ask by themselves
+            raise_if_handlers(error)  # The interpreter is exiting, so waiters have to poll.
 
     def _read(self) -> None:
-        """Read the messages of this server. A waiting thread can't read those of several."""
+        """Read this server's notifications, because a waiter cannot read from several servers."""
         while not self._closed:
             self._subscriber.wait(self._wakeup, READ_SECONDS)
 
@@ -289,10 +290,9 @@ class Node(RedisBackend):
 
 
 class NodeListener:
-    """Passes on the messages of one server.
+    """Forwards the notifications of one server to the quorum.
 
-    A grant by a server that may have forgotten who holds its locks does not count, so the claim has
-    to ask.
+    A grant does not count if the server may be in quarantine. The claim is made to poll instead.
     """
 
     def __init__(self, node: Node, listener: Listener) -> None:

@@ -1,7 +1,8 @@
-"""The votes of the servers of a quorum for one claim, without I/O and threads.
+"""The votes of a quorum's servers for one claim. Nothing here does I/O or starts threads.
 
-At each server, the claim has a claim of its own, which waits, is granted and is withdrawn like any
-other. The whole claim has the lock while most servers have granted theirs.
+The caller's claim, called the *whole* claim here, has a separate claim on each server. Each of
+those waits, is granted and is withdrawn like any other claim. The whole claim holds the lock while
+a majority of the servers have granted theirs.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from fencedlock._core.responses import (
 )
 
 BUSY_SECONDS = 0.1
-"""How long the answer counts that a server is busy, which does not tell how long it will be."""
+"""How long a ``Busy`` response is believed, since it does not say when the lock will be free."""
 
 REGAIN_SECONDS = 0.05
 """The first delay before a holder tries again to win a server that another claim has."""
@@ -42,25 +43,31 @@ class IdParts(NamedTuple):
 
 
 class Vote:
-    """What one server says to a claim."""
+    """The state of a claim on one server.
 
-    # These are class attributes because each acquisition makes a vote for every server.
+    Only this class assigns to its fields. The claimant, the heartbeat, the server's threads and its
+    notification reader call the methods under the mutex of the ``QuorumBackend``. The exceptions
+    are :meth:`end_request`, :meth:`missed_lease` and :meth:`back_off`, which each set one field and
+    need no mutex.
+    """
+
+    # The defaults are class attributes to save time: each acquisition creates a vote per server.
     holder_id: str = ""
-    """The claim that has the lock at this server. Empty if it is not known."""
+    """The id of the claim that holds the lock on this server, or empty if it is unknown."""
     holder_known_until: float = 0.0
-    """The local time until which that counts without another answer."""
+    """The local time until which :attr:`holder_id` is believed without a new response."""
     ended: bool = False
-    """True once the whole claim is over. A later answer must not count."""
+    """True once the whole claim is over. Later responses are ignored."""
     run_id: str = ""
-    """The run of the server that has granted the lock."""
+    """The ``run_id`` of the server when it granted or last renewed the lock."""
     is_lost: bool = False
-    """True if the server has ended its part of a hold. It must not be taken back."""
+    """True if the hold has ended on this server. The hold must not win the server again."""
     is_requesting: bool = False
-    """True while a question to the server has no answer."""
+    """True while an acquire request to the server is pending."""
     lifts_to: int = 0
-    """The token by which the server may know the hold, while that is not certain, or 0."""
+    """The new token while it is uncertain whether the server has applied it, otherwise 0."""
     regain_seconds: float = 0.0
-    """The last pause before a holder has tried again to get this server."""
+    """The delay that :meth:`back_off` returned last."""
     rests_until: float = 0.0
     """The local time until which a waiting claim leaves the server to the holder."""
 
@@ -70,22 +77,22 @@ class Vote:
         """The id of the whole claim."""
         self._id_parts = id_parts
         self.claim: Claim = self._anew(whole, lock)
-        """The claim at this server."""
+        """The current claim on this server."""
         self.earlier: list[Claim] = []
-        """Claims that were given up, and have to be withdrawn."""
+        """Earlier claims on this server that were given up and still have to be withdrawn."""
 
     def _anew(self, claim: Claim, lock: BoundLock) -> Claim:
-        """Return a claim like this one that was never made before."""
+        """Return a claim with the same settings and a new id."""
         claim_id = str(next(_serials)).join(self._id_parts)
         return Claim(claim_id, lock, claim.owner, claim.lease_seconds, claim.fair, claim.blocking)
 
     def is_won(self, now: float) -> bool:
-        """Return True while the server has granted the lock to this claim."""
+        """Return True while this claim has a valid grant from the server."""
         grant = self.claim.grant
         return grant is not None and now < grant[1] and not self.is_lost
 
     def is_taken(self, now: float) -> bool:
-        """Return True while another claim has the lock at this server, as far as that is known."""
+        """Return True while another claim is known to hold the lock on this server."""
         return self.holder_id != "" and now < self.holder_known_until
 
     def may_exist(self) -> bool:
@@ -103,10 +110,10 @@ class Vote:
         self.is_requesting = False
 
     def record_response(self, response: ClaimResponse, known: Grant | None, now: float) -> None:
-        """Record the answer to a question or a beat.
+        """Record the response to an acquire request or a keepalive.
 
-        ``known`` is the grant that was known when it was sent. A message may have told of another
-        one since. Then an answer that tells of none is older than that.
+        ``known`` is the grant that was known when the request was sent. If a notification has
+        brought a grant since then, a response without a grant is stale and is ignored.
         """
         if not isinstance(response, tuple) and self.claim.grant is not known:
             return
@@ -116,27 +123,28 @@ class Vote:
             claim.granted(response)
             return
         if claim.grant is not None:
-            self.begin_anew()  # the hold has ended there, and a claim is granted only once
+            self.begin_anew()  # The hold has ended there, and a claim is granted only once.
             claim = self.claim
         elif isinstance(response, Gone):
             self.begin_anew()
         elif isinstance(response, Waiting):
-            claim.waiting(response)  # which may find a grant by a message that came before
+            claim.waiting(response)  # This may apply a notification that arrived early.
         elif not claim.backend_state.unanswered:
             claim.released()
         if isinstance(response, (Waiting, Busy)) and claim.grant is None:
             self.holder_id = response.owner
             self.holder_known_until = now + BUSY_SECONDS
-            if isinstance(response, Waiting):  # the next beat asks again
+            if isinstance(response, Waiting):  # The next keepalive refreshes the holder.
                 self.holder_known_until = min(
                     response.recheck_at, now + 1.5 * claim.keepalive_interval_seconds
                 )
 
     def renewed(self, hold: Hold, response: RenewResponse, now: float, run_id: str) -> None:
-        """Record the answer of the present run of the server to the renewal of its hold.
+        """Record the response to a renewal, which came from the given run of the server.
 
-        If the hold is not there, it was ended on purpose. But if the server could not be asked for
-        a whole lease, or has restarted, then it has only forgotten the hold and may grant it anew.
+        If the server does not have the hold, somebody ended it on purpose and the vote is lost. But
+        if the server has restarted, or was unreachable for a whole lease, it has merely forgotten
+        the hold and may grant it again.
         """
         grant = self.claim.grant
         if self.claim is not hold.claim or grant is None:
@@ -145,22 +153,22 @@ class Vote:
             self.claim.granted((grant[0], response.deadline, False, False))
             self.run_id = run_id
         elif self.lifts_to or grant[0] != hold.token:
-            pass  # the server knows the hold by another token, and the next renewal names that
+            pass  # The server knows the hold by another token, which the next renewal will use.
         elif hold.deadline > now and self.run_id == run_id:
             self.is_lost = True
         else:
             self.begin_anew()
 
     def begin_anew(self) -> None:
-        """Give up the grant or the place at this server, and be ready for a new claim there.
+        """Give up the grant or the place in the queue, and prepare a new claim for this server.
 
-        Each claim has an id of its own. So nothing that is still on its way can be taken for the
-        present one.
+        The new claim has a new id, so a response or notification that is still in flight cannot be
+        mistaken for one about the new claim.
         """
         if self.claim.may_exist:
             self.earlier.append(self.claim)
         self.claim = self._anew(self.claim, self.claim.bound)
-        self.holder_id = ""  # it had the lock there before this claim did
+        self.holder_id = ""  # That holder came before the claim that was given up.
         self.lifts_to = 0
 
     def withdrawn(self, earlier: Claim) -> None:
@@ -211,44 +219,46 @@ class Vote:
 
 
 class Standing(Enum):
-    """How a claim stands among its rivals."""
+    """The position of a claim relative to the competing claims."""
 
     WON = auto()
-    """Most servers have granted it."""
+    """A majority has granted the lock to this claim."""
     WAITS = auto()
-    """Another claim has most servers, or this one has none."""
+    """Another claim has a majority, or this claim has no server."""
     LEADS = auto()
-    """Nobody has most servers, and the others will give theirs to this claim."""
+    """No claim has a majority, and the others will give up their servers for this claim."""
     YIELDS = auto()
-    """Nobody has most servers, and this claim has to give up its own."""
+    """No claim has a majority, and this claim must give up its servers."""
 
 
 class Ballot:
-    """All votes for one claim. It is the ticket of the claim."""
+    """The votes of all servers for one claim. This is the claim's backend state.
+
+    Only this class assigns to its fields. Its methods are called under the mutex of the
+    ``QuorumBackend``, except for :meth:`agreed`, which sets one field, and for the methods that
+    only read.
+    """
 
     votes: Sequence[Vote] = ()
     token: int = 0
-    """The token on which most servers have agreed, 0 before that."""
+    """The token on which a majority has agreed, or 0 before that."""
     is_split: bool = False
-    """True if nobody had most servers when the claim was looked at last."""
+    """True if the last round of requests left the claim with some servers and no clear holder."""
 
     @property
     def key(self) -> str:
-        """Decides between claims of which each has some servers: the lowest key gets the others.
-
-        So the earliest claim does.
-        """
+        """The tie-breaker for a split vote. The lowest key, that of the earliest claim, wins."""
         return key_of(self.votes[0].claim.id)
 
     @property
     def holder_id(self) -> str:
-        """The other claim that the most servers have named. Empty if none has."""
+        """The id of the holder that the most servers have named, or empty if none has named one."""
         named = [id_of_whole(vote.holder_id) for vote in self.votes if vote.holder_id]
         return max(named, key=named.count, default="")
 
     @property
     def majority(self) -> int:
-        """The number of servers that decide."""
+        """The number of servers that form a majority."""
         return len(self.votes) // 2 + 1
 
     @property
@@ -277,16 +287,16 @@ class Ballot:
             vote.end()
 
     def won(self, now: float) -> list[Vote]:
-        """Return the votes that the claim has."""
+        """Return the votes of the servers that have granted the lock."""
         return [vote for vote in self.votes if vote.is_won(now)]
 
     def grants(self, now: float) -> list[Grant]:
-        """Return the grants of these votes."""
+        """Return the grants of the votes that are won."""
         grants = [vote.claim.grant for vote in self.won(now)]
         return [grant for grant in grants if grant is not None]
 
     def standing(self, now: float) -> Standing:
-        """Return how the claim stands."""
+        """Return the position of the claim relative to the competing claims."""
         won = self.won(now)
         if len(won) >= self.majority:
             return Standing.WON
@@ -296,21 +306,22 @@ class Ballot:
         return Standing.YIELDS if is_late else Standing.LEADS
 
     def is_outvoted(self, now: float) -> bool:
-        """Return True if another claim has most servers."""
+        """Return True if another claim has a majority."""
         return max(self._holder_ids(now).values(), default=0) >= self.majority
 
     def after_leases(self, now: float) -> int:
-        """Return how many servers have granted the lock because the lease before was over.
+        """Return how many servers granted the lock because the previous lease had expired.
 
-        If the clock of a server was set forward, that was too early. So the others have to say who
-        has the lock.
+        A lease expires too early if the server's clock is set forward. The other servers must then
+        be consulted about who holds the lock.
         """
         return len([grant for grant in self.grants(now) if grant[2]])
 
     def doubtful_until(self, now: float) -> float:
-        """Return 0, or the local time until which a claim with most servers may not have the lock.
+        """Return the local time until which the claim's majority is in doubt, or 0 if it is not.
 
-        Another claim may have had most of them, counted with those whose leases were over.
+        It is in doubt if the servers that still name another claim, together with those on which a
+        lease has expired, would form a majority for that claim.
         """
         over = self.after_leases(now)
         if not over:
@@ -324,32 +335,32 @@ class Ballot:
         return min(vote.holder_known_until for vote in named) if is_doubtful else 0.0
 
     def _holder_ids(self, now: float) -> Counter[str]:
-        """Return the keys of other claims, with the number of servers that each has."""
+        """Count the servers that each other claim has, by the claim's key."""
         holder_ids = Counter(key_of(vote.holder_id) for vote in self.votes if not vote.is_won(now))
         del holder_ids[""]
         return holder_ids
 
     def deadline_of(self, grants: Sequence[Grant]) -> float:
-        """Return the local time until which most servers have granted the lock, 0 if they have not.
+        """Return the local time until which a majority of these grants is valid, or 0 if too few.
 
-        Until then, no other claim can get most of them.
+        No other claim can win a majority before that time.
         """
         deadlines = sorted([grant[1] for grant in grants])
         return deadlines[-self.majority] if len(deadlines) >= self.majority else 0.0
 
 
 def id_parts(claim_id: str, client_id: str, arrival_us: int) -> IdParts:
-    """Return what stands before and after the number in the ids of a claim at single servers.
+    """Return the fixed parts of the ids that a claim has on the servers.
 
-    They tell when the claim was made. NodeListener for them come to the subscriber of the client, also
-    if the claim is that of an event loop, which has a client id of its own.
+    The ids contain the arrival time. They begin with the client's id, so that notifications reach
+    the client's subscriber even if the claim belongs to an event loop, which has its own client id.
     """
     of_loop, owner, key = claim_id.split("/")
     return IdParts(f"{client_id}/{owner}/{key}.{arrival_us:x}.", of_loop.removeprefix(client_id))
 
 
 def id_of_whole(id_at_server: str) -> str:
-    """Return the id of the claim that has this id at one server."""
+    """Return the id of the whole claim, given its id on one server."""
     whole, dot, number = id_at_server.partition(".")
     if not dot:
         return id_at_server
@@ -359,6 +370,6 @@ def id_of_whole(id_at_server: str) -> str:
 
 
 def key_of(id_at_server: str) -> str:
-    """Return the key of the claim with this id at one server. Earlier claims have lower ones."""
+    """Return the sort key of a claim, given its id on one server. Earlier claims sort first."""
     random_part, _, rest = id_at_server.rpartition("/")[2].partition(".")
     return random_part and f"{rest.partition('.')[0]:>16} {random_part}"
