@@ -1,4 +1,4 @@
-"""The pool of connections of one client. They are few, and opened when a call needs one."""
+"""The connection pool of one client. It opens connections on demand, and keeps few of them."""
 
 from __future__ import annotations
 
@@ -20,40 +20,39 @@ from fencedlock._platform.process import CopiedProcessError, initialized
 from fencedlock._platform.wakeup import Wakeup
 
 MAX_CONNECTIONS = 32
-"""The number of calls that may be in flight at once. If there are more threads, they take turns,
-because one server answers one call at a time anyway. Threads that look at the same moment may open
-a few connections more.
+"""The maximum number of requests in flight.
+
+Additional threads wait for a connection, since the server executes only one command at a time
+anyway. Threads that check the limit at the same moment may exceed it by a few connections.
 """
 
 IDLE_SECONDS = 1.0
-"""The time after which a connection that no call has needed is closed, unless it is the last."""
+"""The time after which an idle connection is closed, unless it is the last one."""
 
 STALE_SECONDS = 1.0
-"""The time after which a NAT or a load balancer on the way may have silently forgotten an idle
-connection.
-"""
+"""The idle time after which a NAT or a load balancer may have silently dropped a connection."""
 
 PROBE_SECONDS = 0.25
-"""The time to wait for the answer to the first question on a connection that was idle for that
-long, or twice the time that opening it took, if this is longer. Then the question is asked again
-through a new connection.
+"""The timeout of the first request on a connection that was idle for :data:`STALE_SECONDS`.
+
+If opening the connection took more than half as long, the timeout is twice that time instead. After
+the timeout, the request is sent again on a new connection.
 """
 
 MIN_WAIT_SECONDS = 0.01
 
 POLL_SECONDS = 0.05
-"""The interval at which a thread that waits for a connection checks whether there is one. Usually
-it is woken sooner, but an interrupt may lose a wake-up.
+"""The interval at which a thread that waits for a connection checks the pool.
+
+The thread is usually woken earlier, but an interrupt can lose a wake-up.
 """
 
 _LINE_BYTES = 256
-"""The size of the buffer for one answer of a script, which is shorter. Python allocates a small
-buffer faster than a large one.
-"""
+"""The buffer size for the reply of a script. Python allocates small buffers faster."""
 
 
 def left_of(timeout_seconds: float, asked_at: float) -> float:
-    """Return what is left of a time limit that began at ``asked_at``, for one more question."""
+    """Return the rest of a timeout that began at ``asked_at``, but enough for one more request."""
     return max(MIN_WAIT_SECONDS, asked_at + timeout_seconds - now_seconds())
 
 
@@ -78,39 +77,40 @@ class _Retry(NamedTuple):
 
 
 class Connections:
-    """The connections for calls.
+    """The pool of connections for requests.
 
-    A call takes an idle connection, or opens one in its own thread. If too many are in use, it
-    waits until one is given back.
+    A request takes an idle connection, or opens a new one in its own thread. If too many
+    connections are in use, it waits until one is returned.
 
-    There is no separate counter of connections, so one that an interrupt drops does not count any
-    more as soon as it is garbage-collected.
+    The pool counts its connections through weak references. A connection that is lost to an
+    interrupt therefore stops counting as soon as it is garbage-collected.
 
-    There is no mutex, but only single steps of sets, dicts and deques, because a signal handler or
-    a destructor may need a connection while its thread is anywhere in here.
+    Any thread may call any method. There is no mutex, because a signal handler or a destructor may
+    need a connection while its thread is anywhere in this class. Instead, every change is a single
+    assignment or a single operation on a set, dict or deque.
     """
 
     def __init__(self, connector: Connector, callbacks: ConnectionCallbacks) -> None:
         self._connector = connector
         self._idle: deque[Wire] = deque()
         self._known: set[weakref.ref[Wire]] = set()
-        """Every connection that may be open, idle or not."""
+        """All connections of the pool that may be open, whether idle or in use."""
         self._kept: set[weakref.ref[Wire]] = set()
-        """The connections of subscribers and event loops, of which there may be any number."""
+        """The connections of subscribers and event loops, which do not count towards the limit."""
         self._waiting: dict[Wakeup, None] = {}
         """The wakeups of the threads that wait for a connection, in order of arrival."""
         self._closed = False
         self._generation = 0
-        """The number of changes of the master that were noticed."""
+        """How often the master is known to have changed."""
         self._trim_at = 0.0
         self._has_lost_one = False
-        """True if a connection that worked has ended since :meth:`was_disconnected` was called."""
+        """True if a working connection has ended since the last :meth:`was_disconnected`."""
         self._callbacks = callbacks
 
     def ask(self, packed: bytes, timeout_seconds: float, first: bytes = b"") -> Any:
-        """Send one packed command, and return its reply of any form. Raises BackendError.
+        """Send one packed command, and return its reply of any type. Raises BackendError.
 
-        The command ``first`` is sent before it, on the same connection.
+        If ``first`` is given, that command is sent beforehand on the same connection.
         """
 
         def talk(wire: Wire, packed: bytes) -> Any:
@@ -119,7 +119,7 @@ class Connections:
                     wire.ask(first)
                 return wire.ask(packed)
             except self._connector.exceptions.ResponseError as error:
-                return error  # the connection stays in use
+                return error  # Raising it here would close a healthy connection.
 
         reply = self.converse(packed, timeout_seconds, now_seconds(), 1, talk)[0]
         if isinstance(reply, Exception):
@@ -127,10 +127,10 @@ class Connections:
         return reply
 
     def take_ready(self, now: float) -> Wire | None:
-        """Return a connection on which a thread can ask and then wait for several answers.
+        """Take a recently used idle connection, for a thread that polls several servers at once.
 
-        It is idle and was used a moment ago. Return None if there is none, or if polling does not
-        tell when an answer has come. The user returns it to :meth:`take_line`.
+        Return None if there is no such connection, or if polling its socket can't show that a reply
+        has arrived. The caller sends one command, and then calls :meth:`take_line`.
         """
         if not initialized[0]:
             return None
@@ -144,15 +144,15 @@ class Connections:
         return wire
 
     def take_line(self, wire: Wire, asked_at: float) -> bytes | None:
-        """Read the answer to a command that was sent on such a connection.
+        """Read the reply on a connection from :meth:`take_ready`, and give the connection back.
 
-        Return nothing if the server has refused to execute it, and None if there is no answer.
+        Return empty bytes if the server replied with an error, and None if there is no valid reply.
         """
         reply: bytes | None = None
         try:
             received = wire.sock.recv(_LINE_BYTES)
             if not initialized[0]:
-                raise CopiedProcessError  # the answer is the original's
+                raise CopiedProcessError  # The reply belongs to the parent process.
             if received[-2:] == b"\r\n" and received.find(b"\n") == len(received) - 1:
                 if received[:1] in SIGNS:
                     reply = received
@@ -182,18 +182,24 @@ class Connections:
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
     ) -> tuple[Any, int]:
-        """Send packed commands, and return the reply and how often they were sent.
-
-        ``talk`` is one of :class:`Wire`'s ways to ask. Without it, the reply is one line, like
-        those of :meth:`Wire.ask_lines`. ``now`` is the local time. Each of the ``attempts`` waits
-        up to ``timeout_seconds`` for its answer. ``repack`` makes the same commands anew from these
-        ``arguments``, for a connection that was opened meanwhile. It may lead to another server,
-        which has to be told of higher floors.
+        """Send packed commands, with retries. Return the reply and how often they were sent.
 
         If the server has not loaded a script, the commands are sent again with the script's text.
+        An exception from a signal handler propagates unchanged.
 
-        Raises BackendUnavailableError if even the last attempt had no answer. What a signal handler
-        raises is raised unchanged.
+        Args:
+            packed: The encoded commands.
+            timeout_seconds: How long each attempt may wait for its reply.
+            now: The current local time.
+            attempts: How many attempts to make if the connection breaks or times out.
+            talk: The function that sends the commands on a :class:`Wire` and reads the reply. By
+                default the reply is one line, as in :meth:`Wire.ask_lines`.
+            repack: Encodes the commands again if a connection had to be opened. That connection may
+                lead to a different server, which must receive the raised floors.
+            arguments: The arguments of ``repack``.
+
+        Raises:
+            BackendUnavailableError: The last attempt got no reply.
         """
         sent = 0
         began_at = now
@@ -204,7 +210,7 @@ class Connections:
             wire: Wire | None = None
             try:
                 if not initialized[0]:
-                    raise CopiedProcessError  # the connections are the original's
+                    raise CopiedProcessError  # The connections belong to the parent process.
                 try:
                     wire = self._idle.pop()
                 except IndexError:
@@ -220,7 +226,7 @@ class Connections:
                 if wire.timeout_seconds != seconds:
                     wire.limit(seconds)
                 sent += 1
-                if talk is None:  # spelt out, because each acquisition runs it
+                if talk is None:  # This is Wire.ask_lines(), inlined for speed.
                     sock = wire.sock
                     sock.sendall(packed)
                     wire.wait_for_reply()
@@ -234,7 +240,7 @@ class Connections:
                 else:
                     reply = talk(wire, packed)
                 if not initialized[0]:
-                    # A signal handler has forked in the middle, so the reply is for the original.
+                    # A signal handler forked during the request, so the reply is for the parent.
                     raise CopiedProcessError
                 wire.replied(now)
                 self._idle.append(wire)
@@ -260,7 +266,7 @@ class Connections:
         return wire.generation != self._generation
 
     def _reply_timeout(self, wire: Wire, now: float, until: float) -> float:
-        """Return how long this question may wait for its answer."""
+        """Return the timeout for the next request on this connection."""
         left = max(until - now_seconds(), MIN_WAIT_SECONDS)
         if now - wire.used_at <= STALE_SECONDS:
             return left
@@ -276,13 +282,11 @@ class Connections:
         until: float,
         began_at: float,
     ) -> _Retry:
-        """Return when the next attempt begins and has to end, and how many are left, including it.
+        """Handle a failed attempt. Return the next attempt, or raise an error if there is none.
 
-        Raise the error if there is no next attempt.
-
-        Everything that the library sends may be repeated. If an idle connection was closed by the
-        server or forgotten by something on the way, what was sent through it is sent again at once,
-        in addition to the attempts that were asked for.
+        All our requests are safe to repeat. If the server or a middlebox had closed the connection
+        while it was idle, the request is retried at once, and that retry does not count as an
+        attempt.
         """
         ours: FencedLockError | None = None
         try:
@@ -309,14 +313,14 @@ class Connections:
                 ours.record_attempt(sent=sent > 0, asked_at=began_at)
             raise ours from (None if ours is error else error)
         finally:
-            # An error that is kept in a variable of a frame of its traceback keeps all of these
-            # frames alive.
+            # A local variable that refers to the error would form a cycle with its traceback, which
+            # would keep all frames of the traceback alive.
             del ours, error
 
     def refusal(self, error: Exception) -> FencedLockError:
-        """Return our error for one that the server answered or the connection raised.
+        """Translate an error of the server or the connection into one of our errors.
 
-        If the server is no longer the master, end all connections.
+        If the server is no longer the master, also shut down all connections.
         """
         if meaning_of(error).meaning is Meaning.MOVED_AWAY:
             self.hang_up()
@@ -328,9 +332,9 @@ class Connections:
     # --- taking, opening and closing
 
     def _take(self, timeout_seconds: float) -> Wire:
-        """Open a connection. If too many are open, wait for one that nobody uses any more.
+        """Open a connection, or wait for an idle one if the pool is full.
 
-        Raises BackendError if none can be opened, or if time runs out.
+        Raises BackendError if no connection can be opened, or if the timeout expires.
         """
         until = now_seconds() + timeout_seconds
         wakeup = Wakeup()
@@ -351,18 +355,18 @@ class Connections:
         return self._open(self._known, until)
 
     def take_new(self, timeout_seconds: float) -> Wire:
-        """Open a connection for a user who keeps it, and returns it to :meth:`drop`.
+        """Open a dedicated connection, which the caller must later pass to :meth:`drop`.
 
-        Raises BackendError if that fails.
+        Raises BackendError if the connection can't be opened.
         """
         if not initialized[0]:
-            raise CopiedProcessError  # the connections are the original's
+            raise CopiedProcessError  # The connections belong to the parent process.
         return self._open(self._kept, now_seconds() + timeout_seconds)
 
     def _open(self, known: set[weakref.ref[Wire]], until: float) -> Wire:
-        """Open a connection in the calling thread, until this local time.
+        """Open a connection in the calling thread, before the local time ``until``.
 
-        Raises BackendError if that fails. What a signal handler raises is raised unchanged.
+        Raises BackendError if that fails. An exception from a signal handler propagates unchanged.
         """
         if self._closed:
             raise BackendUnavailableError(
@@ -378,21 +382,21 @@ class Connections:
             if not isinstance(error, Exception):
                 raise
             raise self._connector.connecting_error(error) from error
-        if self.is_left(wire):  # it leads to the master of before
+        if self.is_left(wire):  # The connection leads to the former master.
             self.drop(wire)
             return self._open(known, until)
         self._callbacks.on_new()
         return wire
 
     def drop(self, wire: Wire) -> None:
-        """Close a connection, and let another one be opened in its place."""
+        """Close a connection, and make room for a new one."""
         with suppress(ValueError):
-            self._idle.remove(wire)  # it is there if Ctrl-C came just after it was given back
+            self._idle.remove(wire)  # It is idle if Ctrl-C came just after it was returned.
         self._end(wire)
         self._attend()
 
     def _end(self, wire: Wire) -> None:
-        # Whatever the reason, this may have been the last connection that could show a restart.
+        # This may have been the last connection that could reveal a restart of the server.
         if wire.has_replied or (wire.sock is not None and weakref.ref(wire) in self._kept):
             self._has_lost_one = True
         self._close(wire)
@@ -404,9 +408,9 @@ class Connections:
         self._kept.discard(reference)
 
     def _attend(self) -> None:
-        """Tell a waiting thread that a connection is idle, or that one more may be opened.
+        """Wake the first waiting thread, because a connection is idle or can be opened.
 
-        If the client is closed, close the idle connections instead.
+        If the pool is closed, close the idle connections instead.
         """
         if self._closed:
             self.close_idle()
@@ -416,10 +420,10 @@ class Connections:
             return
 
     def was_disconnected(self) -> bool:
-        """Return True if a connection has ended since the last call, even an idle one."""
+        """Return True if a connection, even an idle one, has ended since the last call."""
         for wire in list(self._idle):
             used_at = wire.used_at
-            # If a call has taken the connection meanwhile, what can be read is its response.
+            # If a request has taken the connection meanwhile, the readable data is its reply.
             if wire.is_readable() and wire in list(self._idle) and wire.used_at == used_at:
                 self._callbacks.on_failure()
                 self.close_idle()
@@ -429,33 +433,33 @@ class Connections:
         return True
 
     def trim(self, now: float) -> float | None:
-        """Close idle connections that no call has needed for a while, except for the last.
+        """Close the connections that have been idle for a while, except for the last one.
 
-        Return the local time of the next call, or None if no more than one is left.
+        Return the local time at which to call this again, or None if at most one is left.
         """
         if now >= self._trim_at:
             self._trim_at = now + IDLE_SECONDS
-            for wire in list(self._idle)[:-1]:  # the last one is the next to be taken
+            for wire in list(self._idle)[:-1]:  # The last one is the next to be taken.
                 if now - wire.used_at >= IDLE_SECONDS:
                     try:
                         self._idle.remove(wire)
                     except ValueError:
-                        continue  # taken meanwhile
+                        continue  # Another thread has taken it meanwhile.
                     self._close(wire)
                     self._attend()
         return self._trim_at if len(self._idle) > 1 else None
 
     def close(self) -> None:
-        """Close all idle connections, and the others once their calls have ended."""
+        """Close the idle connections now, and the others when their requests have ended."""
         self._closed = True
         self.close_idle()
 
     def hang_up(self) -> None:
-        """End all connections, including those of calls in flight: another server is the master.
+        """Shut down all connections, even those in use, because the master has changed.
 
-        Later questions go to wherever the server's name leads by then. What was sent before does
-        not count as sent there, so a hold that the new master does not know is lost, and not
-        released by a copy of the request.
+        Later requests go to whichever server the address resolves to by then. Requests to the
+        former master do not count as sent to the new one. So a hold that the new master does not
+        know is reported as lost, and not as released by an earlier copy of the request.
         """
         self._generation += 1
         self._callbacks.on_failure()
@@ -463,13 +467,13 @@ class Connections:
         self._callbacks.on_switch()
 
     def mistrust(self) -> None:
-        """End all connections, including those of calls in flight."""
+        """Shut down all connections, even those in use."""
         for wire in self._all():
             wire.hang_up()
         self.close_idle()
 
     def forget(self) -> None:
-        """In a forked child, close the copies of the sockets without a word to the server."""
+        """In a forked child, close the copies of the sockets without notifying the server."""
         for wire in self._all():
             wire.forget()
         self._idle.clear()
@@ -487,17 +491,17 @@ class Connections:
 
 
 WAIT_FRACTION = 0.25
-"""The share of a question's time limit for which the server waits for its replicas."""
+"""The fraction of a request's timeout for which the server waits for its replicas."""
 
 _GRANTS = (b":", b"+granted ", b"+renewed ")
-"""How the answers begin that give somebody a lease."""
+"""The prefixes of the replies that grant or renew a lease."""
 
 
 class ConfirmedConnections(Connections):
-    """Connections that ask, together with each script, how many replicas have what it wrote.
+    """A pool that sends ``WAIT`` after each script, to learn how many replicas have its writes.
 
-    The server answers that only for what the same connection has written. An answer that gives a
-    lease is replaced by BackendUnavailableError if too few replicas have it.
+    ``WAIT`` only covers the writes of the same connection. If a reply grants or renews a lease and
+    too few replicas have confirmed it, BackendUnavailableError is raised instead.
     """
 
     def __init__(
@@ -515,9 +519,9 @@ class ConfirmedConnections(Connections):
             scripts.shared.release.head.encode(),
             scripts.shared.withdraw.head.encode(),
         )
-        """How the calls begin that give nobody a lease of which their client hears."""
+        """The prefixes of the calls that need no confirmation, as they return no lease."""
         self._closing = scripts.leave.head.encode()
-        """How a call begins that keeps a lock closed for somebody who comes later."""
+        """The prefix of a release that keeps the lock closed for a successor."""
 
     def converse(
         self,

@@ -1,4 +1,9 @@
-"""Creates connections with the settings of the user's client, and translates their errors."""
+"""Creates connections with the settings of the user's client, and translates their errors.
+
+The settings are read for each new connection, so that a changed password takes effect. The user's
+connection pool is not used, because subscribers would exhaust a small pool. redis-py's retries are
+disabled, because they would hide whether a request was sent more than once.
+"""
 
 from __future__ import annotations
 
@@ -48,13 +53,14 @@ _CLIENT_SIDE_PACKAGES = (
     "eventlet",
     "greenlet",
 )
-"""The packages on the client's side of a connection. What they raise is an I/O error, or the result
-of a garbled answer.
+"""The packages whose code runs on the client side of a connection.
+
+An exception that one of them raises is an I/O error, or the result of a garbled reply.
 """
 
 
 class Connector:
-    """Opens connections with the settings of a ready client of redis-py or valkey-py."""
+    """Creates connections with the settings of an existing redis-py or valkey-py client."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -84,7 +90,7 @@ class Connector:
         return getattr(self._client, "connection_pool", None)
 
     def __call__(self) -> ClientConnection:
-        """Return a new connection object with the present settings. It is not opened yet."""
+        """Return a new, unopened connection with the client's current settings."""
         raise_if_patched_too_late()
         pool = self._pool
         settings = {
@@ -113,16 +119,16 @@ class Connector:
         return with_socket_wrapper(connection_class, _open_bounded)
 
     def watch(self, on_switch: Callable[[], object]) -> None:
-        """Have this called when another server becomes the master, if that can be known."""
+        """Call ``on_switch`` whenever the master changes. Only Sentinel can report that."""
 
     def close(self) -> None:
-        """Watch no more, because no connection will be opened."""
+        """Stop watching for a new master, because no more connections will be opened."""
 
     @property
     def where(self) -> str:
-        """The server as it may be shown, without the password.
+        """The address of the server for messages, without the password.
 
-        This is its host, port and database, or the path of its socket.
+        It consists of the host and port or the path of the socket, and the database.
         """
         settings = self._pool.connection_kwargs
         database = settings.get("db") or 0
@@ -133,19 +139,19 @@ class Connector:
         return f"{shown}:{settings.get('port', 6379)}/{database}"
 
     def is_cut(self, error: BaseException) -> bool:
-        """Return True if the connection broke, and did not just stay silent."""
+        """Return True if the error means that the connection broke, as opposed to a timeout."""
         return isinstance(error, (self.exceptions.ConnectionError, OSError)) and not isinstance(
             error, (TimeoutError, BlockingIOError)
         )
 
     def is_silent(self, error: BaseException) -> bool:
-        """Return True if no answer came in time."""
+        """Return True if the error means that no reply arrived in time."""
         return isinstance(error, (BlockingIOError, TimeoutError, self.exceptions.TimeoutError))
 
     def is_ours(self, error: BaseException) -> bool:
-        """Return True if the connection or the server failed.
+        """Return True if the error comes from the connection or the server.
 
-        Return False for what a signal handler or the program itself has raised.
+        Return False if a signal handler or the application raised it.
         """
         if (
             not isinstance(error, Exception)
@@ -155,17 +161,18 @@ class Connector:
             return False
         if isinstance(error, (OSError, self.exceptions.RedisError, FencedLockError)):
             return True
-        # For garbage, a parser raises builtin exceptions. An exception of a class of the program
-        # comes from the program, wherever it was raised.
+        # The parsers raise builtin exceptions for garbled input. An exception of any other class
+        # belongs to the application, wherever it was raised.
         return (
             type(error).__module__ == "builtins"
             and innermost_module(error).partition(".")[0] in _CLIENT_SIDE_PACKAGES
         )
 
     def connecting_error(self, error: BaseException) -> FencedLockError:
-        """Return our error for what prevented a connection from being opened.
+        """Translate an error that prevented a connection from being opened.
 
-        A credential provider or a connection class may raise anything.
+        It can be of any class, because a credential provider or a connection class may raise
+        anything.
         """
         if self.is_ours(error):
             assert isinstance(error, Exception)
@@ -178,10 +185,10 @@ class Connector:
         )
 
     def _tls_hint(self, error: Exception) -> str:
-        """Return what to try if only one of both sides may speak TLS, or an empty text.
+        """Return advice if the error suggests that only one side uses TLS, or else an empty string.
 
-        A server without TLS waits for more when it gets a handshake. A server with TLS hangs up
-        when it gets anything else.
+        A server without TLS waits for more input when it receives a handshake. A server with TLS
+        closes the connection when it receives anything but a handshake.
         """
         if self.is_silent(error) and "handshake" in str(error.__context__):
             return "if this port is not for TLS, use redis://"
@@ -190,11 +197,10 @@ class Connector:
             return "if this port is for TLS, use rediss://"
         return ""
 
-    # There is one return for each kind of error.
-    def error_for(self, error: Exception) -> FencedLockError:  # noqa: PLR0911
-        """Return our error for one of redis-py's, or of its parser's after a garbled reply."""
+    def error_for(self, error: Exception) -> FencedLockError:  # noqa: PLR0911 - one for each kind
+        """Translate an error of the client package, its parser or the socket into one of ours."""
         if isinstance(error, FencedLockError):
-            return error  # an embedded server that did not start raises this error itself
+            return error  # An embedded server that fails to start raises our errors.
         where = f"the lock server at {self.where}"
         words = "no reply in time" if isinstance(error, BlockingIOError) else words_of(error)
         fault = tls_fault(error)

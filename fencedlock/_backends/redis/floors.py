@@ -1,4 +1,4 @@
-"""The floors of tokens: the lowest token that a client accepts from a server for each lock."""
+"""Token floors: numbers that a client sends to the server, so that new tokens exceed them."""
 
 from __future__ import annotations
 
@@ -7,23 +7,26 @@ from contextlib import AbstractContextManager
 from fencedlock._platform.interrupts import make_mutex
 
 SLACK_US = 1_000_000
-"""The tolerance for the estimate of the server's time, which is off by at most a request's time."""
+"""The tolerance for the estimate of the server time, which is off by at most one round trip."""
 
 
 MAX_TOKEN = 2**53
-"""The bound of all tokens. Lua counts exactly up to here, and the scripts refuse more."""
+"""The upper limit of tokens. Lua's numbers are exact up to here, and the scripts reject more."""
 
 
 class Floors:
     """One floor for all locks, and one for each lock whose tokens are ahead of the server's clock.
 
-    Tokens usually follow the server's clock, so one number is enough and takes no memory for each
-    lock. But a lock that :meth:`Client.raise_floor` lifted must not lift the others.
+    Tokens usually follow the server's clock, so a single number is enough, and no memory is needed
+    per lock. But a lock that was lifted by :meth:`Client.raise_floor` must not lift the other
+    locks.
 
-    The floor of a lifted lock is kept as how far its tokens are ahead of this process's clock, so
-    that it rises with that clock. Tokens that are issued to others would pass a mere number, and a
-    server that forgot them would issue them once more. The floor is not relative to the server's
-    clock, because a server that takes over may have another time.
+    The floor of a lifted lock is stored as an offset from the local clock, so that it keeps rising.
+    With a fixed number, the tokens of other clients would pass the floor, and a server that forgot
+    those tokens would issue them again. The offset is not relative to the server's clock, because
+    the server that takes over in a failover may have a different time.
+
+    Any thread may raise the floors, under the object's own mutex. Reading needs no mutex.
     """
 
     __slots__ = ("_mutex", "of_all", "of_lifted")
@@ -31,13 +34,13 @@ class Floors:
     def __init__(self) -> None:
         self.of_all: int = 0
         self.of_lifted: dict[str, int] = {}
-        """How many µs the tokens of each lifted lock are ahead of this process's clock."""
+        """For each lifted lock, how many µs its tokens are ahead of the local clock."""
         self._mutex: AbstractContextManager[bool] = make_mutex()
 
     def inherited(self) -> Floors:
-        """Return the same floors in a forked child.
+        """Return the same floors with a new mutex, for a forked child.
 
-        Another thread may have held the mutex when the process was forked.
+        Another thread may have held the old mutex when the process forked.
         """
         made = Floors()
         made.of_all = self.of_all
@@ -45,10 +48,7 @@ class Floors:
         return made
 
     def saw(self, name: str, token: int, server_us: int, local_us: int) -> None:
-        """Record a token of this lock, and about when it was issued.
-
-        The time is given by the clock of the server and by that of this process.
-        """
+        """Record a token of this lock, with the approximate server and local time of its grant."""
         if token <= server_us + SLACK_US:
             self.lift_all(token)
         else:
@@ -56,12 +56,12 @@ class Floors:
                 self.of_lifted[name] = max(self.of_lifted.get(name, 0), token - local_us)
 
     def lift_all(self, token: int) -> None:
-        """Make this the least floor of all locks."""
-        with self._mutex:  # otherwise another thread could write a lower one over this one
+        """Raise the floor of all locks to at least this token."""
+        with self._mutex:  # Otherwise another thread could overwrite the floor with a lower one.
             if token > self.of_all:  # noqa: PLR1730 - max() takes longer, and each grant runs this
                 self.of_all = token
 
     def of(self, name: str, local_us: int) -> int:
-        """Return the floor of this lock at this time of this process."""
+        """Return the floor of this lock at this local time."""
         ahead = self.of_lifted.get(name)
         return self.of_all if ahead is None else max(self.of_all, local_us + ahead)

@@ -1,7 +1,7 @@
-"""One lock on one Redis server: the calls of its scripts, and what their answers mean.
+"""The operations on one lock of one Redis server.
 
-:class:`RedisLock` packs the calls. :class:`RedisServer` reads the answers, and has what all locks
-of a client share: connections, the server's time, and the floors of tokens.
+:class:`RedisLock` packs the calls of the Lua scripts and sends them. Everything that the locks of a
+client share, including the parsing of most replies, is in :class:`RedisServer`.
 """
 
 from __future__ import annotations
@@ -36,25 +36,30 @@ from fencedlock._platform.clock import now_seconds
 
 
 class RedisClaimState:
-    """Remembers the place of a claim, and until when an unanswered packet may be executed."""
+    """A claim's place in the queue, and the deadline of its unanswered requests.
+
+    There is no mutex. The code that sends a request for the claim calls :meth:`sending` and
+    :meth:`settled`; :meth:`RedisLock.acquire` has both inlined for speed. :attr:`place` is set
+    once, by :meth:`RedisLock.pack_acquire`. Releases and withdrawals only read the fields.
+    """
 
     not_after_us: int = 0
-    """The server's time, in µs, after which it executes no unanswered packet any more.
+    """The server time in µs after which the server rejects every unanswered request of the claim.
 
-    0 if all packets were answered.
+    It is 0 if all requests got a response.
     """
     joins: str = "queue"
-    """The mode by which acquire.lua gives the claim a place in the queue."""
+    """The mode with which acquire.lua adds the claim to the queue."""
     place: str = ""
-    """The claim's entry in the queue. Empty if it has not asked for a place.
+    """The claim's entry in the queue, or empty if the claim has not tried to join the queue.
 
-    It is the same in all packets, because the entry is found by its text. For a claim on a detached
-    hold it is the owner of that hold.
+    All requests carry the same entry, because the scripts find it by its text. For a claim on a
+    detached hold, this field contains the owner of that hold instead.
     """
 
     @property
     def unanswered(self) -> bool:
-        """True if a packet of the claim was not answered."""
+        """True if a request of the claim got no response."""
         return self.not_after_us > 0
 
     def sending(self, not_after_us: int, earlier_us: int) -> None:
@@ -75,7 +80,10 @@ class RedisClaimState:
 
 
 class RedisLock:
-    """Implements :class:`fencedlock._core.backend.BoundLock`."""
+    """One lock on one Redis server. Implements :class:`fencedlock._core.claims.BoundLock`.
+
+    The object is immutable, so any thread can use it.
+    """
 
     __slots__ = ("_key_length", "_keys", "_scripts", "_server", "name")
 
@@ -99,10 +107,10 @@ class RedisLock:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
             arguments = (claim, not_after_us, mode)
-            # This is set before the request is sent, because another thread may close the client
-            # meanwhile. It is no call of max(), because each acquisition runs it.
+            # The deadline is recorded before the request is sent, because another thread may close
+            # the client meanwhile. This is RedisClaimState.sending(), inlined for speed.
             backend_state.not_after_us = not_after_us if not_after_us > before_us else before_us  # noqa: FURB136
-            if claim.closed:  # whoever closes the client has set this before it withdraws the claim
+            if claim.closed:  # A closing client sets this flag before it withdraws the claim.
                 backend_state.not_after_us = before_us
                 return Gone()
             try:
@@ -132,8 +140,8 @@ class RedisLock:
 
     def pack_acquire(self, claim: Claim, not_after_us: int, mode: str) -> bytes:
         """Return the packed call of acquire.lua."""
-        # This is one f-string, because each acquisition runs it. All of its parts are ASCII, so
-        # their lengths in characters and in bytes are the same.
+        # Every acquisition runs this, so the call is built with a single f-string. The parts that
+        # it measures are ASCII, so their length in characters is their length in bytes.
         claim_id = claim.id
         server = self._server
         floors = server.floors
@@ -184,7 +192,7 @@ class RedisLock:
         )
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
-        # Not by RedisServer.call, because each release runs this.
+        # This is RedisServer.call(), inlined because every release runs it.
         pack = self.pack_release
         reply, sent = self._server.connections.converse(
             pack(hold), timeout_seconds, now_seconds(), attempts, None, pack, (hold,)
@@ -208,7 +216,7 @@ class RedisLock:
                 self._keys,
                 claim_id,
                 token,
-                str(not_after_us or 1),  # a time that has passed, because 0 has another meaning
+                str(not_after_us or 1),  # 1 is a time in the past; 0 has a special meaning.
                 server.channels,
                 hold.successor,
                 str(whole_ms(hold.succession_seconds(now_seconds()))),
@@ -217,7 +225,7 @@ class RedisLock:
         arguments = (
             bulks(str(not_after_us), server.channels) if not_after_us else server.release_arguments
         )
-        return (  # one f-string, as in pack_acquire
+        return (  # A single f-string for speed, as in pack_acquire().
             f"{scripts.release.head}{self._keys}${len(claim_id)}\r\n{claim_id}\r\n"
             f"${len(token)}\r\n{token}\r\n{arguments}"
         ).encode()
@@ -263,7 +271,7 @@ class RedisLock:
     def _inspect_shared(self, timeout_seconds: float) -> LockInfo:
         packed = self._scripts.shared.inspect.pack(self._keys)
         reply = self._server.connections.ask(packed, timeout_seconds)
-        if not reply:  # the name has become that of a lock meanwhile
+        if not reply:  # The name has come to be used for an exclusive lock in the meantime.
             return self.inspect(timeout_seconds)
         issued, holds, queue = reply
         holders = [
@@ -286,7 +294,7 @@ class RedisLock:
         return replace(info_of(self.name, holders, waiters), issued=int(issued) or None)
 
     def lift(self, claim: Claim, token: int, wanted: int, timeout_seconds: float) -> bool:
-        """Give a hold another token. Return False if the claim has no hold with this one."""
+        """Change the token of a hold to ``wanted``. Return False if the claim lacks ``token``."""
         script = self._scripts.lift
         packed = script.pack(self._keys[: self._key_length], claim.id, str(token), str(wanted))
         reply, _ = self._server.call(packed, timeout_seconds)
@@ -314,7 +322,7 @@ class RedisLock:
                 remaining=remaining_ms / 1000,
                 issued=int(issued) if issued else None,
                 waiters=_waiters(queue),
-                # A token is the server's time of its grant in µs, plus ahead_us.
+                # A token is the server time of its grant in µs, plus ahead_us.
                 held_since=(int(token) - int(ahead_us)) / 1e6 if token else None,
             )
         except (AttributeError, TypeError, ValueError) as error:
@@ -325,11 +333,12 @@ class RedisLock:
 
 
 def mode_of(claim: Claim, join: bool) -> str:
-    """Return the mode by which acquire.lua is asked for the lock.
+    """Return the mode argument of acquire.lua for the next request of the claim.
 
-    A claim that has waited takes no second place. It may have been granted the lock meanwhile by a
-    message that others have read, and anybody who knows the id of a waiting claim could let it in
-    by a forged message. A claim on a detached hold sends a beat too: see acquire.lua.
+    A claim that has already waited sends a keepalive (the mode ``beat``), which never joins the
+    queue again. The claim may have been granted the lock meanwhile by a notification that others
+    have read, and anybody who knows the id of a waiting claim could forge a notification for it. A
+    claim on a detached hold uses the same mode; see acquire.lua.
     """
     if claim.detached:
         return "beat"
@@ -340,7 +349,7 @@ def mode_of(claim: Claim, join: bool) -> str:
 
 
 def _waiters(queue: list[Any]) -> tuple[Waiter, ...]:
-    """Return the waiters that a script lists."""
+    """Parse the queue from a script's reply, which has three items for each waiter."""
     return tuple(
         [
             Waiter(claim.decode(), _host_and_thread(text), left_ms / 1000)
@@ -350,12 +359,12 @@ def _waiters(queue: list[Any]) -> tuple[Waiter, ...]:
 
 
 def _host_and_thread(holder: bytes) -> str:
-    """Return the holder for people to read, without the lease in ms that is stored before it."""
+    """Return the readable part of a stored holder, without the lease in ms that precedes it."""
     return holder.decode().partition(" ")[2]
 
 
 def response_to_release(reply: LineReply, sent: int) -> ReleaseResponse | FencedLockError:
-    """Return the answer to a release that was sent so often, or our error in its place."""
+    """Like :func:`released_or_not`, but accept an error as the reply, and return errors."""
     if isinstance(reply, FencedLockError):
         return reply
     assert isinstance(reply, bytes), "RedisServer.refused has translated every other error"
@@ -366,14 +375,14 @@ def response_to_release(reply: LineReply, sent: int) -> ReleaseResponse | Fenced
 
 
 def released_or_not(reply: bytes, sent: int) -> ReleaseResponse:
-    """Return what the answer to a release says that was sent so often."""
+    """Parse the reply to a release request that was sent ``sent`` times."""
     if reply == b"+released\r\n":
         return RELEASED
     return NotOurs(ended=_number(reply, b"+lost"), replayed=sent > 1)
 
 
 def _number(reply: bytes, word: bytes) -> int:
-    """Return the number in an answer that consists of this word and a number."""
+    """Return the number in a reply that consists of ``word`` and a number."""
     try:
         said, number = reply.split()
         if said == word:

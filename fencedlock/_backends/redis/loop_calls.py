@@ -1,4 +1,9 @@
-"""The calls of the tasks of one event loop to Redis, and the connection that they share."""
+"""The operations on Redis for the tasks of one event loop.
+
+:class:`RedisLoopCalls` does its I/O in the loop itself. :class:`SubscriberLoopCalls` sends requests
+from threads, and is used where one pipelined connection is not enough: with ``min_replicas`` and in
+a cluster.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,10 @@ _DRAIN_POLL_SECONDS = 0.005
 
 
 class RedisLoopCalls:
-    """Implements :class:`fencedlock._core.backend.LoopCalls` with one pipe and one subscriber."""
+    """Implements :class:`fencedlock._core.backend.LoopCalls` with one pipe and one subscriber.
+
+    Its fields never change after construction.
+    """
 
     def __init__(
         self,
@@ -53,19 +61,20 @@ class RedisLoopCalls:
         try:
             await asyncio.wrap_future(self._threads.submit(self._open, listener, timeout_seconds))
         except RuntimeError:
-            pass  # the interpreter ends, so there will be no notifications
+            pass  # The interpreter is shutting down, so there will be no notifications.
 
     def _open(self, listener: Listener, timeout_seconds: float) -> None:
         began_at = now_seconds()
         if not self._server.ahead_us:
-            # Otherwise the first questions would be late, and later ones would overtake them.
+            # Without the server's time, the first requests would be rejected as late, and later
+            # requests would overtake them.
             self._server.ask_time(timeout_seconds)
         self._subscriber.open(listener, left_of(timeout_seconds, began_at))
 
-    async def acquire(  # noqa: C901 - as its twin, which is a bit simpler
+    async def acquire(  # noqa: C901 - it mirrors its twin step by step
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
     ) -> ClaimResponse:
-        # Twin of RedisLock.acquire.
+        # This is the twin of RedisLock.acquire().
         server = self._server
         bound = _lock_of(claim)
         late = 0
@@ -82,7 +91,7 @@ class RedisLoopCalls:
             try:
                 waiting = server.read_claim_response(claim, reply, asked_at)
             except FencedLockError:
-                return False  # the caller reads it again
+                return False  # The caller parses the reply again, and raises the error.
             if request.sent == 1:
                 backend_state.settled(before_us)
             return isinstance(waiting, Waiting) and sleep(waiting, request.future)
@@ -176,7 +185,7 @@ class RedisLoopCalls:
         timeout_seconds: float,
         intercept: Callable[[Request, bytes], bool] | None = None,
     ) -> tuple[bytes, int]:
-        """Return the answer of a script, and how often the call was sent."""
+        """Call a script. Return its reply and how often the call was sent."""
         future: asyncio.Future[tuple[LineReply, int]] = self._loop.create_future()
         request = Request(make, now_seconds(), timeout_seconds, future=future, intercept=intercept)
         self._pipe.ask(request)
@@ -187,7 +196,7 @@ class RedisLoopCalls:
         return reply, sent
 
     def _begin(self, make: Callable[[], bytes], timeout_seconds: float, on_reply: OnReply) -> None:
-        """Call a script without waiting for its answer, which ``on_reply`` receives."""
+        """Call a script without waiting. ``on_reply`` receives the reply."""
 
         def reply_to(reply: LineReply, sent: int) -> None:
             on_reply(self._server.refused(reply) if isinstance(reply, Exception) else reply, sent)
@@ -201,7 +210,7 @@ def _lock_of(target: Claim | Hold) -> RedisLock:
 
 
 class LoopSubscriber(Protocol):
-    """A subscriber, or several, as an event loop uses it: see :class:`Subscriber`."""
+    """What an event loop needs from a :class:`Subscriber`, or from a group of subscribers."""
 
     def read_in(self, loop: asyncio.AbstractEventLoop) -> None: ...
 
@@ -213,7 +222,7 @@ class LoopSubscriber(Protocol):
 
 
 class SubscriberLoopCalls(ThreadCalls):
-    """Calls that threads make for the tasks of an event loop, which itself reads its subscriber."""
+    """Sends the requests of an event loop from threads, while the loop reads the subscriber."""
 
     def __init__(
         self,

@@ -21,10 +21,10 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
 
 OnReply: TypeAlias = Callable[[LineReply, int], object]
-"""Receives the reply, and how often the question was sent.
+"""A callback that receives the reply and how often the request was sent.
 
-The reply is a line with its sign and its line end, an exception of the client package that the
-server has answered, or one of ours if there was no answer.
+The reply is a line including its type byte and line end, an error reply as an exception of the
+client package, or one of our errors if no reply arrived.
 """
 
 
@@ -38,15 +38,17 @@ _MAX_UNREAD_BYTES = 1 << 17
 
 
 class GarbledError(ValueError):
-    """What came is no answer of a Redis server."""
+    """The received data is not a valid reply from a Redis server."""
 
 
 class Request:
-    """A packed command, and who is told of the reply. ``seconds`` is how long it may take.
+    """One command with a timeout of ``seconds``, and the recipient of its reply.
 
-    ``make`` packs the command. It is called again for a connection that was opened meanwhile,
-    because that may lead to another server, which has to be told of higher floors. Without
-    ``on_reply``, the reply and how often the command was sent are the result of :attr:`future`.
+    ``make`` packs the command. It is called each time the command is sent, because a new connection
+    may lead to a different server, which must receive the raised floors. The reply and the number
+    of sends go to ``on_reply``, or else become the result of :attr:`future`.
+
+    Only the request itself and the :class:`Pipe` that sends it change its fields.
     """
 
     __slots__ = (
@@ -77,17 +79,17 @@ class Request:
         self.future: asyncio.Future[tuple[LineReply, int]] | None = future
         self.sent: int = 0
         self.with_text: bool = False
-        """True if the server has not loaded the script, so that its text has to be sent."""
+        """True if the server has not loaded the script, so that the script's text must be sent."""
         self.intercept: Callable[[Request, bytes], bool] | None = intercept
-        """Receives a reply that is a line. Returns True if it ends the future later."""
+        """Sees a successful reply first. If it returns True, it will complete the future later."""
 
     @property
     def is_open(self) -> bool:
-        """True until somebody was told something, or while somebody waits for the future."""
+        """True while the callback or the future still waits for a reply."""
         return self.on_reply is not None or (self.future is not None and not self.future.done())
 
     def deliver(self, reply: LineReply) -> None:
-        """Give the reply to whom it is for, unless it came too late."""
+        """Pass the reply to its recipient, unless the recipient no longer waits for it."""
         future = self.future
         if future is None:
             on_reply = self.on_reply
@@ -110,17 +112,19 @@ def _closed_error() -> BackendUnavailableError:
 
 
 class Pipe:
-    """One connection, which one event loop reads and writes.
+    """One pipelined connection, which one event loop reads and writes.
 
-    Questions are sent when they are asked, and answers come in the same order. A thread opens the
-    connection when it is needed. If it breaks, what was not answered is sent again once, because
-    everything that the library sends may be repeated, and the server may have closed a connection
-    that was idle.
+    Requests are sent immediately, and their replies arrive in the same order. A worker thread opens
+    the connection on demand. If the connection breaks, the unanswered requests are sent once more,
+    because the server may have closed it while it was idle and all our requests are safe to repeat.
 
-    A signal handler may raise at any place, and asyncio goes on after that. Then a question may
-    have been recorded and not sent, or its answer read and not told, and each later answer would be
-    taken for that to the question before. So the connection ends, and each question stays in one of
-    the queues until somebody was told.
+    A signal handler can raise an exception anywhere, and asyncio keeps running afterwards. A
+    request may then have been recorded but not sent, or a reply read but not delivered, so that all
+    later replies would be matched with the wrong requests. The connection is therefore closed after
+    any exception, and a request stays in its queue until its reply has been delivered.
+
+    There is no mutex. Only the thread of the event loop changes the fields, except that another
+    thread may call :meth:`close` once the loop is closed.
     """
 
     def __init__(
@@ -134,29 +138,29 @@ class Pipe:
         self._connections = connections
         self._threads = threads
         self._silence_seconds = silence_seconds
-        """The time without an answer after which the connection is given up."""
+        """The time without a reply after which the connection is closed."""
         self._wire: Wire | None = None
         self._sock: Any = None
         self._descriptor = -1
         self._pending: Callable[[], int] | None = None
         self._opening: Future[Wire] | None = None
-        """The connection that a thread is opening, until the loop has taken it."""
+        """The connection that a worker thread is opening, until the loop takes it over."""
         self._in_flight: deque[Request] = deque()
-        """The questions that were sent on the present connection, and not answered yet."""
+        """The requests that were sent on the current connection and have no reply yet."""
         self._backlog: deque[Request] = deque()
-        """The questions that are to be sent once the connection is open."""
+        """The requests to send once the connection is open."""
         self._unread = b""
         self._unsent = bytearray()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = _NEVER
         self._alive_at = 0.0
-        """When the connection was opened, or its last answered question asked, in local time."""
+        """The local time at which the last answered request began, or the connection opened."""
         self._probe_until = _NEVER
-        """The local time by which a question on a connection that was idle has to be answered."""
+        """The local time by which the first request on a stale connection must get its reply."""
         self._closed = False
 
     def ask(self, request: Request) -> None:
-        """Send the command of a question, which is told of the reply within its time."""
+        """Send a request. Its recipient gets a reply or an error within the request's timeout."""
         if self._closed:
             self._fail(deque([request]), _closed_error())
             return
@@ -167,7 +171,7 @@ class Pipe:
             self._open()
             return
         if not self._in_flight and request.asked_at - self._alive_at > STALE_SECONDS:
-            # Something on the way may have forgotten the connection.
+            # A NAT or a load balancer may have dropped the idle connection.
             self._probe_until = request.asked_at + PROBE_SECONDS
             if self._probe_until < self._timer_at:
                 self._wake_by(self._probe_until, request.asked_at)
@@ -175,16 +179,16 @@ class Pipe:
 
     @property
     def busy(self) -> bool:
-        """True while there are questions without an answer."""
+        """True while any request has no reply."""
         return bool(self._in_flight or self._backlog)
 
     def close(self, *, in_loop: bool = True) -> None:
-        """Close the connection. What was not answered fails."""
+        """Close the connection, and fail all requests that have no reply."""
         self._closed = True
         if in_loop and self._timer is not None:
             self._timer.cancel()
         self._leave(in_loop=in_loop)
-        if self._opening is not None:  # the loop may end before it hears of that connection
+        if self._opening is not None:  # The loop may end before it receives that connection.
             self._opening.add_done_callback(self._drop_unused)
         self._fail(self._in_flight, _closed_error())
         self._fail(self._backlog, _closed_error())
@@ -233,12 +237,13 @@ class Pipe:
         try:
             data = self._sock.recv(_CHUNK_BYTES)
             while self._pending is not None and self._pending():
-                data += self._sock.recv(_CHUNK_BYTES)  # TLS has read more than the selector sees
+                # TLS has buffered data that the selector misses.
+                data += self._sock.recv(_CHUNK_BYTES)
             if not data:
                 raise ConnectionResetError("Connection closed by server.")
             self._probe_until = _NEVER
             in_flight = self._in_flight
-            # This is one answer, as in most reads.
+            # The fast path: exactly one reply, as in most reads.
             if (
                 not self._unread
                 and in_flight
@@ -249,7 +254,8 @@ class Pipe:
                 request = in_flight[0]
                 self._alive_at = request.asked_at
                 request.deliver(data)
-                if in_flight and in_flight[0] is request:  # unless all were ended meanwhile
+                # The callback may have failed all requests.
+                if in_flight and in_flight[0] is request:
                     in_flight.popleft()
             else:
                 self._parse(wire, data)
@@ -292,10 +298,10 @@ class Pipe:
         seconds = max(request.give_up_at for request in self._backlog) - now_seconds()
         try:
             self._opening = self._threads.submit(self._connections.take_new, seconds)
-        except RuntimeError as error:  # the interpreter ends
+        except RuntimeError as error:  # The interpreter is shutting down.
             self._fail(self._backlog, BackendUnavailableError(f"no thread can be started: {error}"))
             return
-        # The connection must not keep the context variables of the task that needs it first.
+        # The connection must not keep alive the context variables of the task that first needs it.
         asyncio.wrap_future(self._opening, loop=self._loop).add_done_callback(
             self._opened, context=Context()
         )
@@ -318,7 +324,7 @@ class Pipe:
         try:
             wire.sock.setblocking(False)
             self._loop.add_reader(wire.sock.fileno(), self._read)
-        except (OSError, ValueError) as failure:  # it was ended meanwhile
+        except (OSError, ValueError) as failure:  # The connection was shut down meanwhile.
             self._connections.drop(wire)
             self._fail(self._backlog, self._connections.refusal(failure))
             return
@@ -335,19 +341,19 @@ class Pipe:
             self._backlog.popleft()
 
     def _cut(self, wire: Wire | None, error: BaseException) -> None:
-        """Give the connection up after this error. Send its questions again, but only once."""
+        """Close the connection after an error, and retry the requests that were sent only once."""
         if wire is None or wire is not self._wire:
             return
         self._leave(in_loop=True)
         garbled = isinstance(error, GarbledError)
-        if not isinstance(error, (GarbledError, OSError)):  # it is for somebody else
+        if not isinstance(error, (GarbledError, OSError)):  # The caller re-raises that error.
             error = ConnectionAbortedError("an exception came while the connection was in use")
         refusal = self._connections.refusal(error)
         now = now_seconds()
         is_left = self._connections.is_left(wire)
         for request in list(self._in_flight):
             if is_left:
-                request.sent = 0  # what was sent to the master of before does not count
+                request.sent = 0  # Sends to the former master do not count.
             if garbled or request.sent > 1 or now >= request.give_up_at:
                 self._fail(deque([request]), refusal)
         self._requeue()
@@ -355,7 +361,7 @@ class Pipe:
             self._open()
 
     def _requeue(self) -> None:
-        """Have the questions sent again whose connection is gone."""
+        """Move the requests of a closed connection back to the backlog."""
         while self._in_flight:
             if self._in_flight[-1].is_open:
                 self._backlog.appendleft(self._in_flight[-1])
@@ -377,11 +383,11 @@ class Pipe:
 
     @staticmethod
     def _fail(requests: deque[Request], error: BaseException) -> None:
-        """Tell of this error who has asked these questions, and remove them."""
+        """Deliver this error to the requests, and remove them from the queue."""
         while requests:
             request = requests[0]
             if isinstance(error, BackendUnavailableError):
-                # An error of one call must not be changed by another one.
+                # Each request gets its own copy, because its caller modifies the error.
                 own = BackendUnavailableError(*error.args)
                 own.__cause__ = error.__cause__
                 own.record_attempt(sent=request.sent > 0, asked_at=request.asked_at)
@@ -393,7 +399,7 @@ class Pipe:
             if requests and requests[0] is request:
                 requests.popleft()
 
-    # --- time limits
+    # --- timeouts
 
     def _wake_by(self, at: float, now: float) -> None:
         if self._timer is not None:
@@ -402,11 +408,11 @@ class Pipe:
         self._timer = self._loop.call_later(at - now, self._check_timeouts)
 
     def _check_timeouts(self) -> None:
-        """Fail the questions whose time is over, and end a connection that has become silent."""
+        """Fail the requests that have timed out, and close a connection that has become silent."""
         self._timer = None
         self._timer_at = _NEVER
         if self._wire is not None:
-            self._read()  # the loop may have been busy while the answers came
+            self._read()  # Replies may have arrived while the loop was busy.
         now = now_seconds()
         next_at = self._probe_until
         late: deque[Request] = deque()

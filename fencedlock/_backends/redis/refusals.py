@@ -1,8 +1,8 @@
-"""What the errors of a Redis server, and of the connection to it, mean for a lock.
+"""Classifies the errors of a Redis server and of the connection to it.
 
-All meanings are in one table by error code. redis-py removes the code from errors that it knows, so
-this module looks at classes as well as at words. For an error inside a script, servers before 7.0
-put the code in the middle of a sentence.
+One table maps each error code to its meaning. redis-py strips the code from the errors that it
+knows, so this module examines the class of an error as well as its text. For an error inside a
+script, servers before 7.0 put the code in the middle of a sentence.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ class Meaning(Enum):
     """What an error means for the caller."""
 
     TRANSIENT = auto()
-    """The server can't serve now, and is asked again within the caller's time."""
+    """The server is temporarily unavailable. The request is retried within the caller's timeout."""
     MOVED_AWAY = auto()
-    """Like TRANSIENT, but this server is no longer the master. Every connection is closed, so that
-    the name is looked up anew.
+    """Like TRANSIENT, but the server is no longer the master.
+
+    All connections are closed, so that the host name is resolved again.
     """
     MISCONFIGURED = auto()
-    """The error stays until somebody changes a setting or a permission."""
+    """The error persists until somebody changes a setting or a permission."""
     REFUSED = auto()
     """Any other error of the server."""
 
@@ -88,7 +89,7 @@ _BY_CLASS: dict[str, str] = {
     "AuthorizationError": "NOPERM",
     "NoPermissionError": "NOPERM",
 }
-"""The codes of errors by their classes in redis-py and valkey-py, which remove the code."""
+"""Error codes by exception class, for the errors whose code redis-py and valkey-py strip."""
 
 _BY_WORDS: dict[str, str] = {
     "unauthenticated": "NOAUTH",
@@ -105,7 +106,7 @@ _BY_WORDS: dict[str, str] = {
 """The codes of errors that have none in their text, by a phrase of it. The first match counts."""
 
 _CODE = re.compile(r"(?:^|[ :]-)([A-Z][A-Z0-9]+)(?= )")
-"""Matches a code at the beginning, or after the sentence that servers before 7.0 put before it."""
+"""Matches a code at the start of a message, or after the prefix that servers before 7.0 add."""
 
 _NO_TLS = (
     "WRONG_VERSION_NUMBER",
@@ -118,11 +119,8 @@ _TLS_ALERT = re.compile(r"\\x15\\x03|Protocol Error: b'\\x15|Protocol Error: b'\
 
 
 def meaning_of(error: Exception) -> Explanation:
-    """Return what an error of the server means, and advice to show with the server's words.
-
-    The advice is empty if nothing is known.
-    """
-    # What follows this is part of our own command, perhaps the name of a lock.
+    """Return what an error of the server means, and the advice to show with its message."""
+    # The rest of the message quotes our own command, which may contain the name of a lock.
     words = str(error).partition(", with args beginning with")[0]
     for phrase, code in _BY_WORDS.items():
         if phrase in words:
@@ -144,9 +142,9 @@ def _known(code: str, words: str) -> Explanation:
 
 
 def tls_fault(error: BaseException) -> str:
-    """Return what is wrong with TLS on the way to the server, and what to do.
+    """Describe the TLS problem behind an error, and what to do about it.
 
-    Return an empty text if the error has nothing to do with TLS.
+    Return an empty string if the error is not related to TLS.
     """
     found: BaseException | None = error
     for _ in range(10):

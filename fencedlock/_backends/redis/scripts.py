@@ -1,4 +1,4 @@
-"""The Lua scripts, the keys of a lock, and how commands are packed for the wire."""
+"""The Lua scripts, the keys of a lock, and the encoding of commands in the Redis protocol."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from fencedlock._core.shared_locks import LONG_HOLD_SECONDS
 
 
 def pack(*parts: str) -> bytes:
-    """Return one command in the format of Redis' protocol.
+    """Encode one command in the Redis protocol.
 
-    redis-py's packer, which takes arguments of any type, costs many times as much.
+    redis-py's encoder accepts arguments of any type, and is many times slower.
     """
     return f"*{len(parts)}\r\n{bulks(*parts)}".encode()
 
@@ -33,9 +33,10 @@ _TEXTS: dict[bytes, str] = {}
 
 
 class Script:
-    """One script of the folder ``lua``.
+    """One script from the folder ``lua``.
 
-    It is called by its SHA-1. If the server has not loaded it, :func:`with_text` repeats the call.
+    A script is called by its SHA-1. If the server has not loaded the script, the call is repeated
+    in the form that :func:`with_text` returns.
     """
 
     def __init__(
@@ -47,18 +48,17 @@ class Script:
         self.prepare()
 
     def prepare(self) -> None:
-        """Compute :attr:`head` for the present text."""
+        """Compute :attr:`head` from the current text of the script."""
         sha = hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest()
         _TEXTS[sha.encode()] = self.text
         self.head: str = (
             f"*{3 + self._keys + self._arguments}\r\n{bulks('EVALSHA', sha, str(self._keys))}"
         )
-        """The beginning of a call, which the keys of a lock and the arguments follow. It is text,
-        because text is joined faster than bytes.
+        """The beginning of a call, up to the keys. It is a str, which is faster to join than bytes.
         """
 
     def pack(self, keys: str, *arguments: str) -> bytes:
-        """Return the call for a lock with these keys, which are packed already."""
+        """Encode a call of the script. ``keys`` must already be encoded with :func:`bulks`."""
         return f"{self.head}{keys}{bulks(*arguments)}".encode()
 
 
@@ -66,7 +66,7 @@ _BY_SHA = b"$7\r\nEVALSHA\r\n$40\r\n"
 
 
 def lacks_script(reply: object) -> bool:
-    """Return True if the server answers that it has not loaded a script.
+    """Return True if the reply says that the server has not loaded a script.
 
     The reply may be a list of the replies to several commands.
     """
@@ -75,46 +75,44 @@ def lacks_script(reply: object) -> bool:
 
 
 def with_text(packed: bytes) -> bytes:
-    """Return the same commands with the text of their first script, which the server loads then."""
+    """Replace the first EVALSHA in packed commands with EVAL, which also loads the script."""
     before, _, call = packed.partition(_BY_SHA)
     return before + bulks("EVAL", _TEXTS[call[:40]]).encode() + call[42:]
 
 
 def _read(name: str) -> str:
-    """Return the text of ``name.lua``, with the text of other files in place of their includes.
+    """Return the text of ``name.lua``, with its ``--@include`` lines expanded.
 
-    What a fast path does not need is included after it.
+    The scripts include code that their fast path does not need only after that fast path.
     """
     text = (resources.files(__package__) / "lua" / f"{name}.lua").read_text(encoding="utf-8")
     return re.sub(r"^--@include (\w+)$", lambda match: _read(match[1]), text, flags=re.MULTILINE)
 
 
 def whole_ms(lease_seconds: float) -> int:
-    """Return a lease in ms, as the server is asked for it.
+    """Convert a lease to ms for the server.
 
-    It is rounded up, because it must not end there before it ends here.
+    The lease is rounded up, because it must not end earlier on the server than on the client.
     """
     return math.ceil(lease_seconds * 1000)
 
 
 def bulks(*parts: str) -> str:
-    """Return arguments in the format of the wire, each with its length in bytes."""
+    """Encode arguments as bulk strings, each preceded by its length in bytes."""
     return "".join([f"${len(part.encode())}\r\n{part}\r\n" for part in parts])
 
 
 TOKEN_MEMORY_SECONDS: Final = 7 * 86400.0
-"""The least time for which the server remembers a lock's last token after its last use, unless a
-client has another setting.
-"""
+"""By default, the server remembers the last token of a lock at least this long after its use."""
 
 IDLE_SECONDS: Final = 3600.0
-"""The same for a name that was used only a few times, and was released: see lua/forgetting.lua."""
+"""The same time for a released lock that was used only a few times. See lua/forgetting.lua."""
 
 
 class Scripts:
-    """The scripts of clients with the same ``token_memory_seconds``.
+    """The scripts for all clients that have the same ``token_memory_seconds``.
 
-    This is the least time for which the server remembers a lock's last token.
+    That setting is the minimum time for which the server remembers the last token of a lock.
     """
 
     def __init__(self, token_memory_seconds: float, keys: int) -> None:
@@ -146,14 +144,14 @@ class Scripts:
 
     @property
     def shared(self) -> SharedLockScripts:
-        """The scripts of pools, which most programs never need."""
+        """The scripts of shared locks. They are built on first use, as most programs have none."""
         if self._shared is None:
             self._shared = SharedLockScripts(self._constants, self._keys)
         return self._shared
 
 
 class SharedLockScripts:
-    """The same for semaphores and read-write locks. All are made of lua/pool.lua."""
+    """The scripts of semaphores and read-write locks. All of them are built from lua/pool.lua."""
 
     def __init__(self, constants: Mapping[str, object], keys: int) -> None:
         def script(operation: str, arguments: int, keys: int = keys) -> Script:
@@ -162,7 +160,7 @@ class SharedLockScripts:
         self.acquire: Script = script("acquire", 6)
         self.renew: Script = script("renew", 7, keys=1)
         self.shrink: Script = script("renew", 7)
-        """Renews a hold that has released some of its permits, and hands these on."""
+        """Renews a hold that has released some of its permits, and hands off those permits."""
         self.leave: Script = script("release", 7)
         self.release: Script = script("release", 4)
         self.withdraw: Script = script("withdraw", 4)
@@ -174,7 +172,7 @@ _shared_scripts = lru_cache(maxsize=32)(Scripts)
 
 
 def scripts_of(token_memory_seconds: float | None = None, keys: int = KEYS) -> Scripts:
-    """Return the scripts for this setting. All clients of this process with it share them."""
+    """Return the scripts for this setting, which are cached for the whole process."""
     return _shared_scripts(token_memory_seconds or TOKEN_MEMORY_SECONDS, keys)
 
 

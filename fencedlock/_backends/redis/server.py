@@ -1,4 +1,9 @@
-"""What all locks of one client share on one Redis server, and how its replies are parsed."""
+"""The state that all locks of one client share on one Redis server, and the parsing of replies.
+
+Requests that acquire or renew a lock carry a deadline in server time. The scripts reject a request
+that arrives after its deadline as *late*, and return the server's time. The client then corrects
+its estimate of the server's clock, and sends the request again.
+"""
 
 from __future__ import annotations
 
@@ -37,31 +42,34 @@ from fencedlock._errors import (
 from fencedlock._platform.clock import now_seconds
 
 MAX_LATE = 3
-"""The number of times that a question is sent if the server calls each packet late."""
+"""How often a request is sent if the server rejects it as late every time."""
 
 
 class ServerTime:
-    """The time of one server."""
+    """An estimate of a server's clock, as two bounds on its offset from the local clock.
+
+    Any thread that parses a reply updates the bounds, without a mutex.
+    """
 
     def __init__(self) -> None:
         self.ahead_us: float = 0.0
-        """The server's time minus that of this process, in µs, at most. It is 0 before the first
-        answer that told the time.
+        """The upper bound of the server time minus the local time, in µs.
+
+        It is 0 until a reply has contained the server's time.
         """
         self.min_ahead_us: float = 0.0
-        """The same, at least."""
+        """The lower bound of the same offset."""
 
     def server_us(self, at: float) -> int:
-        """Return the server's time in µs at a time of this process."""
+        """Convert a local time to the server time in µs."""
         return int(at * 1e6 + self.ahead_us)
 
     def learn_time(self, server_us: int, asked_at: float) -> None:
-        """Learn the server's time from an answer that was just read.
+        """Update the estimate from the server time in a reply that was just read.
 
-        The server has told its time some time after the question and before now. The answer may be
-        old, because the process or the network was stopped. So the bounds that it gives count only
-        as far as they are tighter than those before. An answer that contradicts these means that a
-        clock was set.
+        The server read its clock between ``asked_at`` and now. That interval can be long if the
+        process or the network was stalled, so the new bounds are only used where they are tighter
+        than the old ones. If they contradict the old ones, a clock was set, and they replace them.
         """
         most = server_us - asked_at * 1e6
         least = server_us - now_seconds() * 1e6
@@ -74,29 +82,31 @@ class ServerTime:
 
 
 def clock_jumps() -> BackendUnavailableError:
-    """Return the error for a server that calls each packet late."""
+    """Return the error for a server that rejects every request as late."""
     return BackendUnavailableError(
         f"the lock server's clock jumps: it called {MAX_LATE} requests in a row late"
     )
 
 
 FAILOVER_SECONDS = 5.0
-"""The time after a failover within which every living waiter has sent a beat, and so has found the
-new master.
+"""The time after a failover within which every live waiter has sent a keepalive.
+
+By then, all live waiters have found the new master.
 """
 
 
 _MIN_RECHECK_MS = 10
-"""The least time after which a waiter asks again about a lease that has just run out."""
+"""The shortest delay before a waiter polls a lock whose lease is about to expire."""
 
 
 _UNSUBSCRIBED_RECHECK_MS = 500
-"""The interval at which a waiter that hears no notification asks whether the lock is free."""
+"""The interval at which a waiter polls while its subscriber is not connected."""
 
 
 _TOKEN_BYTES = len(b":1000000000\r\n")
-"""The least length of the answer of an ordinary grant, which is a time in µs. A smaller number is
-the answer to something else.
+"""The minimum length of the reply for an ordinary grant, which is a time in µs.
+
+A shorter number must be the reply to some other command.
 """
 
 
@@ -104,22 +114,19 @@ _MAX_TTL_MS = 1000 * MAX_TTL_SECONDS
 
 
 _MAX_ARGUMENTS = 1000
-"""The number of entries that are remembered. If there are more threads and leases than that, all
-entries are forgotten now and then.
-"""
+"""The size of the cache of arguments. The cache is cleared when it is full."""
 
 
 def _last(words: list[bytes], count: int) -> str:
-    """Return the last of so many words, which is missing if it is empty."""
+    """Return the last of ``count`` words. The scripts omit that word if it is empty."""
     return words[-1].decode() if len(words) == count else ""
 
 
 class _AcquireArguments(dict[tuple[str, float, str, bool], str]):
-    """A cache of the last arguments of acquire.lua, because most claims repeat earlier ones.
+    """A cache of the packed trailing arguments of acquire.lua, which most claims repeat.
 
-    These are the holder and the options, and for a try the place.
-
-    Its keys are a holder, a lease in seconds, a mode, and whether the claim is fair.
+    A key consists of the holder, the lease in seconds, the mode, and whether the claim is fair. A
+    value contains the holder and the options, and for the mode ``try`` also the empty queue entry.
     """
 
     def __init__(self, channels: str, holder_text: Callable[[str, float], str]) -> None:
@@ -134,13 +141,19 @@ class _AcquireArguments(dict[tuple[str, float, str, bool], str]):
             self._holder_text(holder, lease_seconds), f"{mode[0]}{fair:d} {self._channels}"
         )
         if mode == "try":
-            arguments += bulks("")  # it has no place in the queue
+            arguments += bulks("")  # A single try has no entry in the queue.
         self[kind] = arguments
         return arguments
 
 
 class RedisServer(ServerTime):
-    """The connections, scripts, times and floors that all locks of one client share."""
+    """The connections, scripts, clock estimate and floors that all locks of one client share.
+
+    Any thread may call the methods. The class has no mutex: each field that changes is replaced by
+    one assignment or one operation on a dict. The cached arguments change when a connection fails
+    (:meth:`suspect_failover`) and when the heartbeat ends that suspicion. Subscribers are added and
+    removed as event loops begin and end. :class:`Floors` has its own mutex.
+    """
 
     def __init__(
         self,
@@ -153,7 +166,7 @@ class RedisServer(ServerTime):
     ) -> None:
         super().__init__()
         self.lock_delay_seconds: float = settings.lock_delay_seconds
-        """How much longer a lease is on the server than its client counts on it."""
+        """How much longer a lease lasts on the server than the client relies on it."""
         self._min_replicas = settings.min_replicas
         self.scripts: Scripts = scripts_of(settings.token_memory_seconds)
         self.max_lease_seconds: float = self.scripts.memory_seconds - self.lock_delay_seconds
@@ -171,8 +184,7 @@ class RedisServer(ServerTime):
         )
         self._channel_prefix = f"{settings.namespace}:inbox:"
         self._subscribers: dict[str, Subscriber] = {}
-        """The subscribers by the client ids that claims begin with: the client's, and its loops'.
-        """
+        """The subscribers of the client and its event loops, by the client id in their claims."""
         self._subscriber = self._make_subscriber(client_id)
         connector.watch(self.connections.hang_up)
         self._tell_switch: Callable[[], object] = lambda: None
@@ -197,20 +209,20 @@ class RedisServer(ServerTime):
 
     def _use_channels(self, channels: str) -> None:
         self.channels: str = channels
-        """The last argument of scripts that hand over a lock: see ``lua/queue.lua``."""
+        """The last argument of the scripts that hand off a lock. See ``lua/queue.lua``."""
         self.release_arguments: str = bulks("0", self.channels)
-        """The last arguments of a release whose claim has no unanswered packet."""
+        """The trailing arguments of a release whose claim has no unanswered request."""
         self.acquire_arguments: _AcquireArguments = _AcquireArguments(
             self.channels, self.holder_text
         )
 
     def suspect_failover(self) -> None:
-        """Tell the scripts for a while that waiters which do not listen may be reconnecting."""
+        """Let the scripts assume for a while that unsubscribed waiters may be reconnecting."""
         self._suspects_until = now_seconds() + FAILOVER_SECONDS
         self._use_channels(f"2 {self._channel_prefix}")
 
     def _end_suspicion(self, now: float) -> float | None:
-        """End :meth:`suspect_failover` if it is due. Otherwise return the local time for that."""
+        """End the effect of :meth:`suspect_failover` if it is due. Otherwise return when it is."""
         if now < self._suspects_until:
             return self._suspects_until
         if self.channels != self._usual_channels:
@@ -218,7 +230,7 @@ class RedisServer(ServerTime):
         return None
 
     def subscriber_of(self, client_id: str) -> Subscriber:
-        """Return the subscriber of the client, or of one of its event loops."""
+        """Return the subscriber of the client or of one of its event loops. Create it if needed."""
         return self._subscribers.get(client_id) or self._make_subscriber(client_id)
 
     def _make_subscriber(self, client_id: str) -> Subscriber:
@@ -231,60 +243,61 @@ class RedisServer(ServerTime):
         return subscriber
 
     def forget_subscriber(self, client_id: str) -> None:
-        """Forget the subscriber of an event loop, which was closed."""
+        """Forget the subscriber of an event loop that has been closed."""
         self._subscribers.pop(client_id, None)
 
     def _switched(self) -> None:
-        """Leave the subscribers, because another server is the master now, and tell of that."""
+        """Disconnect the subscribers from the former master, and report the switch."""
         for subscriber in list(self._subscribers.values()):
             subscriber.hang_up()
         self._tell_switch()
 
     def _connected_anew(self) -> None:
-        """Raise the floor of all locks after a connection was opened, and check the subscriber.
+        """Raise the floor of all locks and check the subscribers, after a connection was opened.
 
-        The connection may lead to another server, whose clock is behind. No token may be lower than
-        what the server before it may have issued, even if this client was not told of it.
+        The new connection may lead to a different server whose clock is behind. That server must
+        not issue a token below any that its predecessor may have issued, even to other clients.
 
-        The floor is the least that the server's clock shows now, because a server that has lost a
-        token ahead of its clock would issue lower ones. To connect takes at least the time of the
-        fastest answer, by which the server's time is uncertain. Only while no answer was fast may
-        the server before have issued a higher token.
+        The new floor is the lower bound of the server's current time. A higher floor would lead to
+        tokens ahead of the clock, and a server that lost such a token would then issue lower ones.
+        The uncertainty of the estimate is the fastest round trip so far, and connecting takes at
+        least that long. So the previous server can only have issued a higher token if no round trip
+        has been fast yet.
         """
         if self.ahead_us:
-            # After the clock was set back, a fast answer has lowered only one of the bounds.
+            # If the clock was set back, a fast reply may have lowered only one of the bounds.
             min_us = int(now_seconds() * 1e6 + min(self.ahead_us, self.min_ahead_us))
             self.floors.lift_all(min_us)
         for subscriber in list(self._subscribers.values()):
             subscriber.doubt()
 
     def ask_time(self, timeout_seconds: float) -> None:
-        """Learn the server's time, if the server tells it."""
+        """Update the estimate of the server's clock with ``TIME``. Errors are ignored."""
         asked_at = now_seconds()
         try:
             seconds, micros = self.connections.ask(pack("TIME"), timeout_seconds)
             self.learn_time(int(seconds) * 10**6 + int(micros), asked_at)
         except (BackendError, TypeError, ValueError):
-            pass  # the first answer of a script tells it, too
+            pass  # The first reply of a script also contains the time.
 
     def holder_text(self, holder: str, lease_seconds: float) -> str:
-        """Return the holder as it is stored, with the length of the lease that it asks for."""
+        """Return the holder in its stored form, which begins with the requested lease."""
         return f"{self.lease_ms(lease_seconds)}ms {holder}"
 
     def lease_ms(self, lease_seconds: float) -> int:
-        """Return the length of a lease for the server."""
+        """Return the length of a lease on the server, including the lock delay."""
         return whole_ms(lease_seconds + self.lock_delay_seconds)
 
     def _ends_at(self, asked_at: float, lease_ms: int) -> float:
-        """Return the local time until which a client counts on a lease of the server."""
+        """Return the local time until which the client can rely on a lease of the server."""
         return asked_at + (lease_ms / 1000 - self.lock_delay_seconds) * TRUSTED_FRACTION
 
     def may_be_issued(self, token: int) -> bool:
-        """Return False for a token that is higher than the server's clock can have made it.
+        """Return True if a notification with this token can be trusted without a request.
 
-        A message with such a token is not believed, and the waiter asks the server. It also has to
-        ask if replicas have to confirm the grant, or if its lease has to be longer than a grant by
-        message makes it.
+        A token that is ahead of the server's clock may be forged, so the waiter polls the server
+        instead. The waiter also has to poll if replicas must confirm the grant, or if a lock delay
+        requires a longer lease than a hand-off grants.
         """
         if self._min_replicas or self.lock_delay_seconds:
             return False
@@ -293,9 +306,9 @@ class RedisServer(ServerTime):
     # --- for the locks of this server
 
     def call(self, packed: bytes, timeout_seconds: float, attempts: int = 1) -> tuple[bytes, int]:
-        """Send a packed call of a script. Return its answer, and how often the call was sent.
+        """Send the packed call of a script. Return the reply and how often the call was sent.
 
-        The answer is one line with its sign and its line end.
+        The reply is one line, including its type byte and its line end.
         """
         reply, sent = self.connections.converse(packed, timeout_seconds, now_seconds(), attempts)
         if type(reply) is not bytes:
@@ -303,24 +316,25 @@ class RedisServer(ServerTime):
         return reply, sent
 
     def refused(self, reply: Exception) -> FencedLockError:
-        """Return our error for one of the server, and any other reply as it is."""
+        """Translate an error reply of the server into one of our errors."""
         if isinstance(reply, FencedLockError):
             return reply
         error = self.connections.refusal(reply)
         error.__cause__ = reply
         return error
 
-    def read_claim_response(  # noqa: C901, PLR0912 - one branch for each answer
+    def read_claim_response(  # noqa: C901, PLR0912 - one branch for each kind of reply
         self, claim: Claim, reply: bytes, asked_at: float
     ) -> ClaimResponse | None:
-        """Read the answer of acquire.lua to a question. Return None if the packet was late.
+        """Parse the reply of acquire.lua. Return None if the request was late.
 
-        ``asked_at`` is the local time of the question.
+        ``asked_at`` is the local time at which the request was sent.
         """
         try:
-            if reply[:1] == b":" and len(reply) >= _TOKEN_BYTES:  # each fast acquisition runs this
+            if reply[:1] == b":" and len(reply) >= _TOKEN_BYTES:  # The fast path.
                 token = int(reply[1:])
-                # Twin of learn_time, without a look at the clock, so with one bound only.
+                # This is the twin of learn_time(). To save reading the clock, it only updates the
+                # upper bound.
                 ahead_us = token - asked_at * 1e6
                 if ahead_us < self.ahead_us or not self.ahead_us:
                     self.ahead_us = ahead_us
@@ -345,7 +359,7 @@ class RedisServer(ServerTime):
                 subscriber = (
                     self._subscriber if len(self._subscribers) == 1 else self._subscriber_of(claim)
                 )
-                if not subscriber.is_open:  # no notification will come
+                if not subscriber.is_open:  # No notification will arrive.
                     recheck_ms = min(recheck_ms, _UNSUBSCRIBED_RECHECK_MS)
                 recheck_at = now_seconds() + recheck_ms / 1000
                 return Waiting(asked_at, int(words[1]), recheck_at, _last(words, 4))
@@ -369,7 +383,7 @@ class RedisServer(ServerTime):
     def read_renew_response(
         self, _hold: Hold, reply: bytes, asked_at: float
     ) -> RenewResponse | None:
-        """Read the answer of renew.lua. Return None if the packet was late."""
+        """Parse the reply of renew.lua. Return None if the request was late."""
         try:
             words = reply.split()
             self.learn_time(int(words[1]), asked_at)
@@ -384,9 +398,10 @@ class RedisServer(ServerTime):
         raise self._unexpected_reply(reply)
 
     def _unexpected_reply(self, reply: object) -> BackendError:
-        """Return the error for an answer that the script that was asked can't have given.
+        """Close all connections, and return the error for a reply that the script can't have given.
 
-        It may be the answer to another question, and then so are the next ones on its connection.
+        The reply may belong to a different request. In that case all later replies on the same
+        connection would be mismatched as well.
         """
         self.connections.mistrust()
         return BackendError(f"the lock server's reply makes no sense: {reply!r:.200}")

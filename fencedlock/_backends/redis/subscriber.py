@@ -1,4 +1,4 @@
-"""The inbox: a client's pub/sub channel, which is notified when a lock is handed over."""
+"""The subscriber, which receives the notifications of hand-offs on a client's pub/sub channel."""
 
 from __future__ import annotations
 
@@ -34,42 +34,47 @@ _CHUNK_BYTES = 4096
 _MAX_UNREAD_BYTES = 65536
 _ALLOCATION = re.compile(rb"\d{1,16}(,\d{1,10})+")
 _MESSAGE = re.compile(rb"\*3\r\n\$7\r\nmessage\r\n\$\d+\r\n[^\r]*\r\n\$\d+\r\n([^\r]*)\r\n")
-"""Matches a whole message, and captures its content. redis-py's reader costs more than the rest of
-a hand-off.
+"""Matches a complete pub/sub message, and captures its payload.
+
+redis-py's parser would cost more than the rest of a hand-off.
 """
 _MESSAGE_LINES = 8
-"""The number of parts of one message: its lines, and the empty rest after the last line end."""
+"""The number of parts of a message that is split at line ends, including the empty last part."""
 
 SILENCE_SECONDS = 5.0
-"""The time of silence after which the server is asked whether it still lives. After the same time
-without an answer, the connection is opened anew.
+"""The time without incoming data after which the subscriber sends ``PING``.
+
+If nothing arrives within the same time again, the subscriber reconnects.
 """
 
 MAX_PAUSE_SECONDS = 1.0
-"""The longest pause between two attempts to open the connection anew."""
+"""The longest pause between two attempts to reconnect."""
 
 STEADY_SECONDS = 1.0
-"""The time for which a connection has to last. One that was cut sooner counts as one more attempt
-when the next pause is chosen.
-"""
+"""How long a connection must last to reset the backoff between attempts to reconnect."""
 
 _MAX_TOKEN_DIGITS = 16
 
 REFUSED_PAUSE_SECONDS = 30.0
-"""The pause between two attempts if the server refuses, because a permission is missing."""
+"""The pause between two attempts if the server refuses because a permission is missing."""
 
 
 class Subscriber:
-    """One pub/sub connection. One of the threads that sleep for a grant reads it, for all of them.
+    """One pub/sub connection, which one of the waiting threads reads on behalf of all of them.
 
-    So a notification wakes the thread that it is for without another thread in between, which would
-    take as long as the way from the server. When the reader leaves, another sleeping thread becomes
-    the reader. A thread of the subscriber's own opens the connection, keeps it open, and reads it
-    while no thread sleeps.
+    A notification can thus wake its thread directly. Going through a background thread would take
+    as long as the trip from the server. When the reader stops waiting, another waiting thread
+    becomes the reader. The subscriber's worker thread opens the connection, keeps it alive, and
+    reads it while no thread waits. The subscriber of an event loop is read by that loop instead.
 
-    Every notification is ``claim token abandoned``. The message ``client/owner look`` asks a waiter
-    to ask the server again. Messages between a cut and the reconnection are lost, so the listener
-    is told of the reconnection, and its waiters send a beat at once.
+    A notification has the form ``claim token abandoned``. The message ``client/owner look`` asks a
+    waiter to poll the server. Messages are lost while the connection is down, so the listener is
+    notified of each reconnection, and its waiters then send a keepalive at once.
+
+    Only the worker opens the connection and stores a new ``_stream``. Whoever finds that stream
+    broken clears the field and wakes the worker. A thread must hold the mutex ``_turn`` to read the
+    stream or to change ``_reader``. Each waiting thread adds itself to ``_sleepers`` and removes
+    itself. Any thread may set the flags ``_closed`` and ``_doubted``, without a mutex.
     """
 
     def __init__(
@@ -86,7 +91,7 @@ class Subscriber:
         self._listener: Listener | None = None
         self._worker = Worker(self._run, "fencedlock-inbox")
         self._tried = Event()
-        """Set once the connection was opened, or could not be opened."""
+        """Set once the first attempt to connect has ended, whether or not it succeeded."""
         self._worker_wakeup = Wakeup()
         self._closed = False
         self._warned = False
@@ -95,45 +100,44 @@ class Subscriber:
         self._stream: _Stream | None = None
         """The incoming messages, or None while the connection is not open."""
         self._doubted = False
-        """True if the subscriber may be connected to another server than the calls."""
-        # It is reentrant, because a signal handler or a destructor may sleep for a claim, too,
-        # while its thread has the mutex.
+        """True if the subscriber may be connected to a different server than the pool."""
+        # The mutex is reentrant, because a signal handler or a destructor may wait for another
+        # claim while its thread is the reader.
         self._turn = make_mutex(released_in_waits=False)
-        """The thread that has this mutex reads."""
+        """The thread that holds this mutex is the reader."""
         self._reader: Wakeup | None = None
         self._loop: AbstractEventLoop | None = None
-        """The event loop that reads, None if threads do."""
+        """The event loop that reads the connection, or None if threads read it."""
         self._sleepers: dict[Wakeup, None] = {}
-        """The wakeups of the threads that sleep, including the reader."""
+        """The wakeups of all waiting threads, including the reader."""
 
     @property
     def is_open(self) -> bool:
-        """True while notifications can come in."""
+        """True while notifications can arrive."""
         return self._stream is not None
 
     def open(self, listener: Listener, timeout_seconds: float) -> None:
-        """Have the connection opened, and wait for that until the timeout.
+        """Start the worker, and wait up to the timeout for its first attempt to connect.
 
-        Does nothing if this was done before. If the connection can't be opened, waiters ask the
-        server by themselves, and more often. So a server or a proxy without pub/sub costs only
-        latency.
+        Later calls do nothing. If the connection can't be opened, waiters poll the server more
+        often instead. A server or proxy without pub/sub therefore only adds latency.
         """
         if self._tried.is_set() or self._closed:
             return
         self._listener = listener
         try:
             self._worker.start()
-        except RuntimeError as error:  # the interpreter ends, so there will be no notifications
+        except RuntimeError as error:  # The interpreter is shutting down.
             raise_if_handlers(error)
             self._tried.set()
         self._tried.wait(timeout_seconds)
 
     def read_in(self, loop: AbstractEventLoop) -> None:
-        """Have this event loop read, in place of threads. Called before :meth:`open`."""
+        """Let this event loop read instead of threads. Call it before :meth:`open`."""
         self._loop = loop
 
     def leave_loop(self) -> None:
-        """Have the event loop read no more. Called in its thread, before :meth:`close`."""
+        """Stop reading in the event loop. Call it in the loop's thread, before :meth:`close`."""
         stream = self._stream
         self._closed = True
         if stream is not None and self._loop is not None and not self._loop.is_closed():
@@ -144,7 +148,7 @@ class Subscriber:
             loop.add_reader(stream.descriptor, self._read_in_loop, loop, stream)
 
     def _end_if_silent(self, stream: _Stream) -> None:
-        # Only the loop uses the connection, because TLS does not stand two threads.
+        # This runs in the loop, because a TLS socket must not be used by two threads.
         if self._stream is stream and not self._closed:
             stream.end_if_silent(now_seconds())
 
@@ -155,7 +159,7 @@ class Subscriber:
             self._drop_stream(stream)
 
     def close(self, timeout_seconds: float) -> None:
-        """Close the connection, and wait for the subscriber's thread until the timeout."""
+        """Close the connection, and wait up to the timeout for the worker to end."""
         self._closed = True
         self._worker_wakeup.wake()
         stream = self._stream
@@ -165,13 +169,13 @@ class Subscriber:
             self._disconnect()
 
     def hang_up(self) -> None:
-        """End the connection. It is opened anew, to wherever the server's name leads by then."""
+        """Shut down the connection, so that the worker resolves the address and reconnects."""
         stream = self._stream
         if stream is not None:
             stream.hang_up()
 
     def doubt(self) -> None:
-        """Check that notifications come from the server of the calls, which may have changed."""
+        """Have the worker check that it is connected to the same server as the pool."""
         if self._stream is not None:
             self._doubted = True
             self._worker_wakeup.wake()
@@ -179,16 +183,16 @@ class Subscriber:
     def forget(self) -> None:
         """In a forked child, close the sockets that wake the reader.
 
-        :meth:`Connections.forget` closes the copy of the connection. Otherwise the server would
-        count a killed parent as listening.
+        :meth:`Connections.forget` closes the child's copy of the connection. Otherwise the server
+        would still count the parent as subscribed after it was killed.
         """
         if self._stream is not None:
             self._stream.close()
 
     def wait(self, wakeup: Wakeup, timeout_seconds: float) -> None:
-        """Sleep until the wakeup is set or until the timeout.
+        """Block until the wakeup is set or the timeout expires.
 
-        Meanwhile, read for all sleeping threads if no other thread does.
+        Meanwhile, read the connection for all waiting threads, unless another thread does.
         """
         until = now_seconds() + timeout_seconds
         inside = is_owned(self._turn)
@@ -208,19 +212,19 @@ class Subscriber:
                 if stream.cut:
                     self._drop_stream(stream)
         finally:
-            self._sleepers.pop(wakeup, None)  # first, so that no Ctrl-C can come before it
+            self._sleepers.pop(wakeup, None)  # This comes first, so that Ctrl-C can't prevent it.
             while not inside and is_owned(self._turn):
-                self._turn.release()  # Ctrl-C came between the acquisition and its try
+                self._turn.release()  # Ctrl-C came between acquire() and the try block.
             wakeup.consume()
             if inside and self._stream is not None:
-                self._stream.wake()  # the reader that this has interrupted may have been woken
+                self._stream.wake()  # The reader that this call interrupted may have been woken.
             if self._sleepers:
                 self._pass_turn()
 
     def _pass_turn(self) -> None:
-        """Wake a sleeping thread so that it reads, if there is no reader.
+        """Wake a waiting thread to become the reader, if there is no reader.
 
-        Every thread that may leave others without a reader calls this.
+        Every thread that might leave other threads without a reader calls this.
         """
         if self._reader is None and self._stream is not None:
             for wakeup in self._sleepers.copy():
@@ -228,13 +232,13 @@ class Subscriber:
                 return
 
     def _drop_stream(self, stream: _Stream) -> None:
-        """Drop a stream that is cut, and have the connection opened anew."""
+        """Drop a broken stream, and wake the worker to reconnect."""
         stream.close()
         if self._stream is stream:
             self._stream = None
             self._worker_wakeup.wake()
 
-    # --- the subscriber's own thread
+    # --- the worker thread
 
     def _run(self) -> None:
         pause = 0.0
@@ -260,14 +264,14 @@ class Subscriber:
         self._disconnect()
 
     def _supervise(self, stream: _Stream) -> None:
-        """Read what is there if no thread reads. If a loop reads, check that something comes in."""
+        """Read pending messages if there is no reader. With an event loop, check for silence."""
         if self._loop is not None:
             try:
                 self._loop.call_soon_threadsafe(self._end_if_silent, stream)
             except RuntimeError:
-                pass  # the loop was closed
+                pass  # The loop has been closed.
             if stream.cut:
-                self._worker_wakeup.wait(MAX_PAUSE_SECONDS)  # until the loop has let go
+                self._worker_wakeup.wait(MAX_PAUSE_SECONDS)  # Wait until the loop has dropped it.
         elif self._turn.acquire(blocking=False):
             try:
                 stream.read_until(self._worker_wakeup, now_seconds(), to_the_end=True)
@@ -281,7 +285,7 @@ class Subscriber:
                 self._pass_turn()
 
     def _reconnect(self, pause: float) -> float:
-        """Connect. Return how long to pause before the next attempt, if one is needed soon."""
+        """Connect and subscribe. Return the pause before the next attempt, should one be needed."""
         listener = self._listener
         assert listener is not None
         try:
@@ -314,9 +318,9 @@ class Subscriber:
             raise self._connections.refusal(error) from error
 
     def _leave_if_elsewhere(self, stream: _Stream) -> None:
-        """Drop the connection if the server to which calls go does not know of it.
+        """Drop the connection if the pool's server does not know of the subscription.
 
-        Notifications from another server tell of grants that this one has not made.
+        Notifications from a different server would report grants that this server has not made.
         """
         try:
             _, listeners = self._connections.ask(
@@ -327,11 +331,12 @@ class Subscriber:
             self._worker_wakeup.wait(MAX_PAUSE_SECONDS)
             return
         except (BackendError, TypeError, ValueError):
-            return  # without this permission, the scripts can't look either, and always notify
+            return  # Without this permission the scripts can't check either, and always notify.
         if listeners == 0 and self._stream is stream:
             logger.debug("the subscriber was at another server than the calls, and is opened anew")
             stream.hang_up()
-            if self._loop is None:  # otherwise the loop finds out, and lets go
+            # An event loop notices the shutdown, and drops the stream itself.
+            if self._loop is None:
                 self._drop_stream(stream)
 
     def _disconnect(self) -> None:
@@ -354,24 +359,29 @@ class Subscriber:
 
 
 class _Stream:
-    """The incoming messages of one connection. One thread at a time reads them."""
+    """The incoming messages of one connection.
+
+    Only the current reader, a thread or an event loop, changes the fields. The exception is
+    :meth:`hang_up`, which any thread may call, like :meth:`wake`.
+    """
 
     def __init__(
         self, sock: socket.socket, listener: Listener, may_be_issued: Callable[[int], bool]
     ) -> None:
         self.cut: bool = False
-        """True once no more messages come in."""
+        """True once no more messages can arrive."""
         self._sock = sock
         self._in_loop = False
         self.descriptor: int = sock.fileno()
-        """The number by which a selector knows the connection."""
+        """The file descriptor of the connection."""
         self._pending: Callable[[], int] | None = getattr(sock, "pending", None)
         self._listener = listener
         self._may_be_issued = may_be_issued
         self._unread = b""
         self._silent_at = now_seconds() + SILENCE_SECONDS
-        """The local time until which something has to come in. If nothing does, the server is asked
-        whether it lives, or counts as dead if it was asked already.
+        """The local time by which more data must arrive.
+
+        After that time the server is pinged, or is considered dead if it has been pinged already.
         """
         self._pinged = False
         self._wake_writer, self._wake_reader = socket.socketpair()
@@ -380,18 +390,18 @@ class _Stream:
         limit_waiting(sock, SILENCE_SECONDS)
 
     def read_until(self, wakeup: Wakeup, until: float, *, to_the_end: bool = False) -> None:
-        """Read until the wakeup is set or until this local time. Look at least once.
+        """Read until the wakeup is set or the local time ``until``. Poll at least once.
 
-        With ``to_the_end``, go on while there is more. What nobody reads stays in the memory of the
-        server, and a node of a cluster also sends the messages of other nodes.
+        With ``to_the_end``, continue for as long as data is available. Unread messages take up
+        memory on the server, and a cluster node also forwards the messages of other nodes.
 
-        Sets :attr:`cut` when the connection has ended.
+        Sets :attr:`cut` if the connection has ended.
         """
         try:
             while not self.cut:
                 wakeup.begin_poll(self.wake)
                 seconds = 0.0 if wakeup.woken else min(until, self._silent_at) - now_seconds()
-                # A poll object that is in use can't be used by a nested call.
+                # A nested call can't use a poll object that is already in use.
                 poll = self._poll or make_poll(self.descriptor, self._wake_reader)
                 self._poll = None
                 ready = poll.poll(1000 * max(0.0, seconds))
@@ -418,12 +428,12 @@ class _Stream:
             wakeup.end_poll()
 
     def use_in_loop(self) -> None:
-        """Let no read or write on the connection wait, because an event loop reads it."""
+        """Make the socket non-blocking, because an event loop will read it."""
         self._in_loop = True
         self._sock.setblocking(False)
 
     def read_ready(self) -> None:
-        """Read what is there, in an event loop. Sets :attr:`cut` when the connection has ended."""
+        """Read the available data in an event loop. Sets :attr:`cut` if the stream has ended."""
         try:
             self._receive()
         except NOT_NOW:
@@ -433,10 +443,7 @@ class _Stream:
             self.cut = True
 
     def end_if_silent(self, now: float) -> None:
-        """Ask a server that has been silent whether it lives, and hang up if it was asked before.
-
-        The reader learns of that.
-        """
+        """Ping a server that has been silent, or hang up if the previous ping got no reply."""
         if now >= self._silent_at:
             try:
                 self._ping_or_give_up(now)
@@ -447,25 +454,25 @@ class _Stream:
                 self.hang_up()
 
     def close(self) -> None:
-        """Close the sockets that wake the reader, because nobody reads the stream any more."""
+        """Close the sockets that wake the reader, once the stream is no longer read."""
         self._wake_writer.close()
         self._wake_reader.close()
 
     def hang_up(self) -> None:
-        """End the connection. Its reader learns of that at once."""
+        """Shut down the connection, and wake the reader so that it notices at once."""
         try:
             self._sock.shutdown(socket.SHUT_RDWR)
         except OSError:
-            pass  # the connection has ended already
+            pass  # The connection has already ended.
         self.cut = True
         self.wake()
 
     def wake(self) -> None:
-        """End the poll of the reader, because its wakeup has been set."""
+        """Interrupt the reader's poll."""
         try:
             self._wake_writer.send(b".")
         except OSError:
-            pass  # the reader will be woken anyway, or is not there any more
+            pass  # A wake-up is already pending, or the reader is gone.
 
     def _ping_or_give_up(self, now: float) -> None:
         if self._pinged:
@@ -479,7 +486,7 @@ class _Stream:
         try:
             received = self._sock.recv(_CHUNK_BYTES)
             if self._pending is not None:
-                while self._pending():  # TLS has read more than poll can see
+                while self._pending():  # TLS may have buffered data that poll() can't see.
                     received += self._sock.recv(_CHUNK_BYTES)
             if not received:
                 self.cut = True
@@ -488,13 +495,13 @@ class _Stream:
             self._read(received)
         except BaseException as error:
             if not (self._in_loop and isinstance(error, NOT_NOW)):
-                self.cut = True  # what was received may be lost, so all waiters have to ask again
+                self.cut = True  # Received messages may be lost, so all waiters must poll.
             raise
 
     def _read(self, received: bytes) -> None:
         if not self._unread:
             lines = received.split(b"\r\n")
-            # This is one message, as in most hand-offs.
+            # The fast path: exactly one message, as in most hand-offs.
             if len(lines) == _MESSAGE_LINES and lines[2] == b"message" and not lines[-1]:
                 self._deliver(lines[-2])
                 return
@@ -515,7 +522,7 @@ class _Stream:
             if self._may_be_issued(token):
                 self._listener.notify(claim_id, token, words[2] == b"1", allocation)
             else:
-                # The floor may have been raised, so the waiter asks the server.
+                # The token may be genuine if the floor was raised, so the waiter polls the server.
                 self._listener.request_poll(claim_id)
         elif len(words) == 2 and words[1] == b"look":
             self._listener.request_poll(words[0].decode(errors="replace"))

@@ -1,8 +1,7 @@
-"""One connection to Redis. :class:`Connector` opens it, and :class:`Wire` writes and reads it.
+"""One connection to Redis, and the socket helpers that limit how long it can block.
 
-Connections have the settings of the user's client, which are read each time, so that a changed
-password takes effect. The user's pool is not used, because the subscriber would drain a small one.
-redis-py's retries are switched off, because they would hide whether a packet had an answer.
+The client package opens and authenticates the connection. :class:`Wire` then writes to the socket
+directly, and reads the one-line replies of our scripts itself, which is much faster.
 """
 
 from __future__ import annotations
@@ -30,45 +29,45 @@ LineReply: TypeAlias = bytes | Exception
 _CHUNK_BYTES = 4096
 
 SIGNS = frozenset((b"+", b":"))
-"""The first byte of an answer of a script, which consists of words or of a number."""
+"""The type bytes with which the reply of a script begins: words or a number."""
 
 NOT_NOW = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-"""What a call raises on a socket that does not wait, if it would have to."""
+"""The errors that a non-blocking socket raises when a call would block."""
 
 _MAX_LINE_BYTES = 1 << 16
-"""The size of the longest line that is accepted. It is far more than any script answers, and than
-any error message of Redis.
-"""
+"""The longest accepted line. It far exceeds any reply of a script and any error message."""
 
 _MAX_BYTES = 1 << 26
-"""The size of the largest answer that is accepted. The longest answer that the library asks for is
-shorter: it describes a lock with some hundred thousand waiters.
+"""The largest accepted reply.
+
+It is enough for the largest reply that we request, which describes a lock with several hundred
+thousand waiters.
 """
 
 
 def is_plain(sock: socket.socket) -> bool:
-    """Return True if the kernel does the waiting for this socket.
+    """Return True if calls on this socket block in the kernel.
 
-    TLS and the cooperative sockets of gevent and eventlet wait by other means.
+    TLS sockets and the cooperative sockets of gevent and eventlet wait by other means.
     """
     return getattr(type(sock), "recv", None) is _socket.socket.recv
 
 
 def limit_waiting(sock: socket.socket, timeout_seconds: float) -> None:
-    """Let the kernel limit how long a call on this socket waits.
+    """Set the timeout of the socket, in the kernel if possible.
 
-    A call that waits longer raises BlockingIOError. Python's own time limit polls before each call,
-    which costs two more system calls for each round trip. Sockets that do not wait in the kernel
-    need Python's limit.
+    A call that exceeds the kernel's timeout raises BlockingIOError. Python's own timeout polls
+    before every call, which costs two more system calls per round trip, so it is only used for
+    sockets that do not block in the kernel.
 
-    The kernel's limit begins anew after each signal, because Python repeats the call. So a thread
-    that gets signals has to poll before it reads: see :meth:`Wire.wait_for_reply`.
+    The kernel's timeout starts again after every signal, because Python retries the call. A thread
+    that receives signals must therefore poll before it reads; see :meth:`Wire.wait_for_reply`.
     """
     if not is_plain(sock):
         sock.settimeout(timeout_seconds)
         return
     sock.settimeout(None)
-    # A limit of 0 would mean no limit.
+    # A timeout of 0 would mean no timeout.
     limit = struct.pack("ll", int(timeout_seconds), max(1, int(timeout_seconds % 1 * 1e6)))
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
@@ -82,7 +81,7 @@ class Poll(Protocol):
 
 
 def make_poll(*sockets: int | socket.socket) -> Poll:
-    """Return a poll object that tells which of these sockets can be read."""
+    """Return a poll object that waits until one of these sockets is readable."""
     poll = getattr(select, "poll", _Select)()  # eventlet removes select.poll
     for sock in sockets:
         poll.register(sock, getattr(select, "POLLIN", 0))
@@ -90,7 +89,7 @@ def make_poll(*sockets: int | socket.socket) -> Poll:
 
 
 class _Select:
-    """The part of ``select.poll`` that the library needs, made with ``select.select``."""
+    """A :class:`Poll` that is implemented with ``select.select``."""
 
     def __init__(self) -> None:
         self._descriptors: list[int] = []
@@ -104,13 +103,13 @@ class _Select:
 
 
 class BoundedSocket:
-    """A socket that limits how long and how large an answer may be, whoever answers.
+    """A socket wrapper that limits the total duration and the size of a reply.
 
-    redis-py limits only how long it waits for the next bytes. A peer that sends a byte now and
-    then, or that sends without end, would keep it reading. Such a peer is no lock server, and a
-    caller with a timeout must not wait for it.
+    redis-py only limits how long it waits for the next bytes. A peer that sends a byte now and
+    then, or that never stops sending, would keep it reading for ever. Such a peer is not a lock
+    server, and must not make a caller exceed its timeout.
 
-    Everything but reading is passed to the real socket.
+    All methods that do not read are delegated to the real socket.
     """
 
     def __init__(self, sock: socket.socket, give_up_at: float) -> None:
@@ -119,7 +118,7 @@ class BoundedSocket:
         self._bytes_left = _MAX_BYTES
 
     def allow(self, seconds: float, max_bytes: int = _MAX_BYTES) -> None:
-        """Expect an answer of up to this size. It has to be complete within this time from now."""
+        """Allow the next reply to have up to ``max_bytes``, and to take ``seconds`` from now."""
         self._give_up_at = now_seconds() + seconds
         self._bytes_left = max_bytes
 
@@ -136,7 +135,7 @@ class BoundedSocket:
         return size
 
     def _wait(self) -> None:
-        # Signals would extend the kernel's limit: see limit_waiting.
+        # Signals would extend the kernel's timeout; see limit_waiting().
         if self.sock.gettimeout() is None and self.sock.fileno() >= 0:
             left_seconds = max(0.0, self._give_up_at - now_seconds())
             if not make_poll(self.sock).poll(1000 * left_seconds):
@@ -155,12 +154,17 @@ _BULK = re.compile(rb"(?m)^\$\d+\r\n")
 
 
 def as_lines(received: bytes) -> bytes:
-    """Turn bulk strings into lines. Kvrocks 2.14 sends the status reply of a script as one."""
+    """Turn bulk strings into lines. Kvrocks 2.14 sends a script's status reply as a bulk string."""
     return _BULK.sub(b"+", received) if b"$" in received else received
 
 
 class Wire:
-    """One connection, used by one thread at a time."""
+    """One connection to the server.
+
+    It has no mutex, because it belongs to the one thread or event loop that took it from
+    :class:`Connections`, and only that user changes its fields. Other threads may call
+    :meth:`is_readable` and :meth:`hang_up`.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -178,28 +182,28 @@ class Wire:
     def __init__(self, connection: ClientConnection, generation: int = 0) -> None:
         self._connection = connection
         self.generation: int = generation
-        """How often the master had changed when the connection was asked for."""
+        """How often the master had changed when the connection was created."""
         self.sock: Any = None
         """The socket, which may be one of TLS, gevent or eventlet. None until :meth:`open`."""
         self._poll: Poll | None = None
         self._polling_thread: int | None = None
         self.timeout_seconds: float = -1.0
-        """How long a call may wait for its answer. It is set by :meth:`limit`."""
+        """How long a request may wait for its reply. :meth:`limit` sets it."""
         self.connect_seconds: float = 0.0
-        """How long it took to open the connection, which takes some round trips."""
+        """How long it took to open the connection, which needs several round trips."""
         self.used_at: float = 0.0
-        """The local time at which the connection was opened, or at which the last question that
-        was answered was asked.
+        """The local time at which the last successful request was sent, or the connection opened.
         """
         self.has_replied: bool = False
-        """True once a question was answered. If the connection breaks after that, the server may
-        have closed it while it was idle.
+        """True once a request got a reply.
+
+        If the connection breaks after that, the server may have closed it while it was idle.
         """
 
     def open(self, timeout_seconds: float) -> None:
-        """Connect, authenticate and select the database within this time.
+        """Connect, authenticate and select the database within the timeout.
 
-        Only the look-up of a host name may take longer, because no system call limits it.
+        Only the lookup of a host name can take longer, because it has no timeout.
         """
         connection = self._connection
         began_at = now_seconds()
@@ -221,7 +225,7 @@ class Wire:
         self.connect_seconds = self.used_at - began_at
 
     def limit(self, timeout_seconds: float) -> None:
-        """Set how long each call may wait for its answer from now on."""
+        """Set how long each request may wait for its reply from now on."""
         limit_waiting(self.sock, timeout_seconds)
         self.timeout_seconds = timeout_seconds
 
@@ -231,10 +235,10 @@ class Wire:
         self.has_replied = True
 
     def wait_for_reply(self) -> None:
-        """In the main thread, wait until a reply can be read. Raises TimeoutError.
+        """In the main thread, wait until a reply can be read, or raise TimeoutError.
 
         Frequent signals, such as those of a profiler, would keep ``recv`` waiting for ever. Signals
-        go to the main thread, so other threads save this system call.
+        go to the main thread, so other threads can skip this system call.
         """
         poll = self._poll
         if poll is None or threading.get_ident() != self._polling_thread:
@@ -243,14 +247,14 @@ class Wire:
             raise TimeoutError("no reply in time")
 
     def is_readable(self) -> bool:
-        """Return True if something has arrived, or if the connection has ended. Does not wait."""
+        """Return True if data has arrived or the connection has ended. This does not block."""
         try:
             return bool(make_poll(self.sock.fileno()).poll(0))
         except (OSError, ValueError):
-            return True  # another thread has closed it
+            return True  # Another thread has closed the socket.
 
     def post(self, packed: bytes) -> None:
-        """Send a command. If the connection has ended, whoever reads the answer finds that out."""
+        """Send a command without reading the reply. A broken connection shows when it is read."""
         try:
             self.sock.sendall(packed)
         except OSError as error:
@@ -260,15 +264,15 @@ class Wire:
     def ask_lines(self, packed: bytes, count: int) -> list[LineReply]:
         """Send ``count`` packed commands, and return their replies of one line each.
 
-        An error that the server answered is returned as an exception object. redis-py's reader
-        costs as much as the rest of the round trip, and our scripts answer with single lines.
+        An error reply is returned as an exception object. This method bypasses redis-py's parser,
+        which costs as much as the rest of the round trip.
         """
         self.sock.sendall(packed)
         self.wait_for_reply()
         return self.lines(self.sock.recv(_CHUNK_BYTES), count)
 
     def lines(self, received: bytes, count: int) -> list[LineReply]:
-        """Return the replies to commands that were sent already. They begin with ``received``."""
+        """Read ``count`` one-line replies, whose beginning has already been ``received``."""
         received = self._rest_of_lines(received, count)
         lines = received[:-2].split(b"\r\n")
         if len(lines) != count:
@@ -289,7 +293,7 @@ class Wire:
     def reply(self, line: bytes) -> LineReply:
         """Parse one line without its line end. Raise ValueError if no script returns it."""
         kind = line[:1]
-        # One line too many would be taken for the answer to the next question.
+        # An extra line would be mistaken for the reply to the next request.
         if kind in SIGNS and b"\n" not in line:
             return line + b"\r\n"
         if kind == b"-":
@@ -297,35 +301,35 @@ class Wire:
         raise ValueError(f"not a line that our scripts return: {line!r:.200}")
 
     def ask(self, packed: bytes) -> Any:
-        """Send one packed command, and return its reply of any form.
+        """Send one packed command, and parse a reply of any type with the client package.
 
-        An error that the server answered is raised.
+        An error reply is raised.
         """
         socket_of(self._connection).allow(self.timeout_seconds)
         self._connection.send_packed_command([packed], check_health=False)
         return self._connection.read_response(disable_decoding=True)
 
     def close(self) -> None:
-        """Close the connection. A reply that is still under way is lost."""
+        """Close the connection. A reply that has not arrived yet is lost."""
         self._connection.disconnect()
 
     def hang_up(self) -> None:
-        """End the connection, whoever uses it. A call that waits for its answer fails at once."""
+        """Shut down the connection from any thread. A request that is waiting fails at once."""
         try:
             self.sock.shutdown(socket.SHUT_RDWR)
         except (AttributeError, OSError):
-            pass  # the connection is not open yet, or not any more
+            pass  # The connection is not open yet, or is already closed.
 
     def forget(self) -> None:
-        """In a forked child, close its copy of a socket that the parent goes on using.
+        """In a forked child, close the child's copy of the socket.
 
-        A shutdown would end the connection of the parent, too.
+        A shutdown would also end the connection of the parent, which still uses it.
         """
         sock = socket_of(self._connection)
         if sock is not None:
             sock.close()
 
 
-# Names of hosts are looked up by this codec. If the first use imported it, a fork or a signal
-# handler in the middle of the import could leave a process that never finds the codec.
+# Host names are encoded with this codec. If it were imported on first use, a fork or a signal
+# handler in the middle of that import could leave the process unable to find it.
 codecs.lookup("idna")
