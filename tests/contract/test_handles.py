@@ -16,7 +16,6 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock._core.leases import LeaseState
 from fencedlock._runtime.owners import current_owner
 from tests.support.contenders import Contender
 from tests.support.servers import LockServer
@@ -114,10 +113,9 @@ def test_a_lost_hold_may_be_removed_while_its_handle_is_collected(
     class RemovedWhenRead:
         """Does at the worst moment what the heartbeat does at any moment."""
 
-        @property
-        def state(self) -> LeaseState:
+        def is_active(self) -> bool:
             holds.popitem()
-            return LeaseState.LOST
+            return False
 
     holds.update({1: RemovedWhenRead(), 2: RemovedWhenRead()})
     del lock

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._core.claims import Hold
 from fencedlock._platform.interrupts import is_owned, make_mutex
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import queue_up
@@ -53,10 +52,12 @@ def test_mutexes_are_taken_in_one_order(
 
     url = own_server(kind).url
     connect(url)  # imports the backend
-    monkeypatch.setattr(Hold, "changing", Recording("Hold"))
+    state_mutex = Recording("STATE_MUTEX")
     for name, module in sys.modules.copy().items():
         if name.startswith("fencedlock.") and vars(module).get("make_mutex") is make_mutex:
             monkeypatch.setattr(module, "make_mutex", Recording)
+        if name.startswith("fencedlock.") and "STATE_MUTEX" in vars(module):
+            monkeypatch.setattr(module, "STATE_MUTEX", state_mutex)
     client = connect(url, on_lost=lambda *_: None)
     lock, waiters = client.FairLock("x"), [contender(each, client) for each in ("thread", "task")]
     with pytest.raises(fencedlock.LockLostError), lock, lock:
