@@ -1,7 +1,8 @@
-"""The locks of redis-py and python-redis-lock with fencing tokens, and bridges to native locks.
+"""Drop-in replacements with fencing tokens for the locks of redis-py and python-redis-lock.
 
-Each drop-in is a subclass of the original lock, and the original's key alone says who holds it.
-``keys.py`` issues the tokens, and ``bridge.py`` holds a native lock for as long as the key is held.
+Each drop-in is a subclass of the original lock, and the original's key alone determines who holds
+the lock. A bridge is a drop-in that also holds a native fencedlock lock for as long as it holds the
+key, so that old and new code exclude each other during a migration.
 """
 
 from fencedlock.compat._clients import client_of

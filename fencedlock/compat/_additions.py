@@ -1,6 +1,7 @@
-"""What a drop-in adds to the methods of its original: a token, renewal, and a bridge.
+"""The features that a drop-in adds to its original: a fencing token, renewal, and a bridge.
 
-It is an object beside the lock, because programs subclass the originals and use any private name.
+They live in a separate object, because programs subclass the originals and may use any private name
+in their subclasses.
 """
 
 from __future__ import annotations
@@ -32,14 +33,22 @@ class _Latest:
 
 
 class _LatestOfThread(_Latest, threading.local):
-    """The same for a lock whose original keeps a separate token for each thread."""
+    """A :class:`_Latest` for a lock whose original keeps a separate token for each thread."""
 
 
 class Additions:
-    """The state of one lock object. It must not refer to that object, so that it is freed at once.
+    """The added state of one lock object.
 
-    ``local`` stores what belongs to the latest acquisition. It is thread-local if the original's
-    token is. ``not_owned`` is the original's exception for a lock that the caller does not hold.
+    It must not refer to the lock object, so that the lock is freed as soon as the program drops it.
+
+    Only this class assigns to ``_latest``, and only after the caller has acquired the key. Like the
+    original's token, the record has no mutex.
+
+    Args:
+        name: The name of the key.
+        not_owned: The original's exception class for a lock that the caller does not hold.
+        bridge: The bridge to the native lock, if the drop-in has one.
+        is_thread_local: Whether the original keeps its token in thread-local storage.
     """
 
     def __init__(
@@ -72,16 +81,17 @@ class Additions:
         return grant is not None
 
     def start_renewal(self, key: Key, seconds: float) -> None:
-        """Renew until the release, or until the lock object or the only owning thread is gone."""
+        """Renew the key until it is released, or the lock object or its owning thread is gone."""
         job = Job(text_of(key.name), seconds, partial(_renew, key, seconds, self._bridge))
         self._latest.renewal = TaskRenewal(job) if key.is_async else ThreadRenewal(job)
 
     async def release(self, key: Key, release_key: Callable[[], Any]) -> None:
-        """Call the original's release, and end what was added."""
+        """Stop the renewal, call the original's release, and end the native half and the grant."""
         grant = self._grant_of(key)
         renewal = None if grant is None else self._latest.renewal
         steps = self._release(key, release_key, grant, renewal)
-        # The original sends its request before its first suspension, so a cancelled task releases.
+        # The original sends its request before it first suspends, so even a cancelled task releases
+        # the key. If our steps can suspend earlier, shielding preserves that behaviour.
         suspends_first = key.is_async and (renewal or self._bridge)
         try:
             if suspends_first:
@@ -111,7 +121,7 @@ class Additions:
 
     @property
     def bridge(self) -> Bridge:
-        """The native half."""
+        """The bridge to the native lock."""
         assert self._bridge is not None
         return self._bridge
 
@@ -120,14 +130,16 @@ class Additions:
         return await self.bridge.follow(key, is_acquirer=self._grant_of(key) is not None)
 
     async def extend(self, key: Key, extend_key: Callable[[], Any]) -> None:
-        """Call a method of the original that changes the expiry, and do the same natively."""
+        """Call a method of the original that changes the expiry, and update the native half."""
         try:
             await result_of(extend_key())
         except (RedisError, self._not_owned_class):
-            with suppress(RedisError):  # only the response may have been lost
+            # The request may have succeeded and only its response been lost.
+            with suppress(RedisError):
                 await self.follow(key)
             raise
-        # KEY_GONE is no error: an expiry of 0 can delete the key, and the original reports success.
+        # KEY_GONE is not an error: an expiry of 0 can delete the key, and the original reports
+        # success in that case.
         if await self.follow(key) is Standing.NATIVE_HALF_LOST:
             raise self._not_owned(_NATIVE_HALF_LOST)
 
@@ -137,7 +149,8 @@ class Additions:
 
     def _not_owned(self, reason: str) -> Exception:
         error = self._not_owned_class(f"lock {text_of(self._name)!r} is not owned: {reason}")
-        vars(error)["lock_name"] = self._name  # as in redis-py, whose 5.0 has no argument for it
+        # redis-py's errors have this attribute, but redis-py 5.0 has no argument for it.
+        vars(error)["lock_name"] = self._name
         return error
 
 

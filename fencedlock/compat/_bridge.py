@@ -1,8 +1,10 @@
 """Holds a native lock for exactly as long as the key of another library's lock is held.
 
-The key decides. The native half is a detached hold with the key's expiry, so it belongs to no
-process, and whoever may extend or release the key can do the same for it. Whoever has the key may
-end the native half of an earlier bridge. A bridge that has to wait gives up the half that it has.
+A bridge has two halves, the key and the native lock, and the key is authoritative. The native half
+is a detached hold with the same expiry as the key. It belongs to no process, so anyone who can
+extend or release the key can do the same to the native half. The holder of the key may also end a
+native half that an earlier bridge left behind. A bridge that has to wait first gives up the half
+that it has.
 """
 
 from __future__ import annotations
@@ -42,25 +44,25 @@ from fencedlock.compat._steps import result_of
 _T = TypeVar("_T")
 
 _LABEL = " bridge="
-"""Follows the holder of a native half, with a digest of the key's value."""
+"""The marker in the holder description of a native half. A digest of the key's value follows it."""
 
 LEASE_SECONDS = 3.0
-"""The lease of the native half until it is detached: the delay if a process dies in that moment."""
+"""The lease of the native half before it is detached, and so the delay if the process dies then."""
 
 SLACK_SECONDS = 0.1
-"""By how much the native half may outlast the key before it is shortened."""
+"""The time by which the native half may outlast the key before its lease is shortened."""
 
 GRACE_SECONDS = 0.1
-"""How long a bridge whose turn has come in the native queue tries to get the key.
+"""How long a bridge tries to get the key once it has reached the front of the native queue.
 
-Other bridges take the key for a moment before they find the native lock busy.
+Other bridges hold the key briefly before they find that the native lock is busy.
 """
 
 POLL_SECONDS = 0.002
 
 
 class Standing(Enum):
-    """What has become of a bridge's two halves. Unless it is HELD, neither is left."""
+    """The state of a bridge's two halves. Unless the state is HELD, neither half remains."""
 
     HELD = auto()
     KEY_GONE = auto()
@@ -68,26 +70,31 @@ class Standing(Enum):
 
 
 class Bridge:
-    """The native half of one lock, for threads."""
+    """Manages the native half of one lock, for threads.
+
+    The fields never change after construction, because the state of both halves is on the servers.
+    """
 
     _lock_class: ClassVar[Any] = locks.Lock
 
     def __init__(self, client: Client, name: object) -> None:
         self._client = client
         self._name = text_of(name)
-        self._bound()  # raises ConfigurationError now instead of with the key acquired
+        self._bound()  # Raise any ConfigurationError now, before the key is acquired.
 
     async def complete(
         self, key: Key, deadline: Deadline, try_key: Callable[[], Any]
     ) -> Grant | None:
         """Add the native half to a key that was just acquired.
 
-        If a native lock is in the way, release the key, wait in the native queue, and then call
-        ``try_key``. Return None, with neither half held, if that fails or the deadline passes.
+        If a native lock holds the name, release the key, wait in the native queue, and then call
+        ``try_key``. If that fails or the deadline passes, return None with neither half held.
         """
         lock = self._lock_class(self._name, client=self._client, ttl=LEASE_SECONDS)
         lock._handle_owner.note = _note_of(key)
-        has_key = True  # without it, a release could end the hold of another user of this value
+        # Releasing a key that we no longer have could end the hold of another caller that uses the
+        # same value.
+        has_key = True
         try:
             with _as_redis_errors():
                 while has_key:
@@ -113,7 +120,8 @@ class Bridge:
         """Acquire the native lock unless somebody else holds it or waits for it."""
         while not await result_of(lock.acquire(blocking=False)):
             info = await self._inspect()
-            # The key is checked after the inspection, so that half is not of a later holder.
+            # The key is checked after the inspection, which proves that the native half does not
+            # belong to a later holder of the key.
             if _is_half(info) and await key.seconds_left() is not None:
                 await self._call(self._bound().force_release, info.token)
             elif info.locked or info.waiters:
@@ -129,22 +137,24 @@ class Bridge:
         return True
 
     async def _detach(self, lock: Any, key: Key) -> Grant:
-        """Give the native hold the expiry of the key, and a token. Raises LockLostError.
+        """Issue a token, and detach the native hold with the key's expiry. Raises LockLostError.
 
-        Both halves are held when the token is issued, so it is above all earlier ones of either.
+        Both halves are held when the token is issued, so the token is greater than all earlier
+        tokens of either half.
         """
         token = await key.issue_token(at_least=int(lock.token))
         left = None if token is None else await key.seconds_left()
         if token is None or left is None:
-            return Grant(key.holder, None)  # as if the original's response had come late
+            # The key has expired, as if the original's response had arrived late.
+            return Grant(key.holder, None)
         lock._held().raise_token(int(token))
         await result_of(lock.detach(ttl=_lease_for(left)))
         return Grant(key.holder, token)
 
     async def follow(self, key: Key, *, is_acquirer: bool) -> Standing:
-        """Give the native half the expiry of the key, and return whether the holder has the lock.
+        """Give the native half the expiry of the key, and return the state of both halves.
 
-        If one half is gone, the other one is ended. ``is_acquirer`` says that this object has
+        If one half is gone, the other half is ended. ``is_acquirer`` is true if this lock object
         acquired both halves. Otherwise the key may come from a program without a bridge.
         """
         with _as_redis_errors():
@@ -164,7 +174,7 @@ class Bridge:
         return Standing.NATIVE_HALF_LOST
 
     async def _set_expiry(self, info: LockInfo, key: Key, left: float) -> bool:
-        """Return False if a half has ended meanwhile."""
+        """Make the native half expire with the key. Return False if either half has ended."""
         lease = _lease_for(left)
         if lease <= info.remaining <= lease + SLACK_SECONDS:
             return True
@@ -180,10 +190,10 @@ class Bridge:
         return False
 
     async def release(self, key: Key, release_key: Callable[[], Any], *, is_acquirer: bool) -> bool:
-        """Call ``release_key``, and end the native half if the key is gone then.
+        """Call ``release_key``, then end the native half if the key is gone.
 
-        Return False if the native half had been lost before. If the key is still held after an
-        error, both halves stay, and the release can be repeated.
+        Return False if the native half had already been lost. If the key is still held after an
+        error, both halves remain, and the release can be retried.
         """
         try:
             info = await self._inspect()
@@ -203,9 +213,10 @@ class Bridge:
         return True
 
     async def _release_unseen(self, key: Key, release_key: Callable[[], Any]) -> None:
-        """Release the key while the native client fails, and the native half in the background."""
+        """Release the key now and the native half in the background, as the native client fails."""
         left = await key.seconds_left()
-        newest = await key.issue_token()  # a later hold with the same value has a greater token
+        # A later hold with the same value gets a greater token than this one.
+        newest = await key.issue_token()
         await result_of(release_key())
         bound = self._bound()
 
@@ -222,7 +233,7 @@ class Bridge:
             return _is_native(await self._inspect())
 
     async def reset(self, delete_key: Callable[[], Any]) -> None:
-        """Call ``delete_key``, and end the native hold that there was before, whoever has it."""
+        """Call ``delete_key``, and end the native hold that existed before, whoever holds it."""
         with _as_redis_errors():
             info = await self._inspect()
         await result_of(delete_key())
@@ -230,7 +241,7 @@ class Bridge:
             await self._end(info, is_abandoned=True)
 
     async def _end(self, info: LockInfo, *, is_abandoned: bool) -> None:
-        """End a native half whose key is gone. If that fails, the background goes on trying."""
+        """End a native half whose key is gone. If that fails, retry in the background."""
         assert info.token is not None
         bound = self._bound()
         end: Callable[[float], object] = partial(bound.expire_detached, info.token, 0.0)
@@ -271,7 +282,7 @@ class Bridge:
 
 
 class AsyncBridge(Bridge):
-    """The native half of one lock, for tasks."""
+    """Manages the native half of one lock, for asyncio tasks."""
 
     _lock_class: ClassVar[Any] = TaskLock
 
@@ -294,7 +305,7 @@ async def _wait_for(lock: Any, deadline: Deadline) -> bool:
 
 
 async def _is_gone(key: Key) -> bool:
-    """Return True if the server says that the holder does not have the key."""
+    """Return True if the server confirms that the holder no longer has the key."""
     try:
         return await key.seconds_left() is None
     except Exception as error:
@@ -304,13 +315,13 @@ async def _is_gone(key: Key) -> bool:
 
 
 def _lease_for(seconds_left: float) -> float:
-    """Return the native lease for a key. Redis keeps a key during the ms in which it expires."""
+    """Return the native lease for a key. Redis keeps a key through its last millisecond."""
     seconds = MAX_TTL_SECONDS if math.isinf(seconds_left) else seconds_left + 0.001
     return min(max(seconds, MIN_TTL_SECONDS), MAX_TTL_SECONDS)
 
 
 def _note_of(key: Key) -> str:
-    """Return the label of a holder. The value itself would let any reader release the key."""
+    """Return a digest of the key's value. The value itself would let anyone release the key."""
     return _LABEL + hashlib.sha256(bytes_of(key.holder)).hexdigest()[:16]
 
 
@@ -332,14 +343,14 @@ def _is_native(info: LockInfo) -> bool:
 
 
 def _is_lost(info: LockInfo, key: Key, *, is_acquirer: bool) -> bool:
-    """Return True if a holder that has no native half must not go on with the key alone."""
+    """Return True if a holder without a native half must not continue with only the key."""
     is_being_acquired = _has_note_of(info, key)
     return _is_native(info) or (is_acquirer and not is_being_acquired)
 
 
 @contextmanager
 def _as_redis_errors() -> Iterator[None]:
-    """Raise the errors that the program expects in place of those of native locks."""
+    """Translate the errors of native locks into the redis-py errors that the program expects."""
     try:
         yield
     except BackendUnavailableError as error:

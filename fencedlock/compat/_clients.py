@@ -1,4 +1,7 @@
-"""The native clients that bridges use: one for each server that a redis-py client talks to."""
+"""The native clients that bridges use, one for each server that a redis-py client connects to.
+
+Only :func:`client_of` changes the cache of clients, under ``_mutex``.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import unlock_in_child
 
 _OPTIONS = ("host", "port", "path", "db", "username", "password", "credential_provider", "ssl_")
-"""How the names of the connection options begin that say which server is meant, and as whom."""
+"""The prefixes of the connection options that identify the server and the user."""
 
 _clients: dict[str, Client] = {}
 _mutex = make_mutex()
@@ -45,7 +48,8 @@ def client_of_bridge(lock: Any, server: Any) -> Client:
     """Return the native client of a bridge: its ``client`` attribute, or that of its server."""
     if isinstance(lock.client, Client):
         return lock.client
-    # A subclass of the original may keep its redis-py client under that name, in each instance.
+    # A subclass of the original may store its redis-py client in an instance attribute of the same
+    # name.
     if lock.client is not None and "client" not in vars(lock):
         raise ConfigurationError(
             f"the client attribute of {type(lock).__name__} must be what fencedlock.connect() "
@@ -55,7 +59,7 @@ def client_of_bridge(lock: Any, server: Any) -> Client:
 
 
 def refuse_client(lock: object) -> None:
-    """Raise ConfigurationError if a lock that is no bridge was given a native client."""
+    """Raise ConfigurationError if a lock that is not a bridge was given a native client."""
     if isinstance(getattr(lock, "client", None), Client):
         raise ConfigurationError(
             f"{type(lock).__name__} has a client attribute, but only a bridge excludes native "
@@ -64,7 +68,7 @@ def refuse_client(lock: object) -> None:
 
 
 def _identity_of(server: Any) -> str:
-    """Return a text that is the same for clients of the same server, also if they are made anew."""
+    """Return a string that is equal for all redis-py clients of the same server."""
     if hasattr(server, "nodes_manager"):
         nodes = sorted(server.nodes_manager.startup_nodes)
         return repr((nodes, _address_in(server.get_connection_kwargs())))
@@ -80,7 +84,7 @@ def _identity_of(server: Any) -> str:
 
 
 def _target_of(server: Any, identity: str) -> Any:
-    """Return what ``connect`` takes for this server."""
+    """Return the argument of ``connect`` for this server."""
     pool: Any = getattr(server, "connection_pool", None)
     if pool is not None and _is_fake(pool):
         return f"memory://fakeredis-{hashlib.sha256(identity.encode()).hexdigest()}"

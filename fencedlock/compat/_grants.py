@@ -1,4 +1,4 @@
-"""What the object of a drop-in lock remembers about the acquisitions that were made through it."""
+"""The record that a drop-in lock object keeps of its acquisitions."""
 
 from __future__ import annotations
 
@@ -31,13 +31,15 @@ class Grant:
 async def grant_for(key: Key) -> Grant:
     """Get a token for a key that was just acquired.
 
-    The original lock has succeeded, so an error of the server is kept for whoever reads the token.
+    The original lock has already succeeded, so a server error is not raised here. It is stored, and
+    raised when the program reads the token.
     """
     try:
         return Grant(key.holder, await key.issue_token())
     except BaseException as error:
         if isinstance(error, Exception) and is_redis_error(error):
-            return Grant(key.holder, None, copy.copy(error))  # its frames would keep the lock alive
+            # Store a copy, because the frames of the traceback would keep the lock alive.
+            return Grant(key.holder, None, copy.copy(error))
         await key.give_up()
         raise
 
@@ -45,8 +47,11 @@ async def grant_for(key: Key) -> Grant:
 class Grants:
     """The last grant of each thread or task that has used one lock object.
 
-    The original locks remember only the latest holder. A task whose lock has expired would read the
-    token of the next task that shares the object, and that token passes every fence.
+    The original locks remember only the latest holder. Without this class, a task whose lock has
+    expired would read the token of the next task that shares the object, and that token passes
+    every fence.
+
+    Each thread or task adds and removes only its own entry, so there is no mutex.
     """
 
     def __init__(self) -> None:
@@ -57,13 +62,13 @@ class Grants:
         self._by_caller[_caller()] = grant
 
     def end(self, released: Grant | None) -> None:
-        """Note that the caller has released this grant, which may be that of somebody else."""
+        """Record that the caller has released this grant, which may be another caller's."""
         self._by_caller.pop(_caller(), None)
         if released is not None:
             released.is_released = True
 
     def token(self, latest: Grant | None, not_owned: Callable[[str], Exception]) -> FencingToken:
-        """Return the caller's token, or that of the latest grant if it works for another caller."""
+        """Return the caller's token, or the latest token if the caller has no grant of its own."""
         own = self._by_caller.get(_caller())
         grant = latest if own is None or own.is_released else own
         if grant is None or grant.is_released:
@@ -83,5 +88,5 @@ class Grants:
 def _caller() -> object:
     try:
         return asyncio.current_task() or threading.current_thread()
-    except RuntimeError:  # no event loop runs
+    except RuntimeError:  # No event loop is running.
         return threading.current_thread()

@@ -23,7 +23,10 @@ TOKEN_KEY = "fencedlock:last-token"  # noqa: S105 - a name
 """The key that remembers the last token of all drop-in locks on a server."""
 
 MEMORY_MS = 15 * 3600 * 1000
-"""How long that key outlasts its last use: more than a clock in a wrong time zone is ahead."""
+"""How long the token key is kept after its last use.
+
+This exceeds the time by which a clock that is set to the wrong time zone can be ahead.
+"""
 
 _ISSUE_TOKEN = (resources.files(__package__) / "issue_token.lua").read_bytes()
 _TIME_LEFT = (resources.files(__package__) / "time_left.lua").read_bytes()
@@ -31,7 +34,7 @@ _NO_EXPIRY = -1
 _NOT_OURS = -2
 
 _without_token_key: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The clients whose server never lets them use the token key beside the key of a lock."""
+"""The clients whose server never allows the token key and a lock's key in the same script."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +52,7 @@ class Key:
     is_async: bool = False
 
     async def issue_token(self, at_least: int = 0) -> FencingToken | None:
-        """Return a token that is greater than those of all earlier holders. None if not held."""
+        """Return a token greater than those of all earlier holders, or None if the key is lost."""
         script = self.server.register_script(_ISSUE_TOKEN)
         arguments = [self.holder, at_least, MEMORY_MS]
         value = None
@@ -57,7 +60,7 @@ class Key:
             try:
                 value = await result_of(script([self.name, self._token_key()], arguments))
             except Exception as error:
-                # A cluster also refuses two keys while it moves their slot.
+                # A cluster also refuses two keys while it migrates their slot.
                 if not _is_a(error, "ResponseError", "ClusterError"):
                     raise
                 if _is_lasting(error):
@@ -68,9 +71,9 @@ class Key:
         return FencingToken(text_of(self.name), int(value)) if value else None
 
     async def seconds_left(self, *, renew_to: float = 0.0) -> float | None:
-        """Return how long the holder still has the key, or None if it does not have the key.
+        """Return the seconds until the key expires, or None if the holder does not have the key.
 
-        If fewer than ``renew_to`` seconds are left, the key is renewed to that time first.
+        If fewer than ``renew_to`` seconds are left, the key is first renewed to that time.
         """
         script = self.server.register_script(_TIME_LEFT)
         left_ms: int = await result_of(script([self.name], [self.holder, int(renew_to * 1000)]))
@@ -79,7 +82,7 @@ class Key:
         return math.inf if left_ms == _NO_EXPIRY else left_ms / 1000
 
     async def give_up(self) -> None:
-        """Release the key if the server can be reached, because an acquisition has failed."""
+        """Release the key after a failed acquisition, if the server can be reached."""
         try:
             if self.is_async:
                 await shielded(self.release())
@@ -97,7 +100,7 @@ class Key:
 
 
 def is_redis_error(error: BaseException) -> bool:
-    """Return True for an error of the client, and False for that of a signal handler."""
+    """Return True for an error of the Redis client, as opposed to one from a signal handler."""
     return _is_a(error, "RedisError", "RedisClusterException", "ValkeyError")
 
 
@@ -109,17 +112,17 @@ def bytes_of(value: object) -> bytes:
 
 
 def text_of(name: object) -> str:
-    """Return the name that the tokens and the native lock of this key have."""
+    """Return a key's name as text, for use in its tokens and as the name of its native lock."""
     return bytes_of(name).decode(errors="backslashreplace")
 
 
 def _is_a(value: object, *names: str) -> bool:
-    """Compare classes by their names, because valkey-py has its own copies of redis-py's."""
+    """Compare classes by name, because valkey-py has its own copies of redis-py's classes."""
     return not {cls.__name__ for cls in type(value).__mro__}.isdisjoint(names)
 
 
 def _is_lasting(refusal: Exception) -> bool:
-    """Return True if an ACL forbids one of two keys, or if a proxy keeps them on two servers."""
+    """Return True if an ACL forbids one of the keys, or a proxy stores them on two servers."""
     is_forbidden = _is_a(refusal, "NoPermissionError") and "key" in str(refusal)
     return is_forbidden or _is_a(refusal, "ClusterCrossSlotError")
 

@@ -1,4 +1,4 @@
-"""Imports python-redis-lock, which is an extra. ``python_redis_lock.pyi`` has its types."""
+"""Imports the optional package python-redis-lock. ``_python_redis_lock.pyi`` has its types."""
 
 try:
     from redis_lock import (

@@ -1,4 +1,4 @@
-"""Renews the key of a redis-py lock in the background, if its class asks for that."""
+"""Renews the key of a redis-py lock in the background, if the lock sets ``renews``."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from fencedlock.compat._steps import finish, start_task
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 RENEWALS_PER_TIMEOUT = 4
-"""So the lock survives two failed requests in a row."""
+"""The number of renewals in each timeout. Four let the lock survive two failed requests in a row.
+"""
 
 
 class Job(NamedTuple):
-    """What is to be renewed. It must not refer to the lock, so that the lock can be collected."""
+    """The renewal of one lock. A reference to the lock object would keep that object alive."""
 
     name: str
     timeout_seconds: float
     renew: Callable[[], Awaitable[bool]]
-    """Renews the lock, and returns False if it is not held any more."""
+    """Renews the lock, and returns False if the lock is no longer held."""
 
     async def run_once(self) -> bool:
         """Renew the lock. Return False if it is lost."""
@@ -54,7 +55,7 @@ class ThreadRenewal:
         self._thread.start()
 
     async def stop(self) -> None:
-        """Return when no more requests are sent."""
+        """Stop the renewal, and return when it can send no more requests."""
         # A forked child has no such thread, and a finalizer may release the lock in any thread.
         if self._thread.is_alive():
             self._stopped.set()
@@ -69,14 +70,14 @@ def _renew_in_thread(job: Job, stopped: threading.Event, owner: Callable[[], obj
 
 
 class TaskRenewal:
-    """The same with a task, because an asyncio client belongs to its event loop."""
+    """Like :class:`ThreadRenewal` but with a task, as an asyncio client belongs to its loop."""
 
     def __init__(self, job: Job) -> None:
         self._task = start_task(_renew_in_task(job, weakref.ref(self)))
 
     async def stop(self) -> None:
-        """Return when no more requests are sent."""
-        # It is repeated, because wait_for() in Python 3.11 can swallow a cancellation.
+        """Stop the renewal, and return when it can send no more requests."""
+        # Cancel repeatedly, because wait_for() in Python 3.11 can swallow a cancellation.
         while self._task.get_loop() is asyncio.get_running_loop() and self._task.cancel():
             await asyncio.wait([self._task], timeout=0.1)
 

@@ -1,7 +1,7 @@
-"""Lets one coroutine function serve the blocking locks and those for asyncio.
+"""Helpers that let one coroutine function serve both the blocking locks and the asyncio locks.
 
-It passes the result of each call to a client through :func:`result_of`. With a blocking client,
-nothing is ever awaited, so :func:`finish` can run the coroutine without an event loop.
+Such a function passes the result of each client call through :func:`result_of`. With a blocking
+client it never suspends, so :func:`finish` can run the coroutine without an event loop.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 _T = TypeVar("_T")
 
 _tasks: set[asyncio.Task[Any]] = set()
-"""An event loop has only weak references to its tasks."""
+"""Strong references to our running tasks, because an event loop keeps only weak references."""
 
 
 async def result_of(call: Awaitable[_T] | _T) -> _T:
@@ -33,7 +33,7 @@ def finish(steps: Coroutine[Any, Any, _T]) -> _T:
 
 
 def start_task(steps: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
-    """Return a task that runs even if nobody keeps it."""
+    """Start a task that runs to completion even if the caller drops it."""
     task = asyncio.create_task(steps)
     _tasks.add(task)
     task.add_done_callback(_tasks.discard)
@@ -41,7 +41,7 @@ def start_task(steps: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
 
 
 async def shielded(steps: Coroutine[Any, Any, _T]) -> _T:
-    """Run a coroutine to its end, even if the caller is cancelled meanwhile."""
+    """Run a coroutine to completion, even if the caller is cancelled in the meantime."""
     task = start_task(steps)
     task.add_done_callback(_retrieve_exception)
     return await asyncio.shield(task)

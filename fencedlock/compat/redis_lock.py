@@ -49,11 +49,11 @@ __all__ = [
 
 
 class Lock(OriginalLock):
-    """``redis_lock.Lock`` with a :attr:`fencing_token`.
+    """A ``redis_lock.Lock`` with a :attr:`fencing_token`.
 
-    The arguments, the methods, the errors and the key are those of python-redis-lock, so this lock
-    and the original exclude each other. It does not exclude ``fencedlock.Lock``: see
-    :class:`BridgeLock`. The name in its tokens is that of the key, ``"lock:" + name``.
+    The arguments, methods, errors and key are those of python-redis-lock, so this lock and the
+    original exclude each other. It does not exclude ``fencedlock.Lock``; use :class:`BridgeLock`
+    for that. The lock name in its tokens is the name of the key, ``"lock:" + name``.
     """
 
     token_key: str = TOKEN_KEY
@@ -69,16 +69,19 @@ class Lock(OriginalLock):
     @classmethod
     def register_scripts(cls, redis_client: Any) -> None:
         """Register the Lua scripts on the original class, which this class inherits them from."""
-        # python-redis-lock 4.0.1 does this once, for the class that is used first. If that were a
-        # subclass, the original class would be left without scripts.
+        # python-redis-lock 4.0.1 registers the scripts only once, on the first class that is used.
+        # If that class were a subclass, the original class would be left without scripts.
         OriginalLock.register_scripts(redis_client)
 
     @property
     def fencing_token(self) -> FencingToken:
         """The token of this acquisition, which is greater than those of all earlier holders.
 
-        Reading it sends no request. Raises ``NotAcquired`` if the lock is not acquired through this
-        object, and the error of redis-py if the request for the token had failed.
+        Reading the token sends no request.
+
+        Raises:
+            NotAcquired: The lock was not acquired through this object.
+            redis.RedisError: The lock was acquired, but the request for its token failed.
         """
         return self._fencedlock.token()
 
@@ -95,9 +98,10 @@ class Lock(OriginalLock):
         began_at = now_seconds()
         if not super().acquire(blocking, timeout):
             return False
-        seconds = int(timeout or 0) or math.inf  # the original counts whole seconds
+        seconds = int(timeout or 0) or math.inf  # The original counts whole seconds.
         deadline = Deadline(began_at + seconds - now_seconds() if blocking else 0)
-        key = _key_of(self, released_by=self)  # which also stops the thread of auto_renewal
+        # Releasing through this object also stops the thread of auto_renewal.
+        key = _key_of(self, released_by=self)
         # Only a bridge can fail here, after it has waited for a native lock.
         while not finish(self._fencedlock.complete(key, deadline, partial(_try_key, self))):
             left = deadline.left()
@@ -112,16 +116,20 @@ class Lock(OriginalLock):
         Raises:
             NotAcquired: The lock is not held with this id, for example because it has expired.
         """
-        stop_auto_renewal(self)  # also if a bridge fails before the original's release
+        # Stop it now, in case a bridge fails before the original's release.
+        stop_auto_renewal(self)
         finish(self._fencedlock.release(_key_of(self, released_by=self), super().release))
 
 
 class BridgeLock(Lock):
     """A :class:`Lock` that also excludes the native locks named ``"lock:" + name``.
 
-    Deploy it before you change to native locks. Set :attr:`client` in a subclass if those have a
-    namespace or other settings. Raises ConfigurationError if that is a client of etcd or of a
-    quorum, or if the name is not valid for a native lock.
+    Deploy this lock everywhere before you switch to native locks. If the native locks use a
+    namespace or other settings, subclass this lock and set its :attr:`client` attribute.
+
+    Raises:
+        ConfigurationError: The native client uses etcd or a quorum, or the name is not valid for a
+            native lock.
     """
 
     client: ClassVar[Client | None] = None
@@ -132,7 +140,8 @@ class BridgeLock(Lock):
 
         The default and the errors are those of python-redis-lock.
         """
-        # The renewing thread calls this too, and the release of this object would wait for it.
+        # The renewal thread calls this method too. Releasing through this object would make that
+        # thread wait for itself, so a copy releases the key if necessary.
         key = _key_of(self, released_by=copy_without_auto_renewal(self))
         finish(self._fencedlock.extend(key, partial(super().extend, expire)))
 
@@ -163,5 +172,5 @@ def _release_key(lock: OriginalLock) -> None:
 
 
 def _try_key(lock: Lock) -> bool:
-    """Try once. The original logs a warning for each attempt that fails, so look first."""
+    """Try once to set the key. Check it first, because the original logs every failed attempt."""
     return not OriginalLock.locked(lock) and OriginalLock.acquire(lock, blocking=False)

@@ -26,18 +26,19 @@ __all__ = ["AsyncBridgeLock", "AsyncLock", "BridgeLock", "Lock"]
 
 
 _deadline: ContextVar[Deadline | None] = ContextVar("fencedlock.deadline", default=None)
-"""The end of the present ``acquire`` of a bridge. redis-py does not pass it to ``do_acquire``."""
+"""The deadline of a bridge's current ``acquire``, which redis-py does not pass to ``do_acquire``.
+"""
 
 
 class _DropIn:
-    """What the locks for threads and for tasks have in common."""
+    """The attributes that the blocking lock and the asyncio lock share."""
 
     renews: bool = False
     """If true, a lock with a ``timeout`` is renewed in the background until it is released."""
     token_key: str = TOKEN_KEY
     """The key that remembers the last token. Change it if an ACL limits the client to a prefix."""
 
-    # redis-py sets these.
+    # redis-py's constructor sets these attributes.
     redis: Any
     name: Any
     timeout: Any
@@ -55,18 +56,21 @@ class _DropIn:
     def fencing_token(self) -> FencingToken:
         """The token of this acquisition, which is greater than those of all earlier holders.
 
-        Reading it sends no request. Raises ``LockNotOwnedError`` if the lock is not acquired
-        through this object, and the error of redis-py if the request for the token had failed.
+        Reading the token sends no request.
+
+        Raises:
+            LockNotOwnedError: The lock was not acquired through this object.
+            redis.RedisError: The lock was acquired, but the request for its token failed.
         """
         return self._fencedlock.token()
 
 
 class Lock(_DropIn, OriginalLock):
-    """``redis.lock.Lock`` with a :attr:`fencing_token`.
+    """A ``redis.lock.Lock`` with a :attr:`fencing_token`.
 
-    The arguments, the methods, the errors and the key are those of redis-py, so this lock and
-    redis-py's own lock exclude each other. It does not exclude ``fencedlock.Lock``: see
-    :class:`BridgeLock`. Set :attr:`renews` and :attr:`token_key` in a subclass or on an instance.
+    The arguments, methods, errors and key are those of redis-py, so this lock and redis-py's own
+    lock exclude each other. It does not exclude ``fencedlock.Lock``; use :class:`BridgeLock` for
+    that. You can set :attr:`renews` and :attr:`token_key` in a subclass or on an instance.
     """
 
     def do_acquire(self, token: Any) -> bool:
@@ -93,11 +97,15 @@ class AsyncLock(_DropIn, OriginalAsyncLock):
 
 
 class BridgeLock(Lock):
-    """A :class:`Lock` that also excludes the native locks of its name, such as ``fencedlock.Lock``.
+    """A :class:`Lock` that also excludes native locks of the same name.
 
-    Deploy it before you change to native locks. Set :attr:`client` in a subclass if those have a
-    namespace or other settings. Raises ConfigurationError if that is a client of etcd or of a
-    quorum, or if the name is not valid for a native lock.
+    Deploy this lock everywhere before you switch to native locks such as ``fencedlock.Lock``. If
+    the native locks use a namespace or other settings, subclass this lock and set its
+    :attr:`client` attribute.
+
+    Raises:
+        ConfigurationError: The native client uses etcd or a quorum, or the name is not valid for a
+            native lock.
     """
 
     client: ClassVar[Client | None] = None
@@ -199,7 +207,7 @@ async def _release_key(original: Any, server: Any, name: Any, holder: Any) -> No
 async def _acquire(
     lock: _DropIn, additions: Additions, holder: Any, try_key: Callable[[], Any]
 ) -> bool:
-    """Make one attempt with the original's ``do_acquire``, and complete it."""
+    """Call the original's ``do_acquire`` once, then get the token and start any renewal."""
     if not await result_of(try_key()):
         return False
     key = _key_of(lock, holder)
@@ -219,7 +227,7 @@ async def _extend(
 
 @contextmanager
 def _waiting(lock: _DropIn, blocking: bool | None, seconds: float | None) -> Iterator[None]:
-    """Tell ``do_acquire`` how long it may wait for a native lock."""
+    """Set the time for which ``do_acquire`` may wait for a native lock."""
     if seconds is None:
         seconds = math.inf if lock.blocking_timeout is None else lock.blocking_timeout
     may_wait = lock.blocking if blocking is None else blocking

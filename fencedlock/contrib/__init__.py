@@ -1,3 +1,3 @@
-"""Locks for other packages, one module for each. Each imports its package."""
+"""Integrations with other packages. Each module imports the package that it integrates with."""
 
 __all__: list[str] = []

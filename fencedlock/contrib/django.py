@@ -22,10 +22,13 @@ class LockMixin:
     """The class of the locks, for example ``BridgeLock`` or a subclass that sets ``renews``."""
 
     def lock(self, *args: Any, **kwargs: Any) -> redis_py.Lock:
-        """Return a lock with the key and the server that django-redis would use.
+        """Return a lock with the same key and server that django-redis would use.
 
-        The arguments are those of django-redis: ``key``, ``version``, and then those of redis-py's
-        lock, such as ``timeout`` and ``blocking_timeout`` in seconds.
+        The arguments are those of django-redis: ``key``, ``version``, and then the arguments of
+        redis-py's lock, such as ``timeout`` and ``blocking_timeout`` in seconds.
+
+        Raises:
+            ConfigurationError: The cache's own ``lock()`` does not return a redis-py lock.
         """
         cache: Any = self
         make_original = getattr(super(), "lock", None) or self._make_original
@@ -39,7 +42,8 @@ class LockMixin:
         lock = self.lock_class(original.redis, original.name, **options)
         lock.raise_on_release_error = getattr(original, "raise_on_release_error", True)
         if cache.key_prefix and lock.token_key == redis_py.Lock.token_key:
-            lock.token_key = f"{cache.key_prefix}:{lock.token_key}"  # an ACL may allow no other
+            # An ACL may allow only keys with the cache's prefix.
+            lock.token_key = f"{cache.key_prefix}:{lock.token_key}"
         return lock
 
     def _make_original(
@@ -53,7 +57,7 @@ class LockMixin:
 
 
 class RedisCache(LockMixin, redis.RedisCache):
-    """Django's own cache on Redis, with ``lock()``."""
+    """Django's built-in Redis cache, with a ``lock()`` method."""
 
 
 def _primary_of(cache: Any, key: str) -> Any:

@@ -1,4 +1,4 @@
-"""A dependency of FastAPI that holds a lock for a request."""
+"""A FastAPI dependency that holds a lock for the duration of a request."""
 
 import math
 from collections.abc import AsyncIterator, Callable
@@ -18,11 +18,19 @@ __all__ = ["fenced"]
 def fenced(
     name: str | Callable[..., Any], *, timeout: float = 5, client: Client | None = None
 ) -> Any:
-    """Return a dependency that holds a lock while its endpoint runs, and gives its token.
+    """Return a dependency that holds a lock while the endpoint runs, and provides its token.
 
-    ``name`` is the name of the lock, or a dependency that returns it. That gets its parameters
-    parsed, so ``/orders/7`` and ``/orders/07`` are one lock. If the lock is not free within
-    ``timeout`` seconds, the answer is 423. If its server is away, it is 503.
+    The response has status 423 if the lock is not acquired in time, and status 503 if the lock
+    server is unavailable.
+
+    Args:
+        name: The name of the lock, or a dependency that returns the name. FastAPI parses the
+            parameters of that dependency, so ``/orders/7`` and ``/orders/07`` use the same lock.
+        timeout: The number of seconds to wait for the lock.
+        client: The client of the lock. Defaults to the client of :func:`fencedlock.configure`.
+
+    Raises:
+        ConfigurationError: ``name`` is a string with a placeholder, such as ``"orders/{id}"``.
     """
     if isinstance(name, str) and "{" in name:
         raise ConfigurationError(
@@ -43,4 +51,5 @@ def fenced(
                 raise HTTPException(503, "the lock server is away", retry_headers) from error
             yield token
 
-    return Depends(hold, scope="function")  # so that a loss is known before the answer is sent
+    # With this scope, a lost lock is detected before the response is sent.
+    return Depends(hold, scope="function")

@@ -1,4 +1,4 @@
-"""The statistics of a client for OpenTelemetry, and a span for each acquisition that has waited."""
+"""OpenTelemetry metrics for a client, and a span for each acquisition that had to wait."""
 
 from __future__ import annotations
 
@@ -22,10 +22,18 @@ def instrument(
     meter_provider: metrics.MeterProvider | None = None,
     tracer_provider: trace.TracerProvider | None = None,
 ) -> None:
-    """Report the statistics of a client, and its waits within sampled traces. Call it once.
+    """Report a client's statistics as metrics, and its waits as spans in sampled traces.
 
-    OpenTelemetry can't read a histogram on demand, so each is two counters, ``.count`` and
-    ``.sum``. For ``groups``, see :meth:`fencedlock.Client.statistics`.
+    Call this once for each client. OpenTelemetry has no observable histograms, so each histogram is
+    reported as two counters, ``.count`` and ``.sum``.
+
+    Args:
+        client: The client whose locks are counted. Defaults to the client of
+            :func:`fencedlock.configure`.
+        groups: Patterns of lock names, which become labels. See
+            :meth:`fencedlock.Client.statistics`.
+        meter_provider: The provider of the metrics. Defaults to the global provider.
+        tracer_provider: The provider of the spans. Defaults to the global provider.
     """
     statistics = (client or default_client()).statistics(groups)
     meter = metrics.get_meter("fencedlock", meter_provider=meter_provider)

@@ -1,4 +1,4 @@
-"""The statistics of a client for prometheus_client: ``REGISTRY.register(Collector())``."""
+"""Prometheus metrics for a client: ``REGISTRY.register(Collector())``."""
 
 from __future__ import annotations
 
@@ -31,23 +31,24 @@ WRITE_SECONDS = 1.0
 _BUCKETS = (*map(str, BOUNDS), "+Inf")
 _SUFFIXES = {"histogram": "_sum", "counter": "_total", "gauge": ""}
 _OLDEST = "oldest_wait_seconds"
-"""The one metric whose value for several clients or processes is their maximum, not their sum."""
+"""The only metric that is combined across clients and processes by maximum instead of by sum."""
 
 
 class Collector(registry.Collector):
-    """Turns the statistics of a client on, and reports them to prometheus_client.
+    """Enables the statistics of a client, and reports them to prometheus_client.
 
-    In prometheus_client's multiprocess mode, this collector reports nothing itself. The process
-    writes its counts to ``PROMETHEUS_MULTIPROC_DIR`` instead, once a second and after each loss,
-    and ``MultiProcessCollector`` adds up those of all processes.
+    In prometheus_client's multiprocess mode, this collector reports nothing itself. Instead, the
+    process writes its counts to ``PROMETHEUS_MULTIPROC_DIR`` once a second and after each lost
+    lock, and ``MultiProcessCollector`` adds up the counts of all processes.
 
     Args:
-        client: The client whose locks are counted. By default, that of
+        client: The client whose locks are counted. Defaults to the client of
             :func:`fencedlock.configure`.
-        groups: Patterns of names, which become labels: see :meth:`fencedlock.Client.statistics`.
+        groups: Patterns of lock names, which become labels. See
+            :meth:`fencedlock.Client.statistics`.
 
     Raises:
-        ConfigurationError: The client already counts other groups.
+        ConfigurationError: The client already counts different groups.
     """
 
     def __init__(self, client: Client | None = None, *, groups: Iterable[str] = ()) -> None:
@@ -59,7 +60,7 @@ class Collector(registry.Collector):
     def flush(self) -> None:
         """Write the counts now, if prometheus_client is in multiprocess mode.
 
-        Call this at the end of a job whose process ends by ``os._exit``, as the jobs of RQ do.
+        Call this at the end of a job whose process exits with ``os._exit``, as RQ's jobs do.
         """
         _files.flush()
 
@@ -81,7 +82,7 @@ class Collector(registry.Collector):
 
 
 class _Series(NamedTuple):
-    """One number in the files of the multiprocess mode."""
+    """One time series in the files of the multiprocess mode."""
 
     metric: str
     suffix: str
@@ -94,7 +95,7 @@ class _Series(NamedTuple):
     def open(self) -> Any:
         """Return the object through which prometheus_client's own metrics write their values.
 
-        The public classes would not do, because a Histogram takes only single observations.
+        The public classes are not suitable, because a Histogram accepts only single observations.
         """
         name = f"fencedlock_{self.metric}"
         make: Any = values.ValueClass
@@ -120,7 +121,12 @@ def _numbers_of(sample: Sample) -> Iterator[tuple[_Series, float]]:
 
 
 class _ProcessFiles:
-    """Writes the counts of all clients of this process to the files of the multiprocess mode."""
+    """Writes the counts of all clients in this process to the files of the multiprocess mode.
+
+    ``_mutex`` guards ``_statistics``, ``_values`` and ``_written``. The writer thread and any
+    thread that calls :meth:`add` or :meth:`flush` change them. After a fork, the child replaces the
+    writer and resets ``_written`` before the new writer starts.
+    """
 
     def __init__(self) -> None:
         self._mutex = interrupts.make_mutex(released_in_waits=False)
@@ -131,7 +137,7 @@ class _ProcessFiles:
         self._writer = Worker(self._keep_writing, "fencedlock-prometheus")
 
     def add(self, statistics: Statistics) -> None:
-        """Write these counts from now on, also in forked children."""
+        """Write these statistics from now on, in this process and in its forked children."""
         reset_if_forked()
         with self._mutex:
             if statistics in self._statistics:
@@ -147,7 +153,8 @@ class _ProcessFiles:
         atexit.register(self.flush)
         self._flush_when_child_ends()
         multiprocessing.util.register_after_fork(self, _ProcessFiles._flush_when_child_ends)
-        # A child would inherit the mutex of prometheus_client as taken if it was forked in a write.
+        # If the process forked during a write, the child would inherit prometheus_client's mutex in
+        # the locked state.
         os.register_at_fork(before=self._mutex.acquire, after_in_parent=self._mutex.release)
         in_child("clients", self._reset_after_fork)
 
@@ -157,10 +164,10 @@ class _ProcessFiles:
 
     def _reset_after_fork(self) -> None:
         interrupts.reinit_after_fork(self._mutex)
-        self._written = dict.fromkeys(self._written, 0.0)  # the child counts from nothing
+        self._written = dict.fromkeys(self._written, 0.0)  # The child's counts start at zero.
         self._due = interrupts.Event()
         self._writer = Worker(self._keep_writing, "fencedlock-prometheus")
-        with suppress(RuntimeError):  # no thread can be started
+        with suppress(RuntimeError):  # No thread can be started.
             self._writer.start()
 
     def _write_soon_after_loss(self, event: Event) -> None:
@@ -178,7 +185,8 @@ class _ProcessFiles:
 
     def flush(self) -> None:
         """Write the counts now."""
-        reset_if_forked()  # otherwise a copy that was forked in C would write its parent's counts
+        # Otherwise a child that was forked from C code would write its parent's counts.
+        reset_if_forked()
         self._write()
 
     def _write(self) -> None:
@@ -190,7 +198,7 @@ class _ProcessFiles:
                     self._values[series] = series.open()
                 if series.kind == "gauge":
                     self._values[series].set(total)
-                else:  # the file may have the counts of an earlier process with the same id
+                else:  # The file may contain the counts of an earlier process with the same id.
                     self._values[series].inc(total - self._written.get(series, 0.0))
                 self._written[series] = total
 

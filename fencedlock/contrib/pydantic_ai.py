@@ -1,4 +1,4 @@
-"""A limit on the runs of pydantic-ai's agents, or the requests to a model, across all hosts."""
+"""A limit across all hosts on the concurrent agent runs or model requests of pydantic-ai."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ __all__ = ["Limiter"]
 
 
 class Limiter(AbstractConcurrencyLimiter):
-    """For ``Agent(..., max_concurrency=Limiter("llm", 5))``. See :class:`fencedlock.Semaphore`."""
+    """A concurrency limiter for pydantic-ai: ``Agent(..., max_concurrency=Limiter("llm", 5))``.
+
+    The arguments are those of :class:`fencedlock.Semaphore`.
+    """
 
     def __init__(
         self, name: str, value: int, *, client: Client | None = None, **options: Unpack[LockOptions]

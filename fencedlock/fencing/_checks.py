@@ -11,10 +11,9 @@ from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._token import MAX_TOKEN, FencingToken, slot_name, split_slot
 
 MAX_RESOURCE_BYTES = 2600
-"""The most bytes in UTF-8 that the name of a lock or resource may have.
+"""The maximum length of a lock or resource name, in bytes of UTF-8.
 
-PostgreSQL can index no longer ones: its limit is 2704 bytes with overhead. MySQL's InnoDB can index
-longer ones.
+PostgreSQL limits an index entry to 2704 bytes, including overhead. The limit of InnoDB is higher.
 """
 
 
@@ -25,13 +24,15 @@ NO_TRANSACTION = (
 
 
 def checked_resource(token: FencingToken, resource: str | None) -> str:
-    """Return the resource that the token is presented for: the lock's name, if none is given.
+    """Validate the arguments of a check, and return the name of the resource.
 
-    The slots of a semaphore are held concurrently, so each slot has its own fence for a resource.
-    For a permit's token, the result ends in the token's slot.
+    The resource defaults to the name of the lock. The slots of a semaphore are held concurrently,
+    so each slot needs its own fence. For the token of a permit, the result therefore ends in the
+    slot.
 
-    Raises TypeError if ``token`` is not a FencingToken, and ConfigurationError if a name can't be
-    that of a resource.
+    Raises:
+        TypeError: ``token`` is not a FencingToken.
+        ConfigurationError: The name of the lock or of the resource can't be stored.
     """
     _refuse_several(token)
     if not isinstance(token, FencingToken):
@@ -54,7 +55,7 @@ def checked_resource(token: FencingToken, resource: str | None) -> str:
 def refuse_shared_by_slots(token: FencingToken, what: str, name: object) -> None:
     """Raise ConfigurationError for a permit's token, unless ``name`` ends in the token's slot.
 
-    This is for objects and documents that contain their own fence, which has room for one token.
+    Objects and documents contain their own fence, which can store only one token.
     """
     semaphore, slot = split_slot(token.lock)
     if slot is not None and split_slot(str(name)).slot != slot:
@@ -102,7 +103,7 @@ def _check_name(what: str, name: str) -> None:
 
 
 def stale_token(token: FencingToken, resource: str, stored: int | None) -> StaleTokenError:
-    """Return the error for a token that is lower than the highest one the resource has seen."""
+    """Count the refusal, and return the error for a token that is lower than the stored token."""
     count_refusal(token)
     seen = "a higher one" if stored is None else str(stored)
     return StaleTokenError(
@@ -118,9 +119,9 @@ def stale_token(token: FencingToken, resource: str, stored: int | None) -> Stale
 
 
 def other_lock(token: FencingToken, resource: str, lock_name: str) -> ConfigurationError:
-    """Return the error for a token of another lock than the resource's.
+    """Return the error for a token whose lock is not the lock that guards the resource.
 
-    Tokens of two locks have no order.
+    Tokens of different locks can't be compared.
     """
     error = ConfigurationError(
         f"resource {resource!r} is guarded by lock {lock_name!r}, and this token is of lock "
@@ -140,10 +141,10 @@ def count_refusal(token: FencingToken) -> None:
 
 
 def accepted(token: FencingToken) -> None:
-    """Note that a store has accepted the token, so that its release does not raise after a loss."""
+    """Record that a store accepted the token, so that a release after a loss does not raise."""
     name = split_slot(token.lock).name
     for _, hold in holds_named(name):
-        # Readers share their token, and a check by one of them says nothing about the others' work.
+        # Readers share one token, but one reader's check does not protect the other readers' work.
         if hold.permits != READ or hold in enclosing_holds(name)[-1:]:
             hold.note_accepted(token)
 
@@ -152,9 +153,9 @@ _SQL_IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")
 
 
 def parts_of(name: str) -> list[str]:
-    """Return the parts of a table's name: the schema, if it is given, and the name.
+    """Split a table name into its optional schema and its name.
 
-    Raises ConfigurationError if it can't be a name.
+    Raises ConfigurationError if a part is not a plain SQL identifier.
     """
     parts = name.split(".") if isinstance(name, str) else []
     if not parts or not all(_SQL_IDENTIFIER.fullmatch(part) for part in parts):

@@ -15,12 +15,15 @@ from fencedlock._token import FencingToken
 from fencedlock.fencing._drivers.base import Steps
 
 _UNDOING = {1020, 1205, 1206, 1213, 2006, 2013}
-"""The errors that may roll back the whole transaction: a conflict with the snapshot, a timeout
-(with ``innodb_rollback_on_timeout``), a full lock table, a deadlock, and a lost connection.
+"""The error numbers after which the whole transaction may have been rolled back.
+
+They stand for a conflict with the snapshot, a lock timeout (with ``innodb_rollback_on_timeout``), a
+full lock table, a deadlock, and a lost connection.
 """
 
 
-# The methods of connections, by the names of PyMySQL, aiomysql, mysqlclient and mysql-connector.
+# The connection methods that the guard wraps, as PyMySQL, aiomysql, mysqlclient and mysql-connector
+# name them.
 _ENDING = ("commit", "rollback", "begin", "reset_session")
 
 
@@ -44,10 +47,11 @@ class FenceKey(NamedTuple):
 
 
 class TransactionGuard:
-    """Refuses statements after the server has rolled a check back, as PostgreSQL does by itself.
+    """Refuses statements after the server has rolled back a check, as PostgreSQL does by itself.
 
-    The drivers have no hooks. So it wraps methods of this one connection until its transaction
-    ends.
+    The drivers have no hooks, so the guard wraps the methods of one connection object until its
+    transaction ends. Only the thread or task that is using the connection changes the guard, so
+    there is no mutex.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -55,16 +59,16 @@ class TransactionGuard:
         self._connection: Callable[[], Any] = weakref.ref(connection)
         self._checks: dict[FenceKey, FencingToken] = {}
         self._undone: dict[FenceKey, str] = {}
-        """The checks that have to pass again, each with what has undone it."""
+        """The checks that must pass again, each with the cause of its rollback."""
 
     @classmethod
     def of(cls, connection: Any) -> TransactionGuard:
-        """Return the guard of the connection's transaction, or a new one."""
+        """Return the guard of the connection's transaction, or a new guard if there is none."""
         commit: Any = getattr(connection, "commit", None)
         return commit.args[0] if isinstance(commit, _GuardedMethod) else cls(connection)
 
     def checking(self, steps: Steps) -> Steps:
-        """Run the steps of a check. They are never refused, because they may start over."""
+        """Run the steps of a check. The guard allows them, because a check may start over."""
         self._is_checking = True
         try:
             yield from steps
@@ -72,11 +76,11 @@ class TransactionGuard:
             self._is_checking = False
 
     def passed(self, check: FenceKey, token: FencingToken) -> None:
-        """Guard this check from now on."""
+        """Record that a check has passed, and wrap the methods of the connection."""
         self._checks[check] = token
         self._undone.pop(check, None)
         connection = self._connection()
-        own = getattr(connection, "__dict__", None)  # a driver in C has none
+        own = getattr(connection, "__dict__", None)  # A connection class written in C has none.
         for name in (*_ENDING, *_QUERYING, *_READING, "connect", "ping"):
             method = getattr(type(connection), name, None)
             if own is not None and method is not None:
@@ -89,10 +93,10 @@ class TransactionGuard:
 
     @staticmethod
     def end(connection: Any) -> None:
-        """Give a connection its own methods back."""
+        """Restore the original methods of a connection."""
         for name, value in list(getattr(connection, "__dict__", {}).items()):
             if isinstance(value, _GuardedMethod):
-                del connection.__dict__[name]  # mysqlclient refuses delattr
+                del connection.__dict__[name]  # mysqlclient refuses delattr().
 
     def _call(self, name: str, method: Any, /, *args: Any, **kwargs: Any) -> Any:
         if name == "commit" and self._undone:
@@ -125,14 +129,15 @@ class TransactionGuard:
             session_id = getattr(self._connection(), "thread_id", int)
             before = session_id()
             undone = self._undone
-            self._undone = {}  # these may ask more
+            self._undone = {}  # These methods may send further queries, which must be allowed.
             try:
                 yield
                 undone |= self._undone
                 if name == "connect" or session_id() != before:
                     undone = dict.fromkeys(self._checks, "a reconnection")
                 elif name != "ping":
-                    undone = {}  # a savepoint can be returned to only if its transaction lives
+                    # A rollback to a savepoint succeeds only if its transaction is still open.
+                    undone = {}
             finally:
                 self._undone = undone
             return

@@ -15,13 +15,14 @@ from fencedlock.fencing._drivers.base import (
 from fencedlock.fencing.sql import SQLFence
 
 MAX_PORTABLE_CHARACTERS = 400
-"""The number of characters that a key column can hold in any database."""
+"""The number of characters that a key column can hold in every database."""
 
 
 class PortableFence(SQLFence):
-    """A table of fences in any database; its check takes up to three statements.
+    """A fence that uses only standard SQL, at the cost of several statements for each check.
 
-    SQLAlchemy or Django make the table, because they know the types of their databases.
+    SQLAlchemy or Django creates the table, because the framework knows the column types of the
+    database.
     """
 
     def __init__(self, table: str, quoted: Callable[[str], str], *, strict: bool = False) -> None:
@@ -48,8 +49,8 @@ class PortableFence(SQLFence):
         )
         if (yield update):
             return
-        # Before the first INSERT there is no row to lock. If two transactions made a SELECT FOR
-        # UPDATE that finds nothing, and then an INSERT, they would deadlock.
+        # There is no row to lock before the first INSERT. Two transactions would deadlock if each
+        # ran a SELECT FOR UPDATE that finds nothing, followed by an INSERT.
         insert = Statement(
             f"INSERT INTO {self._table} ({', '.join(columns)}) VALUES (:resource, :token, :lock)",
             values,

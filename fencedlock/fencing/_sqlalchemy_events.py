@@ -1,4 +1,8 @@
-"""Event listeners that track what a SQLAlchemy transaction does before and after its check."""
+"""Event listeners that track what a SQLAlchemy transaction does before and after its check.
+
+Only this module changes the weak collections below. Each entry belongs to one connection or
+transaction, which SQLAlchemy allows only one thread to use at a time, so there is no mutex.
+"""
 
 from __future__ import annotations
 
@@ -40,15 +44,16 @@ def _notify_guard(conn: Connection, statement: str = "COMMIT", **_: object) -> N
 
 
 _Marks: TypeAlias = "weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[SessionTransaction]]"
-"""Maps a transaction to itself, or to the savepoint in which something has happened first."""
+"""Maps a transaction to the place where an event first occurred: itself, or one of its savepoints.
+"""
 
 
 _checked_in: _Marks = weakref.WeakKeyDictionary()
-"""The transactions that have passed a check. Changes in them are based on reads after it."""
+"""The transactions that have passed a check. Their changes are based on reads after the check."""
 
 
 _changed_in: _Marks = weakref.WeakKeyDictionary()
-"""The transactions in which changes were written to the database before a check."""
+"""The transactions that flushed changes to the database before any check."""
 
 
 def _mark(session: Session, marks: _Marks) -> None:
@@ -65,7 +70,7 @@ def _note_changes(session: Session, _: object) -> None:
 
 @event.listens_for(Session, "after_soft_rollback")
 def _forget_savepoint(session: Session, ended: SessionTransaction) -> None:
-    """Forget what has happened in a savepoint that was rolled back."""
+    """Forget the check or the changes of a savepoint that was rolled back."""
     transaction = session.get_transaction()
     if transaction is None:
         return
@@ -81,7 +86,7 @@ def _has_changes(session: Session) -> bool:
 def refuse_changes_from_before(session: Session) -> None:
     """Raise ConfigurationError if the session has changes at the first check of a transaction.
 
-    Such changes are based on what the session had read before the check.
+    Such changes are based on data that the session read before the check, which may be out of date.
     """
     transaction = session.get_transaction()
     if transaction not in _checked_in and (_has_changes(session) or transaction in _changed_in):
@@ -92,9 +97,9 @@ def refuse_changes_from_before(session: Session) -> None:
 
 
 def expire_unchanged(session: Session) -> None:
-    """Expire what was read before the check.
+    """Expire the attributes that the session loaded before the check.
 
-    Otherwise the session would answer later queries with the objects that it has.
+    Otherwise later queries would return the outdated objects from the session's identity map.
     """
     transaction = session.get_transaction()
     assert transaction is not None

@@ -1,8 +1,10 @@
-"""Guards that refuse writes after SQLite has rolled a checked transaction back by itself.
+"""Guards that refuse writes after SQLite has rolled back a checked transaction by itself.
 
-SQLite does that for ``ON CONFLICT ROLLBACK``, ``RAISE(ROLLBACK)``, an interrupt, a full disk and
-other errors. The guards need no list of these: they notice that the transaction is gone although no
-statement has ended it. Decision 22 explains why there are two guards.
+SQLite does this for ``ON CONFLICT ROLLBACK``, ``RAISE(ROLLBACK)``, an interrupt, a full disk and
+other errors. The guards do not need a list of these errors: they notice that the transaction is
+gone although no statement has ended it. Decision 22 explains why there are two guards.
+
+A guard is changed only by the thread that is using its connection, so there is no mutex.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ class _State(Enum):
     UNDONE = auto()
     """SQLite has rolled the transaction back."""
     REFUSING = auto()
-    """A write has followed, and the connection is read-only."""
+    """A write was attempted after the rollback, so the guard has made the connection read-only."""
 
 
 class _Callback(partial[None]):
@@ -92,13 +94,14 @@ class _Callback(partial[None]):
 
 
 _last_removed = threading.local()
-"""Keeps a callback alive that removes itself: sqlite3 holds no reference to it during a call."""
+"""Keeps a callback alive while it removes itself, because sqlite3 holds no reference during a call.
+"""
 
 
 class TraceGuard:
-    """Guards one transaction of sqlite3, through the callback that precedes each statement.
+    """Guards one transaction of sqlite3 with a trace callback, which runs before each statement.
 
-    The callback can't raise errors. It makes a write fail by making the connection read-only.
+    The callback can't raise errors, so it makes a write fail by making the connection read-only.
     """
 
     def __init__(self, connection: sqlite3.Connection, token: FencingToken, resource: str) -> None:
@@ -118,10 +121,10 @@ class TraceGuard:
 
     @classmethod
     def before_check(cls, connection: sqlite3.Connection, resource: str) -> None:
-        """Let a check begin a new transaction, if the previous one was rolled back.
+        """Allow a check to begin a new transaction if the previous transaction was rolled back.
 
         Raises ConfigurationError for a check of another resource while the previous locks are still
-        held, because it would let the caller continue without the check that was rolled back.
+        held. Such a check would let the caller continue without the check that was rolled back.
         """
         guard = cls._of(connection)
         if guard is not None:
@@ -170,18 +173,18 @@ class TraceGuard:
                 return
             except BaseException:
                 logger.exception("a statement under token %s was interrupted", self._token)
-                with suppress(AttributeError):  # the guard has just ended
+                with suppress(AttributeError):  # The guard may have just ended.
                     self._connection.interrupt()
 
     def _before_statement(self, sql: str) -> None:
         if self._previous is not None:
-            with suppress(Exception):  # as sqlite3 does
+            with suppress(Exception):  # sqlite3 ignores these errors too.
                 self._previous(sql)
         kind = _kind_of(sql)
         follows_release = self._last_kind == "release"
         self._last_kind = kind
         if self._state is _State.CHECKED and not self._connection.in_transaction:
-            if follows_release:  # releasing the outermost savepoint commits
+            if follows_release:  # Releasing the outermost savepoint commits.
                 self._end()
                 return
             self._state = _State.UNDONE
@@ -201,8 +204,8 @@ class TraceGuard:
             self._refuse()
 
     def _refuse(self) -> None:
-        # The guard's own statements are traced too. Those calls fail because the generator is
-        # running, so the callback is taken away for them.
+        # The guard's own statements would be traced too, and those calls would fail because the
+        # generator is already running. The callback is therefore removed while they run.
         self._connection.set_trace_callback(None)
         try:
             if self._state is not _State.REFUSING:
@@ -223,15 +226,18 @@ class TraceGuard:
             self._connection.execute("PRAGMA query_only = OFF")
         if starts_new_transaction and self._has_begun and self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
-        del self._connection  # so that it closes when the application drops it
+        del self._connection  # Let the connection close when the application drops it.
 
 
 _open_to_threads: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
-"""What is known of each connection, by its statement cache: it has no weak references itself."""
+"""The results of :func:`is_open_to_threads`.
+
+A connection does not support weak references, so its statement cache serves as the key.
+"""
 
 
 def is_open_to_threads(connection: sqlite3.Connection) -> bool:
-    """Return True if several threads may use the connection, so that it must get no TraceGuard.
+    """Return True if several threads may use the connection, in which case a TraceGuard is unsafe.
 
     SQLite calls a callback while it holds the connection's mutex, and the callback needs the GIL.
     Another thread may hold the GIL while it waits for that mutex, which would freeze the process.
@@ -249,7 +255,7 @@ def _is_cache(referent: object) -> bool:
 
 
 def _admits_another_thread(connection: sqlite3.Connection) -> bool:
-    """Use the connection in a new thread, because sqlite3 does not tell ``check_same_thread``."""
+    """Try the connection in a new thread, because sqlite3 does not expose ``check_same_thread``."""
     refused = threading.Event()
 
     def try_it() -> None:
@@ -258,7 +264,7 @@ def _admits_another_thread(connection: sqlite3.Connection) -> bool:
         except sqlite3.ProgrammingError:
             refused.set()
 
-    with suppress(RuntimeError):  # no thread can be started
+    with suppress(RuntimeError):  # No thread can be started.
         probe = Worker(try_it, "fencedlock-sqlite")
         probe.start()
         probe.ended.wait(START_SECONDS)
@@ -266,10 +272,10 @@ def _admits_another_thread(connection: sqlite3.Connection) -> bool:
 
 
 def _hold_of(token: FencingToken) -> Hold | None:
-    """Return the hold of the token, or None unless this process has exactly one."""
+    """Return the hold of this token, or None unless this process has exactly one such hold."""
     name = split_slot(token.lock).name
     holds = [hold for _, hold in holds_named(name) if token in hold.fencing_tokens]
-    # Readers share their token, so the caller's own hold is the one that counts.
+    # Readers share one token, so prefer the caller's own hold.
     holds = [hold for hold in enclosing_holds(name) if hold in holds][-1:] or holds
     return holds[0] if len(holds) == 1 else None
 
@@ -277,9 +283,10 @@ def _hold_of(token: FencingToken) -> Hold | None:
 def _swap_trace_callback(
     connection: sqlite3.Connection, callback: _Callback
 ) -> Callable[[str], object] | None:
-    """Set the trace callback, and return the previous one.
+    """Set the trace callback, and return the previous callback.
 
-    sqlite3 has no getter. The previous callback is the object that the connection lets go of.
+    sqlite3 has no getter, so the previous callback is found as the object to which the connection
+    no longer refers.
     """
     before = gc.get_referents(connection)
     connection.set_trace_callback(callback)

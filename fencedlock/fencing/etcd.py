@@ -1,4 +1,4 @@
-"""EtcdFence: it lets a transaction succeed only while the hold of a token still exists."""
+"""A fence that lets an etcd transaction succeed only while its token is still held."""
 
 from __future__ import annotations
 
@@ -27,17 +27,21 @@ __all__ = ["EtcdFence"]
 
 
 class EtcdFence:
-    """A fence in the etcd that keeps the locks; it refuses writes unless the token is still held.
+    """A fence for data in the same etcd cluster as the locks.
 
-    This is stricter than the other fences, which let the last holder write until the next one has
-    been there: here writes are refused as soon as the hold has ended. It needs no table, because
-    your transaction compares the lock's own key. The idea is from ``Mutex.IsOwner()`` of etcd's Go
-    client.
+    This fence is stricter than the others. They let the last holder write until the next holder has
+    checked its token, whereas this fence refuses writes as soon as the hold has ended. It needs no
+    table, because your transaction compares the lock's own key. The idea comes from
+    ``Mutex.IsOwner()`` in etcd's Go client.
 
-    ``client`` is the :class:`fencedlock.Client` of the locks, connected to ``etcd://``, or an
-    ``etcd3.client()``. ``namespace`` is that of the locks. It is only used with an
-    ``etcd3.client()``. ``timeout`` is the number of seconds that one request may take, at most an
-    hour. Raises ConfigurationError if ``client`` or ``timeout`` is anything else.
+    Args:
+        client: The :class:`fencedlock.Client` of the locks, connected to ``etcd://``, or an
+            ``etcd3.client()``.
+        namespace: The namespace of the locks. It is used only with an ``etcd3.client()``.
+        timeout: The number of seconds that one request may take, at most an hour.
+
+    Raises:
+        ConfigurationError: ``client`` or ``timeout`` is not valid.
     """
 
     def __init__(self, client: Any, *, namespace: str = "fencedlock", timeout: float = 5.0) -> None:
@@ -57,7 +61,8 @@ class EtcdFence:
             self._backend: Callable[[], Any] = lambda: backend
         elif isinstance(client, Client) and isinstance(client._state.backend, EtcdBackend):
             state = client._state
-            self._backend = lambda: state.backend  # read each time: a forked child has another one
+            # Read the backend on every use, because a forked child has a new backend.
+            self._backend = lambda: state.backend
         else:
             raise ConfigurationError(
                 "an EtcdFence needs the client of the locks, as fencedlock.connect('etcd://host') "
@@ -65,13 +70,15 @@ class EtcdFence:
             )
 
     def compare(self, token: FencingToken) -> Any:
-        """Return the compare for ``client.transaction(compare=[...])`` of the package etcd3.
+        """Return a comparison for ``client.transaction(compare=[...])`` of the etcd3 package.
 
-        Readers share their token, and the compare is about one of them: the caller if it reads, or
-        else one of this process if there is one. It fails once that reader has left, so get a new
-        compare for each transaction.
+        Readers share one token, but the comparison refers to a single reader: the caller if it is a
+        reader, or else a reader in this process if there is one. The comparison fails once that
+        reader has released the lock, so get a new comparison for each transaction.
 
-        Raises TypeError if ``token`` is not a FencingToken, and BackendError.
+        Raises:
+            TypeError: ``token`` is not a FencingToken.
+            BackendError: The request to etcd failed.
         """
         from etcd3 import transactions  # type: ignore[import-not-found,unused-ignore]
 
@@ -85,15 +92,23 @@ class EtcdFence:
         put: Mapping[str | bytes, str | bytes] | None = None,
         delete: Iterable[str | bytes] = (),
     ) -> int:
-        """Put and delete keys, all or none of them, if the lock is held with this token.
+        """Put and delete keys atomically, provided that the lock is still held with this token.
 
-        Returns the revision of etcd that the change has made. ``put`` maps keys to values.
-        ``delete`` names keys. Text is encoded as UTF-8.
+        Args:
+            token: The token of the held lock.
+            put: The keys to write, with their values. Text is encoded as UTF-8.
+            delete: The keys to delete.
 
-        Raises StaleTokenError, and changes nothing, if the lock is not held with this token. Raises
-        BackendUnavailableError if the outcome is unknown. A second try with the same token does no
-        harm then. Raises BackendError if etcd refuses the transaction, ConfigurationError if there
-        is nothing to put or delete, and TypeError for wrong types.
+        Returns:
+            The etcd revision of the change.
+
+        Raises:
+            StaleTokenError: The lock is not held with this token. Nothing was changed.
+            BackendUnavailableError: The outcome is unknown. It is safe to retry with the same
+                token.
+            BackendError: etcd refused the transaction.
+            ConfigurationError: There is nothing to put or delete.
+            TypeError: An argument has the wrong type.
         """
         writes = (put or {}).items()
         operations = [messages.put(_bytes(key), _bytes(value)) for key, value in writes]
@@ -111,7 +126,7 @@ class EtcdFence:
             response, sent = connections.call_counted(TXN, request, self._timeout)
             if response.succeeded or sent > 1:
                 break
-            holder = self._holder_of(token)  # another reader may still have this token
+            holder = self._holder_of(token)  # Another reader may still hold this token.
             if holder == (key, revision):
                 break
         if not response.succeeded and sent > 1:
@@ -129,7 +144,7 @@ class EtcdFence:
     def stale(self, token: FencingToken) -> StaleTokenError:
         """Return the error to raise when a transaction with :meth:`compare` did not succeed.
 
-        It asks etcd, and tells with which token the lock is held now.
+        This sends a request to etcd, so that the error can name the token of the current holder.
         """
         count_refusal(token)
         current = None
@@ -152,7 +167,7 @@ class EtcdFence:
         return bound
 
     def _holder_of(self, token: FencingToken) -> tuple[bytes, int]:
-        """Return the key that the hold of this token has made, and its ``create_revision``."""
+        """Return the key that the hold of this token created, and its ``create_revision``."""
         checked_resource(token, None)
         name, slot = split_slot(token.lock)
         view = self._bind(name).holders(self._timeout)
@@ -163,8 +178,8 @@ class EtcdFence:
             for each in view.holders
             if each.token == token.value and slot in (each.slots or [None])
         ]
-        # Of the readers that share the token, only the caller's own is sure to stay. A thread that
-        # works for a reader does not know which one that is, except that it is of this process.
+        # Of the readers that share the token, only the caller's own hold is certain to last. A
+        # thread that works on behalf of a reader knows only that the reader is in this process.
         own = {hold.claim_id for hold in enclosing_holds(name)}
         here = {hold.claim_id for _, hold in holds_named(name)}
         holders.sort(key=lambda each: (each.owner in own, each.owner in here))

@@ -1,11 +1,11 @@
-"""Tokens over HTTP: a header, middleware that refuses stale requests, and hooks for clients.
+"""Fencing tokens over HTTP: a header, middleware that refuses stale requests, and client hooks.
 
-The header looks like ``Fencing-Token: 1795217931444040@orders/42``. The middleware answers a
-stale request with 409 and a problem (RFC 9457), a malformed one with 400, and one that needs a
-token and has none with 428 (RFC 6585).
+The header looks like ``Fencing-Token: 1795217931444040@orders/42``. The middleware responds to a
+stale token with status 409 and problem details (RFC 9457), to a malformed token with 400, and to a
+missing token with 428 (RFC 6585).
 
-A service that trusts the header trusts its clients: a client that sends a very high number locks
-out all others. Authenticate clients first.
+A service that trusts the header trusts its clients, because a client that sends a very high number
+locks out all other clients. Authenticate clients before you check their tokens.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _STALE_TYPE = "urn:fencedlock:stale-token"
 
 
 class _RefusedError(Exception):
-    """The request's header is missing or malformed, and ``status`` is the answer's status."""
+    """The header of the request is missing or malformed. ``status`` is the response status."""
 
     def __init__(self, status: HTTPStatus, detail: str) -> None:
         super().__init__(detail)
@@ -51,10 +51,7 @@ class _Problem(NamedTuple):
 
 
 def _problem_of(error: Exception) -> _Problem | None:
-    """Return the status and the body of the answer to a request that ended with this error.
-
-    Return None if the error is not about the request's token.
-    """
+    """Return the response for this error, or None if the error does not concern the token."""
     more: dict[str, Any] = {}
     if isinstance(error, StaleTokenError):
         status = HTTPStatus.CONFLICT
@@ -68,7 +65,7 @@ def _problem_of(error: Exception) -> _Problem | None:
     elif isinstance(error, _RefusedError):
         status = error.status
     elif isinstance(error, ConfigurationError) and error.token is not None:
-        status = HTTPStatus.BAD_REQUEST  # the token is of another lock than the resource's
+        status = HTTPStatus.BAD_REQUEST  # The resource is guarded by another lock.
     else:
         return None
     problem = {"type": "about:blank", "title": status.phrase, "status": status.value}
@@ -83,10 +80,10 @@ ENVIRON_KEY = "fencedlock.token"
 _ENVIRON_HEADER = "HTTP_" + HEADER.upper().replace("-", "_")
 
 _SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
-"""The methods that change nothing (RFC 9110)."""
+"""The methods that RFC 9110 defines as safe, which means that they change nothing."""
 
 _METHOD = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-"""A method's name, which is a ``token`` in the grammar of RFC 9110."""
+"""The name of a method, which is a ``token`` in the grammar of RFC 9110."""
 
 Message = MutableMapping[str, Any]
 Scope = MutableMapping[str, Any]
@@ -100,14 +97,14 @@ Request = TypeVar("Request")
 
 
 class Fence(Protocol):
-    """What the middleware needs of a fence. A MonotonicFence has it."""
+    """The interface that the middleware needs from a fence. MonotonicFence implements it."""
 
     def check(self, token: FencingToken, resource: str | None = None) -> None:
         """Raise StaleTokenError if the resource has seen a higher token."""
 
 
 class _Middleware(Generic[App, Request]):
-    """A service, and the settings for the check of its requests: see :class:`ASGIFencing`."""
+    """The arguments and the check that :class:`ASGIFencing` and :class:`WSGIFencing` share."""
 
     def __init__(
         self,
@@ -134,9 +131,9 @@ class _Middleware(Generic[App, Request]):
         return name in self._methods
 
     def _admit(self, values: list[str], method: str, request: Request) -> FencingToken | None:
-        """Return the token of a request with these values of the header, after its check.
+        """Parse and check the values of the header. Return the token, or None if none is needed.
 
-        Raises _RefusedError if a token is missing or malformed, and the errors of the fence.
+        Raises _RefusedError if the token is missing or malformed. Errors of the fence pass through.
         """
         if not values:
             if self._needs_token(method):
@@ -158,7 +155,7 @@ class _Middleware(Generic[App, Request]):
 
 
 def _checked_methods(methods: Collection[str]) -> frozenset[str]:
-    """Return the methods in upper case. Raises ConfigurationError if one can't be a method."""
+    """Return the methods in upper case. Raises ConfigurationError for an invalid name."""
     names: list[Any] = list(methods) if isinstance(methods, Iterable) else [None]
     if isinstance(methods, str) or not all(
         isinstance(name, str) and _METHOD.fullmatch(name) for name in names
@@ -170,31 +167,34 @@ def _checked_methods(methods: Collection[str]) -> frozenset[str]:
 
 
 class ASGIFencing(_Middleware[ASGIApp, Scope]):
-    """Middleware that refuses the stale requests of an ASGI service.
+    """Middleware that refuses requests with stale tokens to an ASGI service.
 
-    It reads the header and puts the :class:`~fencedlock.FencingToken` into
-    ``scope["state"]["fencing_token"]``. The service checks it in the transaction of its own
-    database. If the service raises :class:`~fencedlock.StaleTokenError` before its answer begins,
-    the middleware answers with 409.
+    The middleware parses the header and stores the :class:`~fencedlock.FencingToken` in
+    ``scope["state"]["fencing_token"]``. The service then checks the token in its own database
+    transaction. If the service raises :class:`~fencedlock.StaleTokenError` before its response has
+    started, the middleware responds with status 409. Only HTTP requests are checked; WebSocket
+    connections pass unchecked.
 
-    With a ``fence``, the middleware also checks the token before it calls the service. This is a
-    :class:`~fencedlock.fencing.memory.MonotonicFence`, or another object with the same method
-    ``check``. A request with a newer token may come while the service still handles an older one.
-    So a service that keeps its state in memory changes it inside
-    :meth:`~fencedlock.fencing.memory.MonotonicFence.guard`.
+    Args:
+        app: The ASGI service.
+        fence: A :class:`~fencedlock.fencing.memory.MonotonicFence`, or another object with the same
+            ``check`` method. If given, the middleware checks the token before it calls the service.
+            A request with a newer token can arrive while the service is still handling an older
+            request, so change state in memory only inside
+            :meth:`~fencedlock.fencing.memory.MonotonicFence.guard`.
+        methods: The HTTP methods that require a token, in upper or lower case. Defaults to all
+            methods except GET, HEAD, OPTIONS and TRACE. A token that is sent with any other method
+            is checked too.
+        resource: A function that takes the ``scope`` and returns the resource for ``fence``. If the
+            function is omitted or returns None, the resource is the name of the lock.
 
-    ``methods`` are the methods that need a token, in upper or lower case. By default these are all
-    but GET, HEAD, OPTIONS and TRACE. A token that comes with another method is checked too.
-    ``resource`` is a function that returns the resource of a ``scope``, for the ``fence``. Without
-    it, or if it returns None, the resource is the lock's name. Only HTTP requests are checked:
-    websockets pass unchecked.
-
-    Raises ConfigurationError if ``methods`` are not names, or for a ``resource`` without a
-    ``fence``.
+    Raises:
+        ConfigurationError: ``methods`` is not a collection of method names, or ``resource`` is
+            given without ``fence``.
     """
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one connection as the ASGI specification says."""
+        """Handle one connection according to the ASGI specification."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -211,7 +211,7 @@ class ASGIFencing(_Middleware[ASGIApp, Scope]):
 
         try:
             token = self._admit(values, scope["method"], scope)
-            # Some servers give all requests of a connection one state.
+            # Copy the state, because some servers share it among the requests of a connection.
             state = {**scope.get("state", {}), "fencing_token": token}
             if token is None:
                 del state["fencing_token"]
@@ -229,18 +229,19 @@ class ASGIFencing(_Middleware[ASGIApp, Scope]):
 
 
 class WSGIFencing(_Middleware[WSGIApp, Mapping[str, Any]]):
-    """Middleware that refuses the stale requests of a WSGI service.
+    """Middleware that refuses requests with stale tokens to a WSGI service.
 
-    It works like :class:`ASGIFencing`, and takes the same arguments. The token is in
-    ``environ["fencedlock.token"]``, and ``resource`` is a function that returns the resource of an
-    ``environ``. It answers with 409 if the service raises StaleTokenError when it is called, and
-    not if it does so later, while the server iterates over the answer.
+    It works like :class:`ASGIFencing` and takes the same arguments. The token is stored in
+    ``environ["fencedlock.token"]``, and the ``resource`` function takes the ``environ``.
+
+    The middleware responds with status 409 if the service raises StaleTokenError when it is called.
+    It does not handle an error that is raised later, while the server iterates over the response.
     """
 
     def __call__(
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
-        """Handle one request as PEP 3333 says."""
+        """Handle one request according to PEP 3333."""
         values = [environ[_ENVIRON_HEADER]] if _ENVIRON_HEADER in environ else []
         try:
             token = self._admit(values, environ["REQUEST_METHOD"], environ)
@@ -253,7 +254,8 @@ class WSGIFencing(_Middleware[WSGIApp, Mapping[str, Any]]):
                 raise
             status, body = problem
             headers = [("Content-Type", _CONTENT_TYPE), ("Content-Length", str(len(body)))]
-            # With exc_info this replaces an answer that has begun, or raises if it was sent.
+            # With exc_info, this replaces a response that has started, or raises if the headers
+            # have already been sent.
             start_response(f"{status.value} {status.phrase}", headers, sys.exc_info())
         return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
 
@@ -262,15 +264,19 @@ class WSGIFencing(_Middleware[WSGIApp, Mapping[str, Any]]):
 
 
 class TokenHeader:
-    """A hook for httpx and requests that puts a token into the header of each request.
+    """A hook for httpx and requests that adds the token header to each request.
 
-    The token is that of a held lock of any class, also of ``fencedlock.asyncio``, or a given one.
     Use it as ``httpx.Client(event_hooks={"request": [TokenHeader(lock)]})``, or as
-    ``auth=TokenHeader(lock)`` with httpx (also with its AsyncClient) and with requests. With a
-    client that has no hooks, pass ``headers={HEADER: str(lock.token)}``.
+    ``auth=TokenHeader(lock)`` with requests or with either client of httpx. If your HTTP client has
+    no hooks, pass ``headers={HEADER: str(lock.token)}`` instead.
 
-    A request raises NotOwnedError if the thread or task that sends it does not hold the lock.
-    Making the hook raises TypeError for anything but a lock or a FencingToken.
+    Args:
+        lock: A fixed FencingToken, or a lock of any class, including those of
+            ``fencedlock.asyncio``. With a lock, a request raises NotOwnedError if the thread or
+            task that sends the request does not hold the lock.
+
+    Raises:
+        TypeError: ``lock`` is neither a lock nor a FencingToken.
     """
 
     def __init__(self, lock: Handle | FencingToken) -> None:
@@ -289,12 +295,12 @@ class TokenHeader:
 
 
 def raise_if_stale(response: Any, *_: Any, **__: Any) -> None:
-    """Raise StaleTokenError if the service has refused the token of the request.
+    """Raise StaleTokenError if the service refused the token of the request.
 
-    Call it with a response of httpx or requests, or use it as a hook:
-    ``event_hooks={"response": [raise_if_stale]}`` of ``httpx.Client``, or
-    ``hooks={"response": raise_if_stale}`` of requests. It can't be a hook of httpx's
-    ``AsyncClient``: call it with the response.
+    Call this function with a response of httpx or requests, or use it as a hook:
+    ``event_hooks={"response": [raise_if_stale]}`` for ``httpx.Client``, or ``hooks={"response":
+    raise_if_stale}`` for requests. It can't be a hook of ``httpx.AsyncClient``, so call it directly
+    there.
     """
     if response.status_code != HTTPStatus.CONFLICT:
         return
@@ -305,7 +311,7 @@ def raise_if_stale(response: Any, *_: Any, **__: Any) -> None:
     try:
         problem = response.json()
     except ValueError:
-        return  # not an answer of this library's middleware
+        return  # The response did not come from this library's middleware.
     if not isinstance(problem, dict) or problem.get("type") != _STALE_TYPE:
         return
     lock = problem.get("lock")

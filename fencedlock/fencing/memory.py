@@ -1,4 +1,4 @@
-"""A fence in this process's memory, for services that keep their state there, and for tests."""
+"""A fence in memory, for services that keep their state in the process, and for tests."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ class _Entry:
 
 
 _entered: ContextVar[tuple[_Entry, ...]] = ContextVar("fencedlock_guards", default=())
-"""The entries of guards by the calling work. A thread may run several requests in turns."""
+"""The guard entries of the current context. One thread may interleave several requests."""
 
 
 class MonotonicFence:
-    """A fence in memory: it knows the highest token that this process has seen of each resource.
+    """A fence that remembers the highest token of each resource in the memory of this process.
 
-    It is thread-safe. Its tokens are forgotten when the process ends.
+    It is thread-safe. The tokens are forgotten when the process ends.
     """
 
     def __init__(self) -> None:
@@ -41,13 +41,19 @@ class MonotonicFence:
         self._guards: weakref.WeakValueDictionary[str, _Guard] = weakref.WeakValueDictionary()
 
     def check(self, token: FencingToken, resource: str | None = None) -> None:
-        """Check the token and remember it; refuse it if the resource has seen a higher one.
+        """Refuse the token if the resource has seen a higher token, and otherwise remember it.
 
-        ``resource`` is the lock's name unless given. The first token of a resource binds it to that
-        lock. The check does not cover what is done after it: use :meth:`guard` for that.
+        The check does not protect the work that follows it. Use :meth:`guard` for that.
 
-        Raises StaleTokenError if the resource has seen a higher token, ConfigurationError if the
-        token is of another lock than the resource's, and TypeError if it is not a FencingToken.
+        Args:
+            token: The token of the held lock.
+            resource: The name of the protected resource. Defaults to the name of the lock. The
+                first token of a resource binds the resource to that lock.
+
+        Raises:
+            StaleTokenError: The resource has seen a higher token.
+            ConfigurationError: The resource is bound to another lock.
+            TypeError: ``token`` is not a FencingToken.
         """
         name = checked_resource(token, resource)
         with self._mutex:
@@ -60,12 +66,14 @@ class MonotonicFence:
 
     @contextmanager
     def guard(self, token: FencingToken, resource: str | None = None) -> Iterator[None]:
-        """Check the token, and keep other threads out of the resource until the body has ended.
+        """Check the token, and exclude other threads from the resource until the block ends.
 
-        It keeps out those that use a guard of the same resource. In an event loop, the body must
-        not await anything, because the other tasks of its thread can't wait outside. Raises the
-        errors of :meth:`check`, and WouldDeadlockError in a task if another task of its thread is
-        inside.
+        Only threads that use a guard for the same resource are excluded. In an event loop the block
+        must not await anything, because other tasks on the same thread can't wait for the guard.
+        The arguments and the other errors are those of :meth:`check`.
+
+        Raises:
+            WouldDeadlockError: Another task on the same thread is inside the guard.
         """
         name = checked_resource(token, resource)
         with self._mutex:
@@ -97,9 +105,9 @@ class MonotonicFence:
 
 
 class _Guard:
-    """Keeps others out of one resource."""
+    """The state of the guard for one resource. ``inside`` changes only under ``mutex``."""
 
     def __init__(self) -> None:
         self.mutex = make_mutex(released_in_waits=False)
         self.inside: _Entry | None = None
-        """The thread or task that is inside, and a mark of this entry."""
+        """The innermost entry, or None if nobody is inside the guard."""

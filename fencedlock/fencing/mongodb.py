@@ -1,4 +1,4 @@
-"""MongoFence, for MongoDB through PyMongo, blocking or asynchronous."""
+"""A fence for MongoDB, through the blocking or the asynchronous API of PyMongo."""
 
 from __future__ import annotations
 
@@ -24,13 +24,19 @@ __all__ = ["MongoFence"]
 
 
 class MongoFence:
-    """Documents of a collection that refuse tokens lower than the highest that each has seen.
+    """Makes each document of a collection refuse tokens lower than the highest that it has seen.
 
-    :meth:`update` fences one document of your own collection. :meth:`check` fences a transaction,
-    by a collection that has only fences. The token is kept in the field ``fence``. With an
-    ``AsyncCollection`` the results must be awaited. It needs MongoDB 4.4 or newer.
+    :meth:`update` fences one document of your own collection. :meth:`check` fences a whole
+    transaction, and needs a collection that contains only fences. The token is stored in the field
+    ``fence``. MongoDB 4.4 or newer is required.
 
-    Raises ConfigurationError if the writes of the collection are not acknowledged.
+    Args:
+        collection: A PyMongo collection. With an ``AsyncCollection``, await the results of the
+            methods.
+
+    Raises:
+        ConfigurationError: Writes to the collection are not acknowledged.
+        TypeError: ``collection`` is not a PyMongo collection.
     """
 
     def __init__(self, collection: Any) -> None:
@@ -46,13 +52,19 @@ class MongoFence:
         return f"MongoFence({self._collection.full_name!r})"
 
     def check(self, session: Any, token: FencingToken, resource: str | None = None) -> Any:
-        """Check the token in this session's transaction. Call it **first**, before any read.
+        """Check the token in the session's transaction. Call this **first**, before any read.
 
-        Only statements with ``session=`` are fenced. ``resource`` is the lock's name unless given.
+        If another open transaction has checked the same resource, PyMongo raises a WriteConflict,
+        and ``with_transaction`` starts over.
 
-        Raises StaleTokenError if the resource has seen a higher token, and ConfigurationError if no
-        transaction is open or the token is of another lock. Beside another open transaction,
-        PyMongo raises a WriteConflict, after which ``with_transaction`` begins again.
+        Args:
+            session: The session of the transaction. Only operations with ``session=`` are fenced.
+            token: The token of the held lock.
+            resource: The name of the protected resource. Defaults to the name of the lock.
+
+        Raises:
+            StaleTokenError: The resource has seen a higher token.
+            ConfigurationError: No transaction is open, or the resource is bound to another lock.
         """
         name = checked_resource(token, resource)
         if getattr(session, "in_transaction", False) is not True:
@@ -63,15 +75,23 @@ class MongoFence:
     def update(
         self, token: FencingToken, document_id: Any, fields: Mapping[str, Any] | None = None
     ) -> Any:
-        """Set these fields of one document, or make it, and return the document.
+        """Set fields of one document, and create the document if it does not exist.
 
-        Without ``fields`` it refuses lower tokens from now on, and reads. Do that first if the new
-        values depend on the old ones.
+        After a connection error from PyMongo, the fields may or may not have been set.
 
-        Raises StaleTokenError, and changes nothing, if the document has seen a higher token. Raises
-        ConfigurationError if the token is of another lock, or if a field's name is not a plain one.
-        A permit's token raises it too, unless ``document_id`` ends in ``token.lock``.
-        After an error of PyMongo's connection, the fields may or may not be set.
+        Args:
+            token: The token of the held lock.
+            document_id: The ``_id`` of the document.
+            fields: The top-level fields to set. Without fields, the call only stores the token and
+                reads the document. Do that first if the new values depend on the old values.
+
+        Returns:
+            The document after the update.
+
+        Raises:
+            StaleTokenError: The document has seen a higher token. Nothing was changed.
+            ConfigurationError: The document is bound to another lock, a field name is not a plain
+                name, or the token is a permit's and ``document_id`` does not end in ``token.lock``.
         """
         checked_resource(token, None)
         refuse_shared_by_slots(token, "document", document_id)
@@ -86,13 +106,14 @@ class MongoFence:
     def _write(
         self, token: FencingToken, document_id: Any, fields: Mapping[str, Any], session: Any
     ) -> Any:
-        # The token is not compared in the filter: of two first writers, the newer one could get the
-        # DuplicateKeyError that means "stale".
+        # The filter does not compare the token. If it did and two writers created the document
+        # concurrently, the newer writer could get the DuplicateKeyError that means "stale".
         number = Int64(int(token))
         lock = {"$literal": token.lock}
         is_new = {"$eq": [{"$type": "$fence"}, "missing"]}
         is_later = {"$and": [{"$lte": ["$fence.token", number]}, {"$eq": ["$fence.lock", lock]}]}
-        # Only a change collides with other transactions, and an equal token is none.
+        # Transactions conflict only if they change the document, and writing an equal token is not
+        # a change. The counter makes every check a change.
         checks = {"$add": [{"$ifNull": ["$fence.checks", 0]}, Int64(1)]}
         values = {field: {"$literal": value} for field, value in fields.items()}
         values["fence"] = {"token": number, "lock": lock, "checks": checks}
@@ -115,7 +136,7 @@ class MongoFence:
 
 
 def _accepted_document(document: Any, token: FencingToken) -> Any:
-    """Return the document if it has taken the token, or raise the refusal."""
+    """Return the document if it has accepted the token, and otherwise raise the refusal."""
     name = str(document["_id"])
     fence = document["fence"]
     if not isinstance(fence, Mapping) or not isinstance(fence.get("token"), int | float):

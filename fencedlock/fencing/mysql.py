@@ -1,4 +1,4 @@
-"""MySQLFence, for MySQL and MariaDB through PyMySQL, mysqlclient or mysql-connector."""
+"""A fence for MySQL and MariaDB, through PyMySQL, mysqlclient or mysql-connector."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ __all__ = ["MySQLFence"]
 
 
 class MySQLFence(SQLFence):
-    """A table of fences in MySQL 5.7 or MariaDB 10.4 or newer, with InnoDB.
+    """A fence table in MySQL 5.7, MariaDB 10.4 or newer, with InnoDB.
 
-    The connections are those of PyMySQL, mysqlclient or mysql-connector. The isolation levels
-    REPEATABLE READ, which is the default, and READ COMMITTED both work. The first plain read of a
-    REPEATABLE READ transaction fixes what the transaction sees. If that read comes before the
-    check, or if the transaction is begun by ``START TRANSACTION WITH CONSISTENT SNAPSHOT``, updates
-    get lost. Only MariaDB with ``innodb_snapshot_isolation`` reports that.
+    It accepts connections of PyMySQL, mysqlclient and mysql-connector. Both REPEATABLE READ (the
+    default) and READ COMMITTED work. At REPEATABLE READ, the first plain read fixes the snapshot of
+    the transaction. Updates get lost if that read comes before the check, or if the transaction
+    begins with ``START TRANSACTION WITH CONSISTENT SNAPSHOT``. Only MariaDB with
+    ``innodb_snapshot_isolation`` reports this mistake.
 
-    A deadlock rolls back the whole transaction, with its check. After that, the connection raises
-    ConfigurationError for each statement and for ``commit()``, until a rollback, or until all its
-    checks have passed again.
+    A deadlock rolls back the whole transaction, including its check. The connection then raises
+    ConfigurationError for every statement and for ``commit()``, until you roll back or until all of
+    its checks have passed again.
 
-    A statement that commits by itself, as DDL and ``begin()`` do, ends the protection by the check.
-    When the first check of a new resource is rolled back, transactions that wait for it may get a
-    deadlock (1213). Run the whole transaction again then.
+    A statement that commits implicitly, such as DDL or ``begin()``, ends the protection of the
+    check. If the first check of a new resource is rolled back, the transactions that were waiting
+    for it may get a deadlock error (1213). In that case, retry the whole transaction.
 
     Names are stored and compared as bytes. ``SELECT CONVERT(resource USING utf8mb4), token FROM
-    fences`` shows them as text. ``create`` commits the open transaction, as every DDL does here.
+    fences`` shows them as text. Like all DDL in MySQL, ``create`` commits the open transaction.
     """
 
     drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
@@ -76,11 +76,12 @@ class MySQLFence(SQLFence):
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
         """Upsert the token, then read the row back to see whether it accepted the token."""
         # Names are sent in hexadecimal, so that connections with different character sets see the
-        # same row. The count of affected rows does not tell whether the token was taken, so the row
-        # is read back under its lock.
+        # same row. The count of affected rows does not show whether the token was accepted, so the
+        # row is read back while it is locked.
         names = {"resource": resource.encode().hex(), "lock": token.lock.encode().hex()}
-        # Galera lets only changed rows collide, and an equal token is no change. So the statement
-        # names the row twice: it makes the token negative, and then positive again.
+        # In Galera, transactions conflict only if they change a row, and writing an equal token is
+        # not a change. The statement therefore lists the row twice: it first makes the token
+        # negative, and then positive again.
         row = "(UNHEX(:resource), -1 - :token, UNHEX(:lock))"
         yield Statement(
             f"INSERT INTO {self._table} (resource, token, lock_name) VALUES {row}, {row} "
@@ -109,7 +110,7 @@ class MySQLFence(SQLFence):
 
     def run(self, driver: Driver, steps: Steps) -> None:
         """Run the steps with a synchronous driver, and close the generator afterwards."""
-        with closing(steps):  # so that the guard learns at once of a check that has failed
+        with closing(steps):  # Closing lets the guard learn immediately that a check has failed.
             super().run(driver, steps)
 
     def early_read_steps(self) -> Generator[Statement, Any, str | None]:
@@ -122,7 +123,7 @@ class MySQLFence(SQLFence):
             {},
             Gives.ROW,
         )
-        if found is None:  # it does not even list the tables of this statement
+        if found is None:  # The server does not even list the tables of this statement.
             raise ConfigurationError(
                 "strict=True needs performance_schema.metadata_locks, which this server does not "
                 "fill: start it with --performance-schema and "
@@ -132,9 +133,9 @@ class MySQLFence(SQLFence):
         return None if parts_of(self.table)[-1] in tables else ", ".join(sorted(tables))
 
     def probe_steps(self) -> Steps:
-        """Make and release a savepoint, which fails if no transaction is open.
+        """Create and release a savepoint, which fails if no transaction is open.
 
-        Outside of a transaction a savepoint is gone as soon as it is made.
+        Outside of a transaction, a savepoint disappears as soon as it is created.
         """
         yield Statement("SAVEPOINT fencedlock_check")
         yield Statement("RELEASE SAVEPOINT fencedlock_check")

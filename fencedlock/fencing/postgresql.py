@@ -1,6 +1,6 @@
-"""PostgreSQLFence, for PostgreSQL through psycopg, psycopg2 or asyncpg.
+"""A fence for PostgreSQL, through psycopg, psycopg2 or asyncpg.
 
-It can also make triggers that refuse changes of a table without a check.
+The fence can also install triggers that refuse changes to a table without a check.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ __all__ = ["PostgreSQLFence"]
 
 
 class PostgreSQLFence(SQLFence):
-    """A table of fences in PostgreSQL 13 or newer.
+    """A fence table in PostgreSQL 13 or newer.
 
-    The connections are those of psycopg 3 (also asynchronous), psycopg2 or asyncpg. Use it at READ
-    COMMITTED, which is the default. At REPEATABLE READ and SERIALIZABLE, a check that had to wait
-    for another holder's transaction fails with a serialization failure (40001) instead, and the
-    whole transaction must be run again.
+    It accepts connections of psycopg 3 (blocking or asynchronous), psycopg2 and asyncpg. Use it at
+    READ COMMITTED, which is the default. At REPEATABLE READ and SERIALIZABLE, a check that had to
+    wait for another holder's transaction fails with a serialization failure (40001), and you must
+    retry the whole transaction.
     """
 
     drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
@@ -56,16 +56,16 @@ class PostgreSQLFence(SQLFence):
         )
 
     def create_steps(self) -> Steps:
-        """Make the table under an advisory lock.
+        """Create the table under an advisory lock.
 
-        Without that lock, two sessions that do so at once would collide in PostgreSQL's catalogue.
+        Without the lock, two concurrent sessions would conflict in PostgreSQL's catalogue.
         """
         (found,) = yield Statement(
             f"SELECT CAST(to_regclass('{self._table}') AS text)", {}, Gives.ROW
         )
         if found is not None:
-            return  # so that a role that may not create tables can call this too
-        # One statement, because in autocommit mode the lock ends with its statement.
+            return  # This lets a role that may not create tables call create() too.
+        # This is a single statement, because in autocommit mode the lock ends with its statement.
         yield Statement(
             "DO $fencedlock$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('fencedlock')); "
             f"{self.ddl()}; END $fencedlock$"
@@ -94,7 +94,7 @@ class PostgreSQLFence(SQLFence):
             "SELECT string_agg(DISTINCT CAST(relname AS text), ', '), "
             f"bool_or(relation = to_regclass('{self._table}') AND mode = 'RowExclusiveLock') "
             "FROM pg_locks JOIN pg_class ON pg_class.oid = relation WHERE pid = pg_backend_pid() "
-            "AND relation >= 16384 AND relkind IN ('r', 'p', 'm', 'f')",  # not those of the system
+            "AND relation >= 16384 AND relkind IN ('r', 'p', 'm', 'f')",  # no system tables
             {},
             Gives.ROW,
         )
@@ -113,22 +113,27 @@ class PostgreSQLFence(SQLFence):
     def protect(self, connection: Any, table: str) -> None: ...
 
     def protect(self, connection: Any, table: str) -> Any:
-        """Let only transactions that have passed a :meth:`check` change the rows of ``table``.
+        """Allow only transactions that have passed a :meth:`check` to change the rows of a table.
 
-        It makes triggers, which take effect when this transaction commits. From then on, INSERT,
-        UPDATE, DELETE, TRUNCATE, MERGE and COPY of any session are refused with SQLSTATE 42501
-        (``insufficient_privilege``) unless the session's transaction has passed a check before.
-        This applies to the table and to all partitions and children that it has now. It also
-        applies to partitions that are added later, except for a TRUNCATE of such a partition
-        itself. For that, and for children that inherit from the table later, call this method
-        again. Any passed check opens all protected tables to its transaction.
+        This installs triggers, which take effect when the current transaction commits. From then
+        on, INSERT, UPDATE, DELETE, TRUNCATE, MERGE and COPY fail in every session with SQLSTATE
+        42501 (``insufficient_privilege``), unless the transaction has already passed a check. Any
+        passed check opens all protected tables to its transaction.
 
-        It guards against forgotten checks, not against ill will. It does not guard against DDL
-        (ALTER, ATTACH, DETACH, DROP), nor against what logical replication brings to a subscriber.
-        The role must own the table, and needs CREATE on the schema of the table of fences, where
-        the function of the triggers is made.
+        The protection covers the table and all of its current partitions and children. It also
+        covers partitions that are added later, except for a TRUNCATE of such a partition itself. To
+        cover that case, or children that inherit from the table later, call this method again.
+        Repeating the call is harmless.
 
-        Calling it twice does no harm. With an asynchronous connection the result must be awaited.
+        The triggers guard against forgotten checks, not against malicious users. They do not cover
+        DDL (ALTER, ATTACH, DETACH, DROP), or changes that logical replication applies to a
+        subscriber.
+
+        Args:
+            connection: A connection whose role owns the table. The role also needs CREATE on the
+                schema of the fence table, where the trigger function is created. With an
+                asynchronous connection, await the result.
+            table: The name of the table to protect, optionally with its schema.
         """
         return self._run(self.driver_of(connection), _statements(self.protect_ddl(table)))
 
@@ -139,7 +144,7 @@ class PostgreSQLFence(SQLFence):
     def unprotect(self, connection: Any, table: str) -> None: ...
 
     def unprotect(self, connection: Any, table: str) -> Any:
-        """Undo :meth:`protect`. With an asynchronous connection the result must be awaited."""
+        """Undo :meth:`protect`. With an asynchronous connection, await the result."""
         return self._run(self.driver_of(connection), _statements(self.unprotect_ddl(table)))
 
     def protect_ddl(self, table: str) -> str:

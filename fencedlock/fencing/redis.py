@@ -1,4 +1,4 @@
-"""RedisFence, for data in Redis or Valkey: it refuses stale writes, in a script or a MULTI."""
+"""A fence for data in Redis or Valkey, which refuses stale writes in a script or a transaction."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["FencedScript", "RedisFence"]
 
 
 LIFE_SECONDS = 7 * 24 * 3600.0
-"""The default life of a fence: 7 days, as long as a lock's last token is remembered by default."""
+"""The default TTL of a fence. A lock remembers its last token for the same 7 days by default."""
 
 MIN_KEY_TTL_SECONDS = 0.001
 MAX_KEY_TTL_SECONDS = 1e12
@@ -29,21 +29,24 @@ _DELETE = "return redis.call('DEL', unpack(KEYS))"
 _CHECK = "return redis.status_reply('OK')"
 _SLOT_ERRORS = {"RedisClusterException", "ValkeyClusterException", "ClusterCrossSlotError"}
 _MAX_UNPACKED = 7000
-"""The most values in one call. Lua's ``unpack`` can return fewer than 8000 values."""
+"""The maximum number of values in one call. Lua's ``unpack`` returns fewer than 8000 values."""
 
 
 class RedisFence:
-    """Fences in the Redis that keeps the data, through a client of redis-py or valkey-py.
+    """A fence in the Redis server that stores your data, through redis-py or valkey-py.
 
-    The fence of a resource is the hash ``prefix:{resource}``. In a cluster, the keys of the data
-    need the same hash tag, as in ``{resource}:balance``.
+    The fence of a resource is the hash ``prefix:{resource}``. In a cluster, the keys of your data
+    need the same hash tag, as in ``{resource}:balance``. Redis may evict a fence when it runs out
+    of memory, unless ``maxmemory-policy`` is ``noeviction``.
 
-    ``ttl`` is the number of seconds for which a fence lives at least after its last use, 7 days by
-    default. A fence lives at most twice as long. None lets it live for ever. A holder that was
-    asleep for longer than its fence lives is not refused. If memory is short and
-    ``maxmemory-policy`` is not ``noeviction``, Redis may evict a fence.
+    Args:
+        prefix: The prefix of the fences' keys.
+        ttl: The minimum number of seconds for which a fence is kept after its last use, or None to
+            keep it forever. Defaults to 7 days. A fence is kept for at most twice this time. A
+            holder that was paused for longer than its fence was kept is not refused.
 
-    Raises ConfigurationError if ``prefix`` or ``ttl`` is not valid.
+    Raises:
+        ConfigurationError: ``prefix`` or ``ttl`` is not valid.
     """
 
     def __init__(self, prefix: str = "fences", *, ttl: float | None = LIFE_SECONDS) -> None:
@@ -80,10 +83,16 @@ class RedisFence:
         ttl: float | None = None,
         resource: str | None = None,
     ) -> None:
-        """Run ``SET key value`` if the token is not stale.
+        """Run ``SET key value`` unless the token is stale.
 
-        With ``ttl`` the key expires after that many seconds. Raises ValueError if ``ttl`` is not
-        valid, and otherwise what a call of a :class:`FencedScript` raises, such as StaleTokenError.
+        For the other arguments and errors, see :meth:`FencedScript.__call__`.
+
+        Args:
+            ttl: The number of seconds after which the key expires. By default it does not expire.
+
+        Raises:
+            StaleTokenError: The resource has seen a higher token.
+            ValueError: ``ttl`` is not valid.
         """
         if ttl is not None and (
             isinstance(ttl, bool)
@@ -106,11 +115,16 @@ class RedisFence:
         *,
         resource: str | None = None,
     ) -> int:
-        """Run ``HSET key field value …`` if the token is not stale.
+        """Run ``HSET key field value …`` unless the token is stale.
 
-        Returns the number of new fields. Raises ValueError if ``mapping`` is empty or has more than
-        3500 fields, and otherwise what a call of a :class:`FencedScript` raises, such as
-        StaleTokenError.
+        For the other arguments and errors, see :meth:`FencedScript.__call__`.
+
+        Returns:
+            The number of new fields.
+
+        Raises:
+            StaleTokenError: The resource has seen a higher token.
+            ValueError: ``mapping`` is empty, or has more than 3500 fields.
         """
         pairs = [part for pair in mapping.items() for part in pair]
         self._raise_if_long(pairs)
@@ -119,16 +133,22 @@ class RedisFence:
     def delete(
         self, client: Any, token: FencingToken, *keys: Any, resource: str | None = None
     ) -> int:
-        """Run ``DEL key …`` if the token is not stale.
+        """Run ``DEL key …`` unless the token is stale.
 
-        Returns the number of keys that existed. Raises ValueError for no key or more than 7000, and
-        otherwise what a call of a :class:`FencedScript` raises, such as StaleTokenError.
+        For the other arguments and errors, see :meth:`FencedScript.__call__`.
+
+        Returns:
+            The number of keys that existed.
+
+        Raises:
+            StaleTokenError: The resource has seen a higher token.
+            ValueError: There are no keys, or more than 7000.
         """
         self._raise_if_long(keys)
         return int(self.script(_DELETE)(client, token, keys, resource=resource))
 
     def script(self, text: str) -> FencedScript:
-        """Return a Lua script that runs only for tokens that are not stale.
+        """Wrap a Lua script so that it runs only for tokens that are not stale.
 
         The script sees only its own KEYS and ARGV.
         """
@@ -137,18 +157,23 @@ class RedisFence:
     def check(self, pipeline: Any, token: FencingToken, resource: str | None = None) -> None:
         """Check the token on a pipeline, and guard the MULTI that follows.
 
-        Call it **first** on a ``client.pipeline()``. Then read, call ``multi()``, queue the writes,
-        and call ``execute()``. Commands before ``multi()`` run at once and unguarded, so only read
-        there.
+        Call this **first**. Then read, call ``multi()``, queue the writes, and call ``execute()``.
+        Commands before ``multi()`` run immediately and are not guarded, so use them only to read.
 
-        The check raises the resource's token at once, and WATCHes the fence. If another holder
-        comes before ``execute()``, that raises redis-py's ``WatchError``. Begin again then: the
-        next check tells whether the token has become stale.
+        The check stores the token immediately and WATCHes the fence. If another holder checks a
+        token before your ``execute()``, redis-py raises ``WatchError``. In that case, start over:
+        the next check shows whether your token has become stale.
 
-        Raises StaleTokenError if the resource has seen a higher token. Raises ConfigurationError if
-        it is called after ``multi()`` or after commands were queued, if the pipeline has no
-        transaction, or if the token is of another lock than the resource's. Raises TypeError if
-        ``pipeline`` or ``token`` has the wrong type.
+        Args:
+            pipeline: A new ``client.pipeline()`` of a blocking client.
+            token: The token of the held lock.
+            resource: The name of the protected resource. Defaults to the name of the lock.
+
+        Raises:
+            StaleTokenError: The resource has seen a higher token.
+            ConfigurationError: The call follows ``multi()`` or queued commands, the pipeline has no
+                transaction, or the resource is bound to another lock.
+            TypeError: ``pipeline`` or ``token`` has the wrong type.
         """
         name = checked_resource(token, resource)
         needed = ("immediate_execute_command", "watch", "explicit_transaction")
@@ -169,17 +194,18 @@ class RedisFence:
                 "the check comes first in a pipeline(transaction=True), before multi() and before "
                 "anything is queued: check, read, multi(), write"
             )
-        # The token is raised before its key is watched, because a change of a watched key, even by
-        # this connection, makes EXEC fail. The second call sees what came in between.
+        # The token is stored before its key is watched, because any change to a watched key makes
+        # EXEC fail, even a change by this connection. The second call detects a higher token that
+        # arrived in between.
         script = self.script(_CHECK)
         script.call(pipeline.immediate_execute_command, token, name, [], [])
         pipeline.watch(self.key(name).encode())
         script.call(pipeline.immediate_execute_command, token, name, [], [])
 
     def arguments(self, token: FencingToken) -> list[Any]:
-        """Return the guard's own arguments.
+        """Return the arguments that the Lua guard takes before those of the user's script.
 
-        Text is encoded here, because the clients' own encodings differ.
+        Text is encoded here, because clients may be configured with different encodings.
         """
         return [str(token.value), token.lock.encode(), self._life_ms]
 
@@ -193,7 +219,7 @@ class RedisFence:
 
 
 class FencedScript:
-    """A Lua script that checks a token before it runs; made by :meth:`RedisFence.script`."""
+    """A Lua script that checks a token before it runs. :meth:`RedisFence.script` creates it."""
 
     def __init__(self, fence: RedisFence, text: str) -> None:
         self._fence = fence
@@ -208,15 +234,22 @@ class FencedScript:
         *,
         resource: str | None = None,
     ) -> Any:
-        """Run the script on a client, and return what it returns.
+        """Run the script unless the token is stale, and return its result.
 
-        ``keys`` and ``args`` are its KEYS and ARGV. ``resource`` is the lock's name unless given.
+        Errors of the client pass through.
 
-        Raises StaleTokenError, and runs nothing, if the resource has seen a higher token. Raises
-        ConfigurationError if the token is of another lock than the resource's, or if in a cluster
-        the keys do not share a slot with the fence. Raises TypeError if ``token`` is not a
-        FencingToken, or if ``client`` is asynchronous or a pipeline. Raises also what the client
-        raises.
+        Args:
+            client: A blocking client of redis-py or valkey-py.
+            token: The token of the held lock.
+            keys: The script's KEYS.
+            args: The script's ARGV.
+            resource: The name of the protected resource. Defaults to the name of the lock.
+
+        Raises:
+            StaleTokenError: The resource has seen a higher token. The script did not run.
+            ConfigurationError: The resource is bound to another lock, or the keys are not in the
+                same cluster slot as the fence.
+            TypeError: ``token`` is not a FencingToken, or ``client`` is asynchronous or a pipeline.
         """
         name = checked_resource(token, resource)
         if (
@@ -238,7 +271,7 @@ class FencedScript:
         keys: Sequence[Any],
         args: Sequence[Any],
     ) -> Any:
-        """Run the script by ``execute``, a function that sends a command and returns its reply."""
+        """Run the script with ``execute``, which sends a command and returns its reply."""
         key = self._fence.key(resource)
         operands = [1 + len(keys), key.encode(), *keys, *self._fence.arguments(token), *args]
         try:
@@ -281,9 +314,9 @@ class _Script(NamedTuple):
 
 @functools.lru_cache(maxsize=256)
 def _guarded(text: str) -> _Script:
-    """Return the script with the guard before it, and its SHA-1.
+    """Prepend the guard to a script.
 
-    The guard is put into the first line, so that the lines of the script keep their numbers.
+    The guard goes on the first line, so that the line numbers in the script's errors stay correct.
     """
     lines = (resources.files(__package__) / "redis_guard.lua").read_text("utf-8").splitlines()
     guard = " ".join(line.strip() for line in lines if not line.startswith("--"))

@@ -1,4 +1,4 @@
-"""S3Fence, for objects in any S3 store that has conditional writes, through boto3."""
+"""A fence for objects in any S3 store that supports conditional writes, through boto3."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ __all__ = ["S3Fence"]
 
 
 RECENT = 32
-"""The number of its last writes that an object remembers, for writers whose answer was lost."""
+"""The number of recent writes that an object remembers, for writers whose response was lost."""
 
 _NETWORK_ERRORS = (
     exceptions.ConnectionError,
@@ -43,14 +43,14 @@ _NETWORK_ERRORS = (
 
 
 class _Header(NamedTuple):
-    """The first line of an object. It is in the body, because the ETag covers no metadata."""
+    """The first line of an object. It is part of the body, because the ETag ignores metadata."""
 
     token: int
     lock: str
     version: int
     """The number of writes so far."""
     recent: list[str]
-    """The random ids of the last writes, the newest first."""
+    """The random ids of the most recent writes, newest first."""
 
 
 class _Object(NamedTuple):
@@ -71,11 +71,19 @@ class _Write(NamedTuple):
 
 
 class S3Fence:
-    """Objects in a bucket, each of which refuses tokens lower than the highest that it has seen.
+    """Makes each object in a bucket refuse tokens lower than the highest that it has seen.
 
-    ``client`` is a ``boto3.client("s3")``. The key of a resource is ``prefix`` and its name. The
-    object has one line of JSON before its data, so read it with :meth:`get`. ``timeout`` is the
-    number of seconds for which a write is tried again after conflicts and lost answers.
+    Each object has one line of JSON before its data, so read the data with :meth:`get`.
+
+    Args:
+        client: A ``boto3.client("s3")``.
+        bucket: The name of the bucket.
+        prefix: The key of an object is this prefix followed by the name of the resource.
+        timeout: The number of seconds for which a write is retried after conflicts and lost
+            responses.
+
+    Raises:
+        TypeError: ``client`` is not a blocking S3 client.
     """
 
     def __init__(self, client: Any, bucket: str, prefix: str = "", *, timeout: float = 60) -> None:
@@ -91,7 +99,7 @@ class S3Fence:
         return f"S3Fence({self._bucket!r}, {self._prefix!r})"
 
     def get(self, resource: str) -> bytes:
-        """Return the data of a resource without a check. It is empty if there is none."""
+        """Return the data of a resource without a check, or ``b""`` if there is no object."""
         return self._read(resource).data
 
     def check(self, token: FencingToken, resource: str | None = None) -> bytes:
@@ -99,23 +107,34 @@ class S3Fence:
         return self.update(token, lambda data: data, resource)
 
     def put(self, token: FencingToken, data: bytes, resource: str | None = None) -> None:
-        """Replace the data. Put ``b""`` to delete it and keep the token. See :meth:`update`."""
+        """Replace the data. To delete the data but keep the token, put ``b""``.
+
+        For the other arguments and the errors, see :meth:`update`.
+        """
         self.update(token, lambda _: data, resource)
 
     def update(
         self, token: FencingToken, change: Callable[[bytes], bytes], resource: str | None = None
     ) -> bytes:
-        """Replace the data by what ``change`` makes of it, exactly once, and return that.
+        """Replace the data with the result of ``change``, exactly once.
 
-        ``change`` gets ``b""`` for a new resource, and is called again after a conflict.
-        ``resource`` is the lock's name unless given.
+        An error of boto3 means that nothing was written.
 
-        Raises StaleTokenError, and has written nothing, if the resource has seen a higher token.
-        Raises BackendUnavailableError if it is not known whether the data was written. Raises
-        ConfigurationError for an object of another lock or without a fence, and for a permit's
-        token unless the resource ends in ``token.lock``. Raises
-        BackendMisconfiguredError if the store ignores conditions, and boto3's errors if nothing
-        was written.
+        Args:
+            token: The token of the held lock.
+            change: A function that takes the current data and returns the new data. It gets ``b""``
+                for a new resource, and is called again after a conflict.
+            resource: The name of the protected resource. Defaults to the name of the lock.
+
+        Returns:
+            The data that was written.
+
+        Raises:
+            StaleTokenError: The resource has seen a higher token. Nothing was written.
+            BackendUnavailableError: It is not known whether the data was written.
+            ConfigurationError: The object is bound to another lock or has no fence, or the token is
+                a permit's and the resource does not end in ``token.lock``.
+            BackendMisconfiguredError: The store ignores conditions.
         """
         name = checked_resource(token, resource)
         refuse_shared_by_slots(token, "object", resource or name)
@@ -155,12 +174,12 @@ class S3Fence:
         name: str,
         unconfirmed: dict[str, _Write],
     ) -> bytes:
-        """Read and write once. ``unconfirmed`` has the writes that may have been made."""
+        """Read and write once, and update ``unconfirmed``, the writes with an unknown outcome."""
         self._probe()
         found, data, condition = self._read(name)
         header = found or _Header(0, token.lock, 0, [])
         for write_id in unconfirmed.keys() & header.recent:
-            return unconfirmed[write_id].data  # only its answer was lost
+            return unconfirmed[write_id].data  # The write succeeded, but its response was lost.
         newest_forgotten = header.version - len(header.recent)
         if any(write.version <= newest_forgotten for write in unconfirmed.values()):
             raise _unknown(token, name, "too many have written since")
@@ -178,13 +197,14 @@ class S3Fence:
         header = _Header(
             int(token), token.lock, header.version + 1, [write_id, *header.recent][:RECENT]
         )
-        # Even a 412 does not say no: after a lost answer, boto3 sends the write again.
+        # Even status 412 does not prove that the write failed, because boto3 sends the write again
+        # after a lost response.
         unconfirmed[write_id] = _Write(header.version, data)
         self._put(name, json.dumps(header._asdict()).encode() + b"\n" + data, **condition)
         return data
 
     def _read(self, name: str) -> _Object:
-        """Return the header, the data, and the condition that the object is still the same."""
+        """Read an object. Raises ConfigurationError if it has no header."""
         try:
             found = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name)
         except self._client.exceptions.NoSuchKey:
@@ -198,14 +218,15 @@ class S3Fence:
             ) from None
 
     def _put(self, name: str, body: bytes, **condition: str) -> None:
-        # Without it, SeaweedFS 4.18 empties the object if the connection ends before the body.
+        # Without a checksum, SeaweedFS 4.18 empties the object if the connection ends before the
+        # body is sent.
         md5 = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         self._client.put_object(
             Bucket=self._bucket, Key=self._prefix + name, Body=body, ContentMD5=md5, **condition
         )
 
     def _probe(self) -> None:
-        """Raise BackendMisconfiguredError, at the first use, if the store ignores conditions."""
+        """On first use, raise BackendMisconfiguredError if the store ignores conditions."""
         if self._is_probed:
             return
         self._put(".fencedlock-probe", b"probe")
@@ -229,7 +250,7 @@ def _status(error: Any) -> int:
 
 
 def _is_retryable(error: Any) -> bool:
-    """Return True after a conflict with another writer, or if the answer is missing."""
+    """Return True for a conflict with another writer, a server error or a lost response."""
     if isinstance(error, _NETWORK_ERRORS):
         return True
     is_deleted = error.response["Error"].get("Code") == "NoSuchKey"

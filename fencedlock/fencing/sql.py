@@ -1,7 +1,7 @@
-"""What the fences of all SQL databases share: checks, and drivers that run their statements.
+"""The base class of the fences for SQL databases.
 
-A check is a generator of statements, and independent of any driver. A driver runs the statements,
-either synchronously or in an event loop.
+A check is a generator of statements, which does not depend on any driver. A driver runs the
+statements, either synchronously or in an event loop.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ __all__ = ["SQLFence"]
 
 
 class Mistake(Enum):
-    """A mistake in the use of a fence that a database's error reveals."""
+    """A mistake in the use of a fence, as revealed by a database error."""
 
     NO_TABLE = auto()
     NO_COLUMN = auto()
@@ -62,22 +62,25 @@ _MISTAKES_WITH_FENCES: dict[Mistake | None, str] = {
 
 
 class SQLFence(ABC):
-    """A fence in a table, which has the highest token that each resource has seen.
+    """A fence that stores the highest token of each resource in a table.
 
-    ``table`` is the name of the table. It may include the schema, as in ``"app.fences"``. Raises
-    ConfigurationError if it can't be the name of a table.
+    Args:
+        table: The name of the fence table. It may include the schema, as in ``"app.fences"``.
+        strict: If true, the first check of a transaction raises ConfigurationError if the
+            transaction has already used a table. This costs a query, and is meant for tests. On
+            MySQL it requires ``GRANT SELECT ON performance_schema.*``. It can't detect a read from
+            before the transaction began, and by default sqlite3 does not begin a transaction for a
+            SELECT. Within a transaction, SQLite itself refuses a write after an outdated read.
 
-    ``strict`` is for tests. With it, the first check of a transaction raises ConfigurationError if
-    the transaction has used a table before. That costs a query. On MySQL it needs ``GRANT SELECT
-    ON performance_schema.*``. A read before the transaction began is not seen, and by default a
-    SELECT of sqlite3 begins none. Within one, SQLite itself refuses a write after an outdated read.
+    Raises:
+        ConfigurationError: ``table`` is not a valid table name.
     """
 
     drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {}
-    """The known drivers, by their package and the name of their class of connections."""
+    """The supported drivers, by the package and the name of their connection class."""
     quote: ClassVar[str] = '"'
     mistakes: ClassVar[Mapping[Any, Mistake]] = {}
-    """The mistakes, by the database's code for them."""
+    """The mistake that each error code of the database reveals."""
 
     def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
         self.strict: bool = strict
@@ -89,7 +92,7 @@ class SQLFence(ABC):
 
     @abstractmethod
     def ddl(self) -> str:
-        """Return the statement that makes the table, for a migration."""
+        """Return the statement that creates the fence table, for use in a migration."""
 
     @overload
     def create(self, connection: AsyncConnection) -> Coroutine[Any, Any, None]: ...
@@ -98,10 +101,13 @@ class SQLFence(ABC):
     def create(self, connection: Any) -> None: ...
 
     def create(self, connection: Any) -> Any:
-        """Make the table if it does not exist.
+        """Create the fence table if it does not exist. Commit afterwards, as for any statement.
 
-        Commit after it, as after any other statement. With an asynchronous connection the result
-        must be awaited. Raises TypeError if the connection is not one of a known driver.
+        Args:
+            connection: A database connection. If it is asynchronous, await the result.
+
+        Raises:
+            TypeError: The connection does not belong to a supported driver.
         """
         return self._run(self.driver_of(connection), self.create_steps())
 
@@ -114,20 +120,25 @@ class SQLFence(ABC):
     def check(self, connection: Any, token: FencingToken, resource: str | None = None) -> None: ...
 
     def check(self, connection: Any, token: FencingToken, resource: str | None = None) -> Any:
-        """Check the token in this transaction, and refuse it if the resource has seen a higher one.
+        """Refuse the token if the resource has seen a higher token, and otherwise store it.
 
-        Call it **first** in the outermost transaction, before anything is read. Nothing may commit
+        Call this **first** in the outermost transaction, before any read. Nothing may commit
         between the check and the last write. The check locks the resource's row until the
-        transaction ends, or until the savepoint in which it was made is rolled back. The row
-        remembers the token if the transaction commits.
+        transaction ends, or until the savepoint that contains the check is rolled back. The row
+        keeps the token if the transaction commits.
 
-        ``resource`` is the lock's name unless given. The first token of a resource binds it to that
-        lock. With an asynchronous connection the result must be awaited.
+        Args:
+            connection: The connection of the transaction. If it is asynchronous, await the result.
+            token: The token of the held lock.
+            resource: The name of the protected resource. Defaults to the name of the lock. The
+                first token of a resource binds the resource to that lock.
 
-        Raises StaleTokenError if the resource has seen a higher token: roll back then. Raises
-        ConfigurationError if no transaction is open, if there is no table, or if the token is of
-        another lock than the resource's. Raises TypeError if ``token`` is not a FencingToken, or if
-        the connection is not one of a known driver.
+        Raises:
+            StaleTokenError: The resource has seen a higher token. Roll back the transaction.
+            ConfigurationError: No transaction is open, the table does not exist, or the resource is
+                bound to another lock.
+            TypeError: ``token`` is not a FencingToken, or the connection does not belong to a
+                supported driver.
         """
         resource = checked_resource(token, resource)
         return self._check(self.driver_of(connection), token, resource)
@@ -139,28 +150,28 @@ class SQLFence(ABC):
 
     @abstractmethod
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
-        """Raise the resource's token to this one and lock its row, or raise the refusal."""
+        """Yield the statements that store the token and lock its row, or raise the refusal."""
 
     def create_steps(self) -> Steps:
-        """Make the table."""
+        """Yield the statements that create the table."""
         yield Statement(self.ddl())
 
     def early_read_steps(self) -> Generator[Statement, Any, str | None]:
-        """Return the tables that the transaction has used, unless it has made a check already."""
+        """Return the tables that the transaction has used, unless it has already passed a check."""
         yield from ()
         return None
 
     def probe_steps(self) -> Steps:
-        """Raise ConfigurationError if no transaction is open, where the driver can't tell."""
+        """Yield statements that fail outside a transaction, for drivers that can't detect this."""
         yield from ()
 
     def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
-        """Take the steps of a check; raise ConfigurationError if no transaction is open then."""
+        """Yield all statements of a check, then record that the store accepted the token."""
         yield from self.unreported_steps(driver, token, resource)
         accepted(token)
 
     def unreported_steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
-        """Do what :meth:`steps` does, without telling the hold that its work is protected."""
+        """Yield all statements of a check, but do not record the acceptance in the hold."""
         if self.strict and (tables := (yield from self.early_read_steps())):
             raise ConfigurationError(
                 f"this transaction has used {tables} before the check, so what it has read may be "
@@ -174,7 +185,7 @@ class SQLFence(ABC):
             raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_hint))
 
     def refused(self, token: FencingToken, resource: str, stored: Any, lock_name: Any) -> Exception:
-        """Return the error to raise when the resource's row did not take the token."""
+        """Return the error to raise when the resource's row did not accept the token."""
         if isinstance(lock_name, bytes | bytearray):
             lock_name = bytes(lock_name).decode()
         if lock_name is not None and lock_name != token.lock:
@@ -182,7 +193,7 @@ class SQLFence(ABC):
         return stale_token(token, resource, None if stored is None else int(stored))
 
     def explained(self, driver: Driver, error: Exception, statement: Statement) -> Exception | None:
-        """Return a clearer error than the driver's own, or None if there is none."""
+        """Return a clearer error than the driver's error, or None if there is no clearer error."""
         origin = driver.origin(error)
         mistake = self.mistakes.get(self.code_of(origin))
         known = _MISTAKES_WITH_FENCES if self._table in statement.sql else _MISTAKES
@@ -198,10 +209,10 @@ class SQLFence(ABC):
         """Return the database's code for this error, which is a key of ``mistakes``."""
 
     def driver_of(self, connection: Any) -> Driver:
-        """Return the driver of this connection. Raises TypeError if none is known for it."""
+        """Return the driver for a connection. Raises TypeError if it is not supported."""
         for cls in type(connection).__mro__:
             driver = self.drivers.get((cls.__module__.partition(".")[0], cls.__name__))
-            # The asynchronous classes of mysql-connector have the names of the others.
+            # The asynchronous classes of mysql-connector have the same names as the blocking ones.
             if driver is not None and "aio" not in cls.__module__.split("."):
                 return driver(connection)
         known = ", ".join(dict.fromkeys(package for package, _ in self.drivers))
@@ -213,14 +224,14 @@ class SQLFence(ABC):
         )
 
     def run(self, driver: Driver, steps: Steps) -> None:
-        """Run the statements of the steps by a synchronous driver."""
+        """Run the statements of the steps with a synchronous driver."""
         result = None
         while (statement := _next(steps, result)) is not None:
             with self._explaining(driver, statement):
                 result = driver.perform(statement)
 
     async def run_async(self, driver: Driver, steps: Steps) -> None:
-        """Run the statements of the steps by an asynchronous driver."""
+        """Run the statements of the steps with an asynchronous driver."""
         result = None
         while (statement := _next(steps, result)) is not None:
             with self._explaining(driver, statement):
@@ -240,15 +251,15 @@ class SQLFence(ABC):
         if not driver.is_async:
             return self.run(driver, steps)
         coroutine: Any = self.run_async(driver, steps)
-        # Python shows this name in its warning when the await was forgotten.
+        # Python shows this name in its warning if the caller forgets to await the result.
         coroutine.__qualname__ = f"{type(self).__name__}.check"
         return coroutine
 
     def upsert_sql(self) -> str:
-        """Return the statement that raises the resource's token and locks its row.
+        """Return the statement that stores the token and locks the resource's row.
 
-        It gives no row if the token is refused. It is for databases that have ON CONFLICT with
-        RETURNING.
+        The statement returns no row if the token is refused. It needs a database that supports ON
+        CONFLICT with RETURNING.
         """
         return (
             f"INSERT INTO {self._table} AS f (resource, token, lock_name) VALUES (:resource, "
@@ -261,12 +272,12 @@ class SQLFence(ABC):
         return ".".join(self.quote_part(part) for part in parts_of(name))
 
     def quote_part(self, part: str) -> str:
-        """Return a part of a name, quoted as the database wants it."""
+        """Quote one part of a name in the database's syntax."""
         return f"{self.quote}{part}{self.quote}"
 
 
 def _next(steps: Steps, result: Any) -> Statement | None:
-    """Return the next statement of a check, or None at its end."""
+    """Send the previous result to the steps, and return the next statement or None at the end."""
     try:
         return steps.send(result)
     except StopIteration:

@@ -1,4 +1,4 @@
-"""SQLAlchemyFence, for SQLAlchemy 2 on any database: connections, Session and AsyncSession."""
+"""A fence for any database that SQLAlchemy 2 supports, for connections and sessions."""
 
 from __future__ import annotations
 
@@ -47,21 +47,24 @@ Asynchronous: TypeAlias = "AsyncConnection | AsyncSession | async_scoped_session
 
 
 class SQLAlchemyFence:
-    """A table of fences in any database, through SQLAlchemy 2.
+    """A fence table in any database, through SQLAlchemy 2.
 
-    The methods take a Core ``Connection``, a ``Session`` or an ``AsyncSession``. PostgreSQL, MySQL,
-    MariaDB and SQLite get the statements of their own fences: follow the advice of those fences.
-    Other databases get plain SQL.
+    The methods take a Core ``Connection``, a ``Session`` or an ``AsyncSession``. On PostgreSQL,
+    MySQL, MariaDB and SQLite, this class runs the statements of the dedicated fence, so the advice
+    for that fence applies. Other databases get standard SQL.
 
-    A check expires the unchanged attributes of a session's objects, so that their values are read
-    from the database again. The first check of a transaction refuses a session with changes that
-    are not flushed. A connection knows no objects, so pass the session and not its connection. In
-    an ``AsyncSession`` an object that was loaded before the check must be refreshed before it is
-    used, so load objects after the check.
+    A check expires the unchanged attributes of the session's objects, so that their values are read
+    from the database again. The first check of a transaction refuses a session with unflushed
+    changes. A connection knows nothing about these objects, so pass the session rather than its
+    connection. With an ``AsyncSession``, load objects after the check, because an object that was
+    loaded earlier must be refreshed before you can use it.
 
-    For ``strict``, see :class:`~fencedlock.fencing.sql.SQLFence`.
+    Args:
+        table: The name of the fence table. It may include the schema, as in ``"app.fences"``.
+        strict: Detect reads before the check. See :class:`~fencedlock.fencing.sql.SQLFence`.
 
-    Raises ConfigurationError if ``table`` can't be the name of a table.
+    Raises:
+        ConfigurationError: ``table`` is not a valid table name.
     """
 
     dialects: ClassVar[Mapping[str, type[SQLFence]]] = {
@@ -70,21 +73,26 @@ class SQLAlchemyFence:
         "mariadb": MySQLFence,
         "sqlite": SQLiteFence,
     }
-    """The fences of the databases that have one of their own, by the name of the dialect."""
+    """The dedicated fence for each dialect that has one."""
 
     def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
         self.strict: bool = strict
         self.table: str = table
-        parts_of(table)  # raises for an invalid name
+        parts_of(table)  # This raises for an invalid name.
 
     def __repr__(self) -> str:
         return f"SQLAlchemyFence({self.table!r})"
 
     def ddl(self, dialect: str) -> str:
-        """Return the statement that makes the table, for a migration.
+        """Return the statement that creates the fence table, for use in a migration.
 
-        With Alembic, call ``op.execute(fence.ddl(op.get_bind().dialect.name))``. Raises
-        ConfigurationError if the dialect is not installed.
+        With Alembic, call ``op.execute(fence.ddl(op.get_bind().dialect.name))``.
+
+        Args:
+            dialect: The name of a SQLAlchemy dialect, such as ``"postgresql"``.
+
+        Raises:
+            ConfigurationError: The dialect is not installed.
         """
         if dialect in self.dialects:
             return self.dialects[dialect](self.table).ddl()
@@ -104,9 +112,10 @@ class SQLAlchemyFence:
     def create(self, session: Synchronous) -> None: ...
 
     def create(self, session: Synchronous | Asynchronous) -> Any:
-        """Make the table if it does not exist. Commit after it.
+        """Create the fence table if it does not exist. Commit afterwards.
 
-        With an asynchronous session or connection the result must be awaited.
+        Args:
+            session: A session or a connection. If it is asynchronous, await the result.
         """
         return self._apply(session, self._create, is_check=False)
 
@@ -123,13 +132,18 @@ class SQLAlchemyFence:
     def check(
         self, session: Synchronous | Asynchronous, token: FencingToken, resource: str | None = None
     ) -> Any:
-        """Check the token in this transaction, and refuse it if the resource has seen a higher one.
+        """Check the token in the current transaction. Call this **first**, before any read.
 
-        Call it **first**, before anything is read. It works like
-        :meth:`fencedlock.fencing.sql.SQLFence.check`, and raises the same errors. It also raises
-        ConfigurationError if the session has changes from before the check that are not flushed,
-        and on SQLite in a savepoint. With an asynchronous session or connection the result must be
-        awaited.
+        This works like :meth:`fencedlock.fencing.sql.SQLFence.check`, and also raises its errors.
+
+        Args:
+            session: A session or a connection. If it is asynchronous, await the result.
+            token: The token of the held lock.
+            resource: The name of the protected resource. Defaults to the name of the lock.
+
+        Raises:
+            ConfigurationError: The session has changes from before the check, or the check is
+                inside a savepoint on SQLite.
         """
         name = checked_resource(token, resource)
         return self._apply(session, lambda connection: self._check(connection, token, name))
@@ -141,8 +155,8 @@ class SQLAlchemyFence:
         *,
         is_check: bool = True,
     ) -> Any:
-        """Call ``act`` with the connection of this session, at once or in the event loop."""
-        # This module needs greenlet. It is not imported for programs that don't use it.
+        """Call ``act`` with the target's connection, or return a coroutine that calls it."""
+        # SQLAlchemy's asyncio module needs greenlet, so it is used only if already imported.
         asynchronous = sys.modules.get("sqlalchemy.ext.asyncio")
         if isinstance(target, scoped_session) or (
             asynchronous and isinstance(target, asynchronous.async_scoped_session)
@@ -154,7 +168,7 @@ class SQLAlchemyFence:
             coroutine: Any = target.run_sync(
                 lambda synchronous: self._apply(synchronous, act, is_check=is_check)
             )
-            # Python shows this name in its warning when the await was forgotten.
+            # Python shows this name in its warning if the caller forgets to await the result.
             coroutine.__qualname__ = "SQLAlchemyFence.check"
             return coroutine
         if isinstance(target, Session):
@@ -176,8 +190,8 @@ class SQLAlchemyFence:
     def _check(self, connection: Connection, token: FencingToken, resource: str) -> None:
         fence = self._fence_for(connection.dialect)
         if connection.dialect.name == "sqlite" and connection.in_nested_transaction():
-            # In sqlite3 the savepoint itself may have begun the transaction. Its release commits
-            # then.
+            # With sqlite3, the savepoint itself may have begun the transaction, in which case
+            # releasing the savepoint commits.
             raise ConfigurationError(
                 "on SQLite the check must not be made in a savepoint (begin_nested()): check the "
                 "token in the outermost transaction"

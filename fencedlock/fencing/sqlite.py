@@ -1,4 +1,4 @@
-"""SQLiteFence, for SQLite through sqlite3 or aiosqlite."""
+"""A fence for SQLite, through sqlite3 or aiosqlite."""
 
 from __future__ import annotations
 
@@ -23,20 +23,23 @@ __all__ = ["SQLiteFence"]
 MIN_VERSION = (3, 37)
 """The first version of SQLite that has STRICT tables.
 
-In other tables a token that was bound as text would be greater than every number.
+In other tables, a token that was bound as text would compare greater than every number.
 """
 
 
 class SQLiteFence(SQLFence):
-    """A table of fences in SQLite 3.37 or newer, through sqlite3 or aiosqlite.
+    """A fence table in SQLite 3.37 or newer, through sqlite3 or aiosqlite.
 
-    Begin transactions with ``BEGIN IMMEDIATE``. A transaction that begins otherwise, and has only
-    read when another one writes, can't write any more. Raises ConfigurationError also if this
-    Python's SQLite is older.
+    Begin transactions with ``BEGIN IMMEDIATE``. Any other transaction can no longer write if it has
+    only read so far and another transaction writes first.
 
     Some errors make SQLite roll back the whole transaction, including its check. Later writes then
     raise ``sqlite3.OperationalError`` until you roll back or check again. On a sqlite3 connection
-    with ``check_same_thread=False`` they pass, and the release of a lost lock raises LockLostError.
+    with ``check_same_thread=False`` such writes succeed, and releasing a lost lock raises
+    LockLostError instead.
+
+    Raises:
+        ConfigurationError: This Python's SQLite is too old, or ``table`` is not a valid table name.
     """
 
     drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
@@ -72,7 +75,7 @@ class SQLiteFence(SQLFence):
     def _check(self, driver: Driver, token: FencingToken, resource: str) -> Any:
         connection = driver.connection
         if not driver.is_async and is_open_to_threads(connection):
-            # Nothing notices a rollback of this check, so the release has to report a loss.
+            # No guard would notice a rollback of this check, so the release must report a loss.
             self.run(driver, self.unreported_steps(driver, token, resource))
             return None
         steps = self.steps(driver, token, resource)
@@ -87,7 +90,7 @@ class SQLiteFence(SQLFence):
             await self.run_async(driver, steps)
             await call_in_aiosqlite_thread(connection, TraceGuard.after_check, token, resource)
 
-        # Python shows this name in its warning when the await was forgotten.
+        # Python shows this name in its warning if the caller forgets to await the result.
         check.__qualname__ = "SQLiteFence.check"
         return check()
 

@@ -45,7 +45,7 @@ class Store(ABC):
         self.database = database
 
     def update(self, token: FencingToken, at: Callable[[str], None]) -> None:
-        """Read, change and write the balance in one transaction. Tell ``at`` about the progress."""
+        """Read, change and write the balance in one transaction. Report the progress to ``at``."""
         if self.begin_locks:
             at("checking")
         self.begin()

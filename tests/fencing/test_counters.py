@@ -1,6 +1,6 @@
-"""Processes count in each store, while holders are frozen and killed, and answers are cut off.
+"""Processes count in each store, while holders are frozen and killed, and responses are cut off.
 
-``FENCEDLOCK_COUNT_SECONDS=600`` counts for longer. With ``-rP`` it tells what happened, and what a
+``FENCEDLOCK_COUNT_SECONDS=600`` counts for longer. With ``-rP`` it shows what happened, and what a
 check costs.
 """
 
@@ -55,7 +55,7 @@ def count(kind: str, database: Database, url: str, name: str, log: Path) -> None
 
 
 def behind_a_proxy(database: Database, stack: ExitStack) -> Database:
-    """Return the same database behind a proxy that cuts some answers off."""
+    """Return the same database behind a proxy that cuts some responses off."""
     if "path" in database:
         return database
     target = database.get("unix_socket") or f"{database.get('host')}/.s.PGSQL.5432"

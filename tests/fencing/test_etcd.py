@@ -171,7 +171,7 @@ def test_the_compare_in_a_transaction_of_etcd3(
     assert etcd.get(key)[0] == b"1"
 
 
-def test_a_write_whose_answer_was_lost_is_not_called_stale(
+def test_a_write_whose_response_was_lost_is_not_called_stale(
     etcd_server: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     lock = client.Lock(name)

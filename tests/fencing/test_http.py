@@ -134,7 +134,7 @@ def post(url: str, token: FencingToken | None) -> httpx.Response:
 def _raw_request(
     url: str, method: str, headers: dict[str, str] | None = None
 ) -> tuple[int, str | None]:
-    """Send a request, and return the status and content type of the answer.
+    """Send a request, and return the status and content type of the response.
 
     httpx can't be used, because it changes methods to upper case and sends no wrong lengths.
     """
@@ -142,8 +142,8 @@ def _raw_request(
     connection = http.client.HTTPConnection(host, int(port), timeout=20)
     with contextlib.closing(connection):
         connection.request(method, "/", headers=headers or {})
-        answer = connection.getresponse()
-        return answer.status, answer.headers["Content-Type"]
+        response = connection.getresponse()
+        return response.status, response.headers["Content-Type"]
 
 
 class TestMiddleware:
@@ -164,7 +164,7 @@ class TestMiddleware:
         assert "is stale" in problem["detail"]
         assert service.accepted == [OLD, OLD, NEW]
 
-    def test_without_a_token_changes_are_refused_and_looks_are_not(
+    def test_without_a_token_changes_are_refused_and_reads_are_not(
         self, serve: Callable[..., Any]
     ) -> None:
         service = Service()
@@ -226,7 +226,7 @@ class TestMiddleware:
         assert (refused.status_code, refused.json()["stored"]) == (409, 6)
 
 
-def test_an_answer_that_has_begun_is_not_replaced() -> None:
+def test_a_response_that_has_begun_is_not_replaced() -> None:
     sent: list[MutableMapping[str, Any]] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -256,7 +256,7 @@ def test_other_protocols_than_http_pass() -> None:
     assert seen == ["websocket"]
 
 
-def test_a_refusal_replaces_an_answer_that_wsgi_has_not_sent() -> None:
+def test_a_refusal_replaces_a_response_that_wsgi_has_not_sent() -> None:
     def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         start_response("200 OK", [])
         raise StaleTokenError("late", presented=1, stored=2)
@@ -268,11 +268,11 @@ def test_a_refusal_replaces_an_answer_that_wsgi_has_not_sent() -> None:
     assert begun[1][2][0] is StaleTokenError, "PEP 3333 wants exc_info for a second call"
 
 
-def test_an_answer_of_wsgi_passes_as_it_is() -> None:
+def test_a_response_of_wsgi_passes_as_it_is() -> None:
     """It may have no end, and the server closes it."""
-    answer = iter([b"tick"])
+    response = iter([b"tick"])
     environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": str(OLD)}
-    assert WSGIFencing(lambda *_: answer, MonotonicFence())(environ, lambda *_: None) is answer
+    assert WSGIFencing(lambda *_: response, MonotonicFence())(environ, lambda *_: None) is response
 
 
 def test_any_fence_can_be_checked(serve: Callable[..., Any]) -> None:

@@ -326,7 +326,9 @@ class TestProtect:
 
 class TestRights:
     @pytest.mark.fencedlock("role ann")
-    def test_a_role_without_rights_is_told_which(self, protected: psycopg.Connection[Any]) -> None:
+    def test_a_role_without_rights_gets_their_names(
+        self, protected: psycopg.Connection[Any]
+    ) -> None:
         protected.execute("DROP ROLE IF EXISTS ann")
         protected.execute("CREATE ROLE ann")
         protected.execute("SET ROLE ann")
@@ -346,7 +348,7 @@ class TestRights:
         FENCE.check(protected, NEW)
         protected.rollback()
 
-    def test_a_read_only_transaction_is_told(self, protected: psycopg.Connection[Any]) -> None:
+    def test_a_read_only_transaction_is_reported(self, protected: psycopg.Connection[Any]) -> None:
         protected.execute("SET TRANSACTION READ ONLY")
         with pytest.raises(ConfigurationError, match="read-only"):
             FENCE.check(protected, NEW)

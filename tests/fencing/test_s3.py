@@ -54,7 +54,7 @@ def test_a_writer_that_is_overtaken_is_refused(fence: S3Fence) -> None:
 
 
 @pytest.mark.parametrize(("attempts", "later"), [(1, 0), (2, 0), (2, RECENT - 1), (1, RECENT)])
-def test_a_lost_answer_is_not_stale_and_writes_once(
+def test_a_lost_response_is_not_stale_and_writes_once(
     attempts: int, later: int, fence: S3Fence, database: Database
 ) -> None:
     with (
@@ -118,12 +118,12 @@ def test_an_error_of_the_change_is_not_taken_for_a_conflict(fence: S3Fence) -> N
         fence.update(OLD, lambda _: fence._client.get_object(Bucket="shop", Key="missing"))
 
 
-def test_a_refusal_after_a_lost_answer_leaves_the_write_unknown(fence: S3Fence) -> None:
-    def lose_the_answer_and_the_bucket(**_: object) -> None:
+def test_a_refusal_after_a_lost_response_leaves_the_write_unknown(fence: S3Fence) -> None:
+    def lose_the_response_and_the_bucket(**_: object) -> None:
         fence._bucket = "gone"
         raise ConnectionClosedError(endpoint_url="")
 
     fence.check(OLD)
-    fence._client.meta.events.register("after-call.s3.PutObject", lose_the_answer_and_the_bucket)
+    fence._client.meta.events.register("after-call.s3.PutObject", lose_the_response_and_the_bucket)
     with pytest.raises(fencedlock.BackendUnavailableError, match="not known"):
         fence.put(OLD, b"x")

@@ -13,7 +13,7 @@ _PARAMETER = re.compile(r":([a-z_0-9]+)")
 
 
 class Gives(Enum):
-    """The kind of answer that a driver returns for a statement."""
+    """The kind of result that a driver returns for a statement."""
 
     NOTHING = auto()
     ROW = auto()
@@ -21,9 +21,9 @@ class Gives(Enum):
     COUNT = auto()
     """The number of matched rows."""
     INSERTED = auto()
-    """False if the row existed already.
+    """True if the row was inserted, and False if it already existed.
 
-    The statement runs in a savepoint, so that the transaction can go on.
+    The statement runs in a savepoint, so that the transaction can continue after a conflict.
     """
 
 
@@ -39,7 +39,7 @@ Steps = Generator[Statement, Any, None]
 
 
 class Style(Enum):
-    """How a driver wants parameters to be written. FORMAT and NAMED are names of PEP 249."""
+    """The parameter style of a driver. FORMAT and NAMED are defined by PEP 249."""
 
     FORMAT = auto()
     NUMERIC_DOLLAR = auto()
@@ -68,44 +68,44 @@ def _translate(sql: str, style: Style) -> _Translation:
 
 
 class Driver(ABC):
-    """One connection of one driver, as a check uses it."""
+    """Runs the statements of a fence on one database connection."""
 
     style: ClassVar[Style] = Style.FORMAT
     is_async: ClassVar[bool] = False
     begin_hint: ClassVar[str]
-    """Tells the user how to begin a transaction, in error messages."""
+    """The advice on how to begin a transaction, for error messages."""
     create_hint: ClassVar[str] = (
         "was create() called, and committed? ddl() prints it for a migration"
     )
-    """Tells the user how to make the table of fences, in error messages."""
+    """The advice on how to create the fence table, for error messages."""
 
     def __init__(self, connection: Any) -> None:
         self.connection: Any = connection
 
     @abstractmethod
     def in_transaction(self) -> bool | None:
-        """Return whether a transaction is open; None if the driver can't tell.
+        """Return whether a transaction is open, or None if the driver does not know.
 
-        It is asked after a statement. False means that the statement was a transaction of its own.
+        The fence calls this after a statement. False means that the statement was autocommitted.
         """
 
     @abstractmethod
     def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
-        """Run a statement written in this driver's style, and return what ``gives`` asks for.
+        """Run a statement in this driver's parameter style, and return what ``gives`` specifies.
 
-        The result must be awaited if ``is_async``.
+        The result must be awaited if ``is_async`` is true.
         """
 
     def raw(self) -> Any:
-        """Return the driver's own connection, also if a framework has wrapped it."""
+        """Return the underlying connection, without the wrapper of a framework or a pool."""
         return self.connection
 
     def origin(self, error: Exception) -> Exception:
-        """Return the driver's own error if a framework has wrapped it, or else the error itself."""
+        """Return the underlying error, without the wrapper of a framework."""
         return error
 
     def perform(self, statement: Statement) -> Any:
-        """Run a statement of a check, and return its answer; it must be awaited if ``is_async``."""
+        """Translate a statement to this driver's parameter style, and :meth:`execute` it."""
         sql, names = _translate(statement.sql, self.style)
         values = statement.parameters
         if not names:
@@ -116,7 +116,7 @@ class Driver(ABC):
 
 
 class AsyncConnection(Protocol):
-    """An asynchronous connection: that of asyncpg, aiosqlite, or psycopg's AsyncConnection."""
+    """An asynchronous connection of asyncpg, aiosqlite or psycopg."""
 
     @property
     def execute(self) -> Callable[..., Awaitable[Any]]:

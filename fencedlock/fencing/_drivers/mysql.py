@@ -8,7 +8,7 @@ from fencedlock._errors import ConfigurationError
 from fencedlock.fencing._drivers.base import Driver, Gives
 
 IN_TRANSACTION = 1
-"""The bit SERVER_STATUS_IN_TRANS of the protocol: a transaction is open."""
+"""The protocol's status flag SERVER_STATUS_IN_TRANS, which is set while a transaction is open."""
 
 
 class PyMySQLDriver(Driver):
@@ -25,14 +25,14 @@ class PyMySQLDriver(Driver):
             return cursor.fetchone() if gives is Gives.ROW else None
 
     def cursor(self) -> Any:
-        """Return a cursor that gives plain rows, whatever kind the connection's own cursors are."""
+        """Return a cursor that yields tuples, regardless of the connection's cursor class."""
         from pymysql.cursors import Cursor
 
         return self.connection.cursor(Cursor)
 
 
 class MySQLClientDriver(PyMySQLDriver):
-    """A connection of mysqlclient, which can't tell in autocommit mode if a transaction is open."""
+    """A connection of mysqlclient. In autocommit mode it does not know if a transaction is open."""
 
     def in_transaction(self) -> bool | None:
         return None if self.connection.get_autocommit() else True

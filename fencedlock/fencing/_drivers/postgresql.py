@@ -7,7 +7,7 @@ from typing import Any
 from fencedlock.fencing._drivers.base import Driver, Gives, Style
 
 IDLE = 0
-"""libpq's PQTRANS_IDLE: connected, and in no transaction."""
+"""libpq's status PQTRANS_IDLE: the connection is open and not in a transaction."""
 
 
 class PsycopgDriver(Driver):
@@ -22,9 +22,10 @@ class PsycopgDriver(Driver):
         from psycopg import Cursor
         from psycopg.rows import tuple_row
 
-        # The rows are plain tuples, whatever kind the connection's own cursors give.
+        # Use tuples for rows, regardless of the connection's row factory.
         with Cursor(self.connection, row_factory=tuple_row) as cursor:
-            cursor.execute(sql, parameters, prepare=False)  # a pooler would lose the statement
+            # A connection pooler would lose a prepared statement.
+            cursor.execute(sql, parameters, prepare=False)
             return cursor.fetchone() if gives is Gives.ROW else None
 
 
@@ -57,7 +58,7 @@ class Psycopg2Driver(PsycopgDriver):
 
 
 class AsyncpgDriver(Driver):
-    """A connection of asyncpg, also one from its pool."""
+    """A connection of asyncpg, which may come from an asyncpg pool."""
 
     style = Style.NUMERIC_DOLLAR
     is_async = True
@@ -68,7 +69,7 @@ class AsyncpgDriver(Driver):
 
     async def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
         if gives is Gives.ROW:
-            # A pooler would leave a statement with a name to the next client.
+            # A connection pooler would leave a named statement behind for the next client.
             statement = await self.connection.prepare(sql, name="")
             return await statement.fetchrow(*(parameters or ()))
         return await self.connection.execute(sql, *(parameters or ()))

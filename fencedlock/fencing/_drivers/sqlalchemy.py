@@ -21,7 +21,7 @@ from fencedlock.fencing.sql import SQLFence
 
 
 class SQLAlchemyDriver(Driver):
-    """A Core connection, whatever has begun its transaction."""
+    """A Core connection. Its transaction may have been started by a session."""
 
     begin_hint = (
         "let the engine or connection have another isolation_level than AUTOCOMMIT ('with "
@@ -36,7 +36,7 @@ class SQLAlchemyDriver(Driver):
         raw = self.raw()
         try:
             return self._fence.driver_of(raw).in_transaction()
-        except TypeError:  # the fence does not know the driver
+        except TypeError:  # The fence does not know this DBAPI driver.
             options = self.connection.get_execution_options()
             is_autocommit = (
                 options.get("isolation_level") == "AUTOCOMMIT"
@@ -50,7 +50,8 @@ class SQLAlchemyDriver(Driver):
     def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
         clause = _text(sql)
         if gives is Gives.INSERTED:
-            if self.in_transaction() is False:  # the savepoint would fail with another error
+            # The savepoint would fail with a less helpful error.
+            if self.in_transaction() is False:
                 raise ConfigurationError(NO_TRANSACTION.format(begin=self.begin_hint))
             try:
                 with self.connection.begin_nested():

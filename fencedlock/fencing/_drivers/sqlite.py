@@ -23,7 +23,7 @@ class SQLite3Driver(Driver):
         cursor = self.connection.cursor(sqlite3.Cursor)
         cursor.row_factory = None
         try:
-            # A statement is done only when all its rows have been fetched.
+            # SQLite completes a statement only when all of its rows have been fetched.
             rows = cursor.execute(sql, parameters or {}).fetchall()
         finally:
             cursor.close()

@@ -1,4 +1,4 @@
-"""DjangoFence, for any database of Django, and an app whose migration makes the table."""
+"""A fence for any database that Django supports, and an app whose migration creates its table."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ __all__ = ["DjangoFence"]
 
 
 class _SQLiteHooks:
-    """Shows the statements of a connection to the guard of its transaction, if there is one."""
+    """Passes the statements of a connection to the guard of its transaction, if there is a guard.
+
+    A Django connection belongs to one thread, so there is no mutex.
+    """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._guard: FrameworkGuard | None = None
@@ -33,16 +36,16 @@ class _SQLiteHooks:
         # Django has no hook that runs before a commit or after a rollback.
         connection.commit = self._commit  # type: ignore[method-assign]
         connection.rollback = self._rollback  # type: ignore[method-assign]
-        connection.execute_wrappers.insert(0, self)  # execute_wrapper() removes the last one
+        connection.execute_wrappers.insert(0, self)  # execute_wrapper() removes the last wrapper.
 
     @classmethod
     def of(cls, connection: BaseDatabaseWrapper) -> _SQLiteHooks:
-        """Return the hooks of the connection, which are installed at the first call."""
+        """Return the hooks of the connection, and install them on the first call."""
         found = (each for each in connection.execute_wrappers if isinstance(each, cls))
         return next(found, None) or cls(connection)
 
     def check_passed(self, guard: FrameworkGuard) -> None:
-        """Show all later statements to the guard of the check that has just passed."""
+        """Pass all later statements to the guard of the check that has just passed."""
         self._guard = guard
 
     def __call__(self, execute: Callable[..., object], sql: str, *arguments: object) -> object:
@@ -57,7 +60,7 @@ class _SQLiteHooks:
         try:
             self._notify_guard("COMMIT")
         except ConfigurationError:
-            self._rollback()  # discards the callbacks of on_commit()
+            self._rollback()  # This discards the callbacks of on_commit().
             raise
         self._own_commit()
 
@@ -67,18 +70,19 @@ class _SQLiteHooks:
 
 
 class DjangoFence:
-    """A table of fences in any of Django's databases; checks are inside ``transaction.atomic()``.
+    """A fence table in any of Django's databases. Check tokens inside ``transaction.atomic()``.
 
-    PostgreSQL, MySQL, MariaDB and SQLite get the statements of their own fences. Follow the advice
-    of those fences, and for SQLite put ``"transaction_mode": "IMMEDIATE"`` into its OPTIONS. Other
-    databases get plain SQL. The migration of the app ``fencedlock.fencing.django`` makes the table
-    "fences". If ``table`` is another name, use :meth:`ddl` or :meth:`create`.
+    On PostgreSQL, MySQL, MariaDB and SQLite, this class runs the statements of the dedicated fence,
+    so the advice for that fence applies. For SQLite, add ``"transaction_mode": "IMMEDIATE"`` to the
+    database's OPTIONS. Other databases get standard SQL.
 
-    The argument ``using`` is the alias of a database, or its connection.
+    Args:
+        table: The name of the fence table. The migration of the app ``fencedlock.fencing.django``
+            creates the default table. For another name, use :meth:`ddl` or :meth:`create`.
+        strict: Detect reads before the check. See :class:`~fencedlock.fencing.sql.SQLFence`.
 
-    For ``strict``, see :class:`~fencedlock.fencing.sql.SQLFence`.
-
-    Raises ConfigurationError if ``table`` can't be the name of a table, or if it names a schema.
+    Raises:
+        ConfigurationError: ``table`` is not a valid table name, or it includes a schema.
     """
 
     dialects: ClassVar[Mapping[str, type[SQLFence]]] = {
@@ -86,7 +90,7 @@ class DjangoFence:
         "mysql": MySQLFence,
         "sqlite": SQLiteFence,
     }
-    """The fences of the databases that have one of their own, by the vendor."""
+    """The dedicated fence for each database vendor that has one."""
 
     def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
         self.strict: bool = strict
@@ -101,14 +105,22 @@ class DjangoFence:
         return f"DjangoFence({self.table!r})"
 
     def ddl(self, using: str | BaseDatabaseWrapper = "default") -> str:
-        """Return the statements that make the table in this database, for ``migrations.RunSQL``."""
+        """Return the statements that create the fence table, for ``migrations.RunSQL``.
+
+        Args:
+            using: The alias of a database, or its connection.
+        """
         connection = self._connection(using)
         with connection.schema_editor(collect_sql=True, atomic=False) as editor:
             editor.create_model(self._model())
         return "\n".join(editor.collected_sql)
 
     def create(self, using: str | BaseDatabaseWrapper = "default") -> None:
-        """Make the table if it does not exist."""
+        """Create the fence table if it does not exist.
+
+        Args:
+            using: The alias of a database, or its connection.
+        """
         connection = self._connection(using)
         with connection.cursor() as cursor:
             tables = connection.introspection.table_names(cursor)
@@ -117,7 +129,7 @@ class DjangoFence:
         try:
             with connection.schema_editor() as editor:
                 editor.create_model(self._model())
-        except DatabaseError:  # perhaps another process has made it at the same time
+        except DatabaseError:  # Another process may have created the table at the same time.
             with connection.cursor() as cursor:
                 if self.table not in connection.introspection.table_names(cursor):
                     raise
@@ -125,10 +137,14 @@ class DjangoFence:
     def check(
         self, using: str | BaseDatabaseWrapper, token: FencingToken, resource: str | None = None
     ) -> None:
-        """Check the token in this transaction, and refuse it if the resource has seen a higher one.
+        """Check the token in the current transaction. Call this **first**, before any read.
 
-        Call it **first**, before anything is read. It works like
-        :meth:`fencedlock.fencing.sql.SQLFence.check`, and raises the same errors.
+        This works like :meth:`fencedlock.fencing.sql.SQLFence.check`, and raises the same errors.
+
+        Args:
+            using: The alias of a database, or its connection.
+            token: The token of the held lock.
+            resource: The name of the protected resource. Defaults to the name of the lock.
         """
         name = checked_resource(token, resource)
         connection = self._connection(using)
@@ -155,7 +171,7 @@ class DjangoFence:
         )
 
     def _model(self) -> Any:
-        """Return a model of this table that is in no registry of Django's."""
+        """Return a model of this table that is not part of Django's app registry."""
         from django.apps.registry import Apps
 
         from fencedlock.fencing.django.models import FenceRow

@@ -1,4 +1,4 @@
-"""The app for INSTALLED_APPS, whose name there is ``"fencedlock.fencing.django"``."""
+"""The configuration of the app ``"fencedlock.fencing.django"``, for INSTALLED_APPS."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["FencingConfig"]
 
 
 class FencingConfig(AppConfig):
-    """The app of the fences: its migration makes their table."""
+    """The app whose migration creates the fence table."""
 
     name: str = "fencedlock.fencing.django"
     label: str = "fencedlock"

@@ -1,4 +1,4 @@
-"""The table of fences as a model of Django, to read it and not to write to it."""
+"""A Django model of the fence table. Use it to read the table; only fences should write to it."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from fencedlock.fencing._portable import MAX_PORTABLE_CHARACTERS
 if TYPE_CHECKING:
     _CharField = models.CharField[str, str]
 else:
-    _CharField = models.CharField  # which takes no types at run time
+    _CharField = models.CharField  # The class is not generic at run time.
 
 __all__ = ["Fence"]
 
 
 class ExactTextField(_CharField):
-    """A text field in which only equal texts are equal.
+    """A text field whose values are compared exactly.
 
-    MySQL's own text types ignore case, accents and trailing blanks.
+    MySQL's text types ignore case, accents and trailing spaces.
     """
 
     def db_type(self, connection: BaseDatabaseWrapper) -> str | None:
-        """Return the type that the database's own fence uses, or else that of a CharField."""
+        """Return the column type of the dedicated fence, or else the type of a CharField."""
         known = {
             "mysql": f"varbinary({self.max_length})",
             "postgresql": 'pg_catalog.text COLLATE "C"',
             "sqlite": "text",
         }
-        # PostgreSQL's type is not just "text", because Django would make a second index for LIKE
-        # then. This collation does not need it.
+        # The type for PostgreSQL is not simply "text", because Django would then create a second
+        # index for LIKE, which this collation does not need.
         if connection.vendor in known:
             return known[connection.vendor]
         return models.CharField(max_length=MAX_PORTABLE_CHARACTERS).db_type(connection)
@@ -50,7 +50,7 @@ class ExactTextField(_CharField):
 
 
 class FenceRow(models.Model):
-    """The columns that every table of fences has."""
+    """The columns of every fence table."""
 
     resource: ExactTextField = ExactTextField(max_length=MAX_RESOURCE_BYTES, primary_key=True)
     token: models.BigIntegerField[int, int] = models.BigIntegerField()
@@ -69,7 +69,7 @@ class Fence(FenceRow):
     """A resource, the highest token that it has seen, and the lock that guards it."""
 
     class Meta:
-        """The model's table is the one that ``DjangoFence()`` uses."""
+        """The model uses the default table of ``DjangoFence``."""
 
         app_label = "fencedlock"
         db_table = "fences"
