@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeAlias, TypeVar
 
 import redis
 
@@ -42,6 +42,7 @@ from fencedlock.compat._keys import Key, bytes_of, is_redis_error, text_of
 from fencedlock.compat._steps import result_of
 
 _T = TypeVar("_T")
+_NativeLock: TypeAlias = locks.Lock | TaskLock
 
 _LABEL = " bridge="
 """The marker in the holder description of a native half. A digest of the key's value follows it."""
@@ -75,7 +76,7 @@ class Bridge:
     The fields never change after construction, because the state of both halves is on the servers.
     """
 
-    _lock_class: ClassVar[Any] = locks.Lock
+    _lock_class: ClassVar[type[_NativeLock]] = locks.Lock
 
     def __init__(self, client: Client, name: object) -> None:
         self._client = client
@@ -116,7 +117,7 @@ class Bridge:
                 with suppress(LockLostError):
                     await result_of(lock.release())
 
-    async def _try_native(self, lock: Any, key: Key) -> bool:
+    async def _try_native(self, lock: _NativeLock, key: Key) -> bool:
         """Acquire the native lock unless somebody else holds it or waits for it."""
         while not await result_of(lock.acquire(blocking=False)):
             info = await self._inspect()
@@ -136,7 +137,7 @@ class Bridge:
             await self._sleep(POLL_SECONDS)
         return True
 
-    async def _detach(self, lock: Any, key: Key) -> Grant:
+    async def _detach(self, lock: _NativeLock, key: Key) -> Grant:
         """Issue a token, and detach the native hold with the key's expiry. Raises LockLostError.
 
         Both halves are held when the token is issued, so the token is greater than all earlier
@@ -284,7 +285,7 @@ class Bridge:
 class AsyncBridge(Bridge):
     """Manages the native half of one lock, for asyncio tasks."""
 
-    _lock_class: ClassVar[Any] = TaskLock
+    _lock_class: ClassVar[type[_NativeLock]] = TaskLock
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -298,7 +299,7 @@ class AsyncBridge(Bridge):
         return result
 
 
-async def _wait_for(lock: Any, deadline: Deadline) -> bool:
+async def _wait_for(lock: _NativeLock, deadline: Deadline) -> bool:
     seconds = deadline.left()
     timeout = -1 if seconds > threading.TIMEOUT_MAX else seconds
     return seconds > 0 and await result_of(lock.acquire(timeout=timeout))

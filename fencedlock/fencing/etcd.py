@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, cast
 
 from fencedlock._api.client import Client
 from fencedlock._backends.etcd import messages
@@ -58,11 +58,11 @@ class EtcdFence:
             backend = EtcdBackend(
                 ReadyConnections(client, os.getpid()), BackendSettings(namespace, self._timeout)
             )
-            self._backend: Callable[[], Any] = lambda: backend
+            self._backend: Callable[[], EtcdBackend] = lambda: backend
         elif isinstance(client, Client) and isinstance(client._state.backend, EtcdBackend):
             state = client._state
             # Read the backend on every use, because a forked child has a new backend.
-            self._backend = lambda: state.backend
+            self._backend = lambda: cast("EtcdBackend", state.backend)
         else:
             raise ConfigurationError(
                 "an EtcdFence needs the client of the locks, as fencedlock.connect('etcd://host') "
@@ -163,8 +163,7 @@ class EtcdFence:
         )
 
     def _bind(self, name: str) -> EtcdLock:
-        bound: EtcdLock = self._backend().bind_lock(split_slot(name).name)
-        return bound
+        return self._backend().bind_lock(split_slot(name).name)
 
     def _holder_of(self, token: FencingToken) -> tuple[bytes, int]:
         """Return the key that the hold of this token created, and its ``create_revision``."""

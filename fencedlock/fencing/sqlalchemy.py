@@ -196,7 +196,7 @@ class SQLAlchemyFence:
                 "on SQLite the check must not be made in a savepoint (begin_nested()): check the "
                 "token in the outermost transaction"
             )
-        driver = SQLAlchemyDriver(connection, fence)
+        driver = SQLAlchemyDriver(connection, fence.driver_of)
         fence.run(driver, fence.steps(driver, token, resource))
         if connection.dialect.name == "sqlite":
             guard_transaction(connection, FrameworkGuard(driver.raw(), token))
@@ -206,7 +206,7 @@ class SQLAlchemyFence:
         if isinstance(fence, PortableFence):
             self._portable_table().create(connection, checkfirst=True)
         else:
-            fence.run(SQLAlchemyDriver(connection, fence), fence.create_steps())
+            fence.run(SQLAlchemyDriver(connection, fence.driver_of), fence.create_steps())
 
     def _fence_for(self, dialect: Dialect) -> SQLFence:
         native = self.dialects.get(dialect.name)

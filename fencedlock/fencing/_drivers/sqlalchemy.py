@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 from sqlalchemy import (
@@ -17,25 +18,27 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from fencedlock._errors import ConfigurationError
 from fencedlock.fencing._checks import NO_TRANSACTION
 from fencedlock.fencing._drivers.base import Driver, Gives, Statement
-from fencedlock.fencing.sql import SQLFence
 
 
 class SQLAlchemyDriver(Driver):
-    """A Core connection. Its transaction may have been started by a session."""
+    """A Core connection. Its transaction may have been started by a session.
+
+    ``driver_of`` returns the driver for the underlying connection, or raises TypeError.
+    """
 
     begin_hint = (
         "let the engine or connection have another isolation_level than AUTOCOMMIT ('with "
         "engine.begin() as connection:')"
     )
 
-    def __init__(self, connection: Connection, fence: SQLFence) -> None:
+    def __init__(self, connection: Connection, driver_of: Callable[[Any], Driver]) -> None:
         super().__init__(connection)
-        self._fence = fence
+        self._driver_of = driver_of
 
     def in_transaction(self) -> bool | None:
         raw = self.raw()
         try:
-            return self._fence.driver_of(raw).in_transaction()
+            return self._driver_of(raw).in_transaction()
         except TypeError:  # The fence does not know this DBAPI driver.
             options = self.connection.get_execution_options()
             is_autocommit = (
