@@ -341,6 +341,11 @@ def test_a_late_acquire_is_not_executed(
         with pytest.raises(fencedlock.BackendUnavailableError):
             await lock.acquire(timeout=0.1)
         wire.rule = lambda request: None
+        # The client overestimates the server's clock by as much as its fastest request took, so on
+        # a busy machine the server accepts a request for a little longer than the client waits.
+        backend: Any = remote._state.backend
+        late_us = backend.server_us(now_seconds())
+        await asyncio.to_thread(eventually_here, lambda: time.time() * 1e6 > late_us)
         await asyncio.to_thread(wire.deliver)
         assert not await RLock(name, client=client).locked()
 
