@@ -1,16 +1,16 @@
-"""The operations on many locks of one Redis server, and the life of the connections to it."""
+"""The backend for one Redis server: operations on many locks, and the connections' lifecycle."""
 
 from __future__ import annotations
 
 import time
+from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar, cast
 
 from fencedlock._backends.redis.connections import left_of
 from fencedlock._backends.redis.diagnose import ServerDiagnosis
-from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, released_or_not
 from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
@@ -27,21 +27,21 @@ from fencedlock._platform.wakeup import Wakeup
 _SCAN_COUNT = "1000"
 
 MAX_CLOCK_DIFFERENCE_SECONDS = 1.0
-"""The greatest harmless difference between the clocks of the server and of this host.
+"""The largest harmless difference between the clocks of the server and of this host.
 
-If the clock is further off, a failover endangers fencing tokens.
+With a larger difference, a failover may make fencing tokens repeat or decrease.
 """
 
 CHUNK = 100
-"""The number of commands that a heartbeat sends at once.
+"""The number of commands that are sent in one round trip.
 
-If there were more, other requests would have to wait for the server.
+A larger pipeline would delay the requests of other clients.
 """
 
 _Target = TypeVar("_Target", Hold, Claim)
-_Answer: TypeAlias = ClaimResponse | RenewResponse | ReleaseResponse
+_Response: TypeAlias = ClaimResponse | RenewResponse | ReleaseResponse
 _Make: TypeAlias = Callable[[_Target, int], bytes]
-_Read: TypeAlias = Callable[[_Target, bytes, float], _Answer | None]
+_Read: TypeAlias = Callable[[_Target, bytes, float], _Response | None]
 
 
 class RedisBackend(RedisServer, Backend):
@@ -69,8 +69,8 @@ class RedisBackend(RedisServer, Backend):
         *,
         exact: bool = False,  # noqa: ARG002
     ) -> list[RenewResponse | Exception]:
-        # ``exact`` makes no difference, because every renewal sets the lease that the hold's latest
-        # operation asks for, from now on.
+        # ``exact`` makes no difference, because every renewal restarts the lease with the length
+        # that the hold's latest operation requested.
         def make(hold: Hold, not_after_us: int) -> bytes:
             return _bound(hold).pack_renew(hold, not_after_us)
 
@@ -80,11 +80,11 @@ class RedisBackend(RedisServer, Backend):
         def make(hold: Hold, _not_after_us: int) -> bytes:
             return _bound(hold).pack_release(hold)
 
-        answers = self._ask(holds[:CHUNK], make, lambda *_: RELEASED, timeout_seconds)
-        for answer in answers:
-            if isinstance(answer, Exception):
-                raise answer
-        return len(answers)
+        responses = self._ask(holds[:CHUNK], make, lambda *_: RELEASED, timeout_seconds)
+        for response in responses:
+            if isinstance(response, Exception):
+                raise response
+        return len(responses)
 
     def try_each(
         self, claims: Sequence[Claim], timeout_seconds: float
@@ -92,16 +92,16 @@ class RedisBackend(RedisServer, Backend):
         repeated: set[Claim] = set()
 
         def make(claim: Claim, not_after_us: int) -> bytes:
-            # As in RedisLock.acquire, the ticket is changed before the claim is looked at.
+            # As in RedisLock.acquire(), the deadline is recorded before claim.closed is read.
             backend_state: RedisClaimState = claim.backend_state
             backend_state.sending(not_after_us, backend_state.not_after_us)
             return _bound(claim).pack_acquire(claim, 0 if claim.closed else not_after_us, "try")
 
-        answers = self._ask(claims, make, self.read_claim_response, timeout_seconds, repeated)
-        for claim, answer in zip(claims, answers, strict=True):
-            if claim not in repeated and not isinstance(answer, Exception):
+        responses = self._ask(claims, make, self.read_claim_response, timeout_seconds, repeated)
+        for claim, response in zip(claims, responses, strict=True):
+            if claim not in repeated and not isinstance(response, Exception):
                 claim.backend_state.settled(0)
-        return answers
+        return responses
 
     def release_each(
         self, holds: Sequence[Hold], timeout_seconds: float
@@ -117,7 +117,8 @@ class RedisBackend(RedisServer, Backend):
         return self._ask(holds, make, read, timeout_seconds, repeated)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
-        cursor, pattern = b"0", scan_pattern(self._namespace, prefix)
+        cursor = b"0"
+        pattern = scan_pattern(self._namespace, prefix)
         seen: set[str] = set()
         while True:
             try:
@@ -147,7 +148,7 @@ class RedisBackend(RedisServer, Backend):
             try:
                 reply = self.connections.ask(pack("CONFIG", "GET", setting), timeout_seconds / 4)
             except BackendError:
-                return found  # hosted servers often forbid CONFIG
+                return found  # Hosted servers often forbid CONFIG.
             settings.update(zip(reply[::2], reply[1::2], strict=True))
         policy = settings.get(b"maxmemory-policy", b"noeviction")
         if policy != b"noeviction":
@@ -165,8 +166,8 @@ class RedisBackend(RedisServer, Backend):
     def _clock_warnings(self, timeout_seconds: float) -> list[str]:
         """Return a warning if the server's clock and this host's differ too much.
 
-        Tokens follow the server's clock. After a failover they go on rising only if the clocks of
-        the servers agree.
+        Tokens follow the server's clock. After a failover they only keep increasing if the clocks
+        of the servers agree.
         """
         before = time.time()
         try:
@@ -188,17 +189,17 @@ class RedisBackend(RedisServer, Backend):
         self.floors.saw(name, token, int(now * 1e6 + self.ahead_us), int(now * 1e6))
 
     def calls_of_loop(
-        self, loop: Any, client_id: str, threads: Executor
+        self, loop: AbstractEventLoop, client_id: str, threads: Executor
     ) -> RedisLoopCalls | SubscriberLoopCalls:
         subscriber = self._make_subscriber(client_id)
-        if self._min_replicas:  # the replicas confirm what one connection has written
+        if self._min_replicas:  # WAIT blocks its connection, so tasks can't share one.
             forget = partial(self.forget_subscriber, client_id)
             return SubscriberLoopCalls(self, threads, loop, subscriber, forget)
         return RedisLoopCalls(self, client_id, subscriber, loop, threads)
 
     def inherit(self, parent: Backend) -> None:
         assert isinstance(parent, RedisBackend)
-        self.floors: Floors = parent.floors.inherited()
+        self._inherit_floors(parent)
 
     # --- connections
 
@@ -210,7 +211,7 @@ class RedisBackend(RedisServer, Backend):
         verify_holds: Callable[[], object],
         maintain_by: Callable[[float], object],  # noqa: ARG002
     ) -> None:
-        self._tell_switch = verify_holds
+        self._report_switches_to(verify_holds)
 
     def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:  # noqa: ARG002
         self._subscriber.wait(wakeup, timeout_seconds)
@@ -223,7 +224,7 @@ class RedisBackend(RedisServer, Backend):
         return min((at for at in due if at is not None), default=None)
 
     def close(self, timeout_seconds: float) -> None:
-        self._subscriber.close(timeout_seconds)  # event loops close theirs
+        self._subscriber.close(timeout_seconds)  # Event loops close their own subscribers.
         self.connections.close()
         self.connector.close()
         self._on_close()
@@ -241,14 +242,14 @@ class RedisBackend(RedisServer, Backend):
         timeout_seconds: float,
         repeated: set[_Target] | None = None,
     ) -> list[Any]:
-        """Call a script for each target, and return what ``read`` makes of the answers.
+        """Call a script for each target, and return the parsed response or the error for each.
 
-        There is one exchange for each :data:`CHUNK` of them. ``make`` packs the call for a target
-        and a "not after" in µs of the server's clock. If a packet was late, the answer tells the
-        server's time, and the question is asked again. The targets whose call was sent more than
-        once on a broken connection are added to ``repeated``.
+        Each :data:`CHUNK` of targets takes one round trip. ``make`` packs the call from a target
+        and a deadline in µs of server time, and ``read`` parses its reply. A request that the
+        server rejects as late is sent again with a corrected deadline. The targets whose request
+        was sent more than once because a connection broke are added to ``repeated``.
         """
-        answers: dict[_Target, _Answer | Exception] = {}
+        responses: dict[_Target, _Response | Exception] = {}
         for first in range(0, len(targets), CHUNK):
             unanswered = targets[first : first + CHUNK]
             for _ in range(MAX_LATE):
@@ -261,24 +262,24 @@ class RedisBackend(RedisServer, Backend):
                         pack(), timeout_seconds, asked_at, 1, talk, pack
                     )
                 except FencedLockError as error:
-                    # The other targets get the same error, because each would wait as long for it.
-                    return [answers.get(target, error) for target in targets]
+                    # The remaining targets get the same error, as each would wait just as long.
+                    return [responses.get(target, error) for target in targets]
                 if sent > 1 and repeated is not None:
                     repeated.update(unanswered)
                 for target, reply in zip(unanswered, replies, strict=True):
-                    answer = self._read_or_error(read, target, reply, asked_at)
-                    if answer is not None:
-                        answers[target] = answer
-                unanswered = [target for target in unanswered if target not in answers]
+                    response = self._read_or_error(read, target, reply, asked_at)
+                    if response is not None:
+                        responses[target] = response
+                unanswered = [target for target in unanswered if target not in responses]
                 if not unanswered:
                     break
                 timeout_seconds = left_of(timeout_seconds, asked_at)
-            answers.update({target: clock_jumps() for target in unanswered})
-        return [answers[target] for target in targets]
+            responses.update({target: clock_jumps() for target in unanswered})
+        return [responses[target] for target in targets]
 
     def _read_or_error(
         self, read: _Read[_Target], target: _Target, reply: LineReply, asked_at: float
-    ) -> _Answer | Exception | None:
+    ) -> _Response | Exception | None:
         if isinstance(reply, Exception):
             return self.refused(reply)
         try:
@@ -291,6 +292,14 @@ def _pack_all(make: _Make[_Target], targets: Sequence[_Target], not_after_us: in
     return b"".join([make(target, not_after_us) for target in targets])
 
 
+class _RoutedLock(Protocol):
+    """A lock of a cluster, which delegates to a lock on one of its nodes."""
+
+    @property
+    def present(self) -> RedisLock:
+        """The lock on the node that currently serves it."""
+
+
 def _bound(target: Claim | Hold) -> RedisLock:
-    bound: Any = target.bound
-    return bound if isinstance(bound, RedisLock) else bound.present
+    bound = target.bound
+    return bound if isinstance(bound, RedisLock) else cast("_RoutedLock", bound).present

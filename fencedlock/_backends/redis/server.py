@@ -187,7 +187,7 @@ class RedisServer(ServerTime):
         """The subscribers of the client and its event loops, by the client id in their claims."""
         self._subscriber = self._make_subscriber(client_id)
         connector.watch(self.connections.hang_up)
-        self._tell_switch: Callable[[], object] = lambda: None
+        self._on_switch: Callable[[], object] = lambda: None
         self._usual_channels = f"{not in_cluster:d} {self._channel_prefix}"
         self._suspects_until = 0.0
         self._use_channels(self._usual_channels)
@@ -246,11 +246,19 @@ class RedisServer(ServerTime):
         """Forget the subscriber of an event loop that has been closed."""
         self._subscribers.pop(client_id, None)
 
+    def _inherit_floors(self, parent: RedisServer) -> None:
+        """In a forked child, continue with the floors of the parent process."""
+        self.floors = parent.floors.inherited()
+
+    def _report_switches_to(self, on_switch: Callable[[], object]) -> None:
+        """From now on, call this function whenever the master has changed."""
+        self._on_switch = on_switch
+
     def _switched(self) -> None:
         """Disconnect the subscribers from the former master, and report the switch."""
         for subscriber in list(self._subscribers.values()):
             subscriber.hang_up()
-        self._tell_switch()
+        self._on_switch()
 
     def _connected_anew(self) -> None:
         """Raise the floor of all locks and check the subscribers, after a connection was opened.
