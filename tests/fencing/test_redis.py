@@ -14,6 +14,7 @@ from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.redis import RedisFence
 from tests.support.fixture_types import NewRedis
 from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 DAY_MS = 24 * 3600 * 1000
 
@@ -308,10 +309,16 @@ class TestMulti:
                 fence.check(wrong, token)
 
 
+def _cluster_is_up(node: Any) -> bool:
+    return bool(node.cluster("INFO")["cluster_state"] == "ok")
+
+
 def test_in_a_cluster_the_resource_is_the_hash_tag(own_server: NewRedis) -> None:
     server = own_server(cluster_enabled="yes")
     with server.client() as plain:
         plain.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
+        # Old versions of redis-py do not retry for as long as a new cluster takes to come up.
+        eventually(lambda: _cluster_is_up(plain))
     with redis.RedisCluster(port=server.port, host="127.0.0.1", decode_responses=True) as cluster:
         fence, token = RedisFence(), FencingToken("accounts/a", 6)
         fence.set(cluster, token, "{accounts/a}:balance", "1")

@@ -15,6 +15,7 @@ from fencedlock._backends.redis.diagnose import ClusterDiagnosis
 from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock
 from fencedlock._backends.redis.loop_calls import SubscriberLoopCalls
+from fencedlock._backends.redis.redis_py import ClientConnection, parse_cluster_errors
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack, scripts_of
 from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.redis.wire import Wire
@@ -70,6 +71,11 @@ class NodeConnector(Connector):
         super().__init__(client)
         self._place = place
         self._reached_at = reached_at
+
+    def __call__(self) -> ClientConnection:
+        connection = super().__call__()
+        parse_cluster_errors(connection, self._package)
+        return connection
 
     def error_for(self, error: Exception) -> FencedLockError:
         if not _is_redirection(error):

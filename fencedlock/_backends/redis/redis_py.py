@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any, TypeAlias
 
 from fencedlock._errors import BackendMisconfiguredError
@@ -51,6 +52,16 @@ def error_parser_of(connection: ClientConnection) -> Callable[[str], Exception]:
     except AttributeError:
         raise _unsupported(type(connection), "_parser.parse_error") from None
     return parse
+
+
+def parse_cluster_errors(connection: ClientConnection, package: str) -> None:
+    """Make an unopened connection report MOVED, ASK and TRYAGAIN with their own classes.
+
+    The default parsers of redis-py 5 and of valkey-py report them as a plain ``ResponseError``.
+    These packages have a separate parser for clusters.
+    """
+    if type(error_parser_of(connection)("TRYAGAIN later")).__name__ == "ResponseError":
+        connection.set_parser(import_module(f"{package}.cluster").ClusterParser)
 
 
 def _unsupported(connection_class: type, name: str) -> BackendMisconfiguredError:

@@ -11,7 +11,12 @@ import redis
 import valkey
 
 import fencedlock
-from fencedlock._backends.redis.redis_py import error_parser_of, socket_of, with_socket_wrapper
+from fencedlock._backends.redis.redis_py import (
+    error_parser_of,
+    parse_cluster_errors,
+    socket_of,
+    with_socket_wrapper,
+)
 from tests.support.fixture_types import Connect
 from tests.support.servers import RedisServer
 
@@ -47,6 +52,16 @@ def test_error_replies_become_the_exceptions_of_the_package(package: Any) -> Non
     parse = error_parser_of(package.Connection())
     assert type(parse("NOSCRIPT No matching script.")) is package.exceptions.NoScriptError
     assert type(parse("ERR something else")) is package.exceptions.ResponseError
+
+
+@each_package
+def test_the_redirections_of_a_cluster_have_their_own_classes(package: Any) -> None:
+    connection = package.Connection()
+    parse_cluster_errors(connection, package.__name__)
+    parse = error_parser_of(connection)
+    assert type(parse("MOVED 1 host:7000")) is package.exceptions.MovedError
+    assert type(parse("ASK 1 host:7000")) is package.exceptions.AskError
+    assert type(parse("TRYAGAIN Multiple keys")) is package.exceptions.TryAgainError
 
 
 @pytest.mark.parametrize(
