@@ -80,7 +80,7 @@ def single_server_backend(
 
 
 def _cluster(seeds: ClusterSeeds, settings: BackendSettings) -> BackendFactory:
-    from fencedlock._backends.redis.cluster import ClusterBackend, ClusterNodes
+    from fencedlock._backends.redis.cluster.backend import ClusterBackend, ClusterNodes
 
     nodes = ClusterNodes(seeds.places, seeds.make_client, seeds.remap)
     for place in seeds.places:

@@ -6,19 +6,24 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar
 
 from fencedlock._backends.redis.backend import CHUNK, RedisBackend
-from fencedlock._backends.redis.connections import Connections
+from fencedlock._backends.redis.cluster.redirects import (
+    NodeConnector,
+    Place,
+    _asking,
+    _is_half_moved,
+    _leads_to,
+    _place,
+)
+from fencedlock._backends.redis.cluster.subscribers import _Subscribers
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.diagnose import ClusterDiagnosis
 from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock
 from fencedlock._backends.redis.loop_calls import SubscriberLoopCalls
-from fencedlock._backends.redis.redis_py import ClientConnection, parse_cluster_errors
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack, scripts_of
-from fencedlock._backends.redis.subscriber import Subscriber
-from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold, client_id_of
@@ -31,14 +36,11 @@ from fencedlock._core.responses import (
     RenewResponse,
     Waiting,
 )
-from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
+from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.threads import ThreadPool
 from fencedlock._platform.wakeup import Wakeup
-
-Place = tuple[str, int]
-"""The host and the port of a node."""
 
 SLOTS = 16384
 
@@ -62,28 +64,6 @@ MAX_THREADS = 16
 
 _Target = TypeVar("_Target", Claim, Hold)
 _Result = TypeVar("_Result")
-
-
-class NodeConnector(Connector):
-    """Opens connections to one node. The errors that lead to another node are outages here."""
-
-    def __init__(self, client: Any, place: Place, reached_at: Callable[[Place], Place]) -> None:
-        super().__init__(client)
-        self._place = place
-        self._reached_at = reached_at
-
-    def __call__(self) -> ClientConnection:
-        connection = super().__call__()
-        parse_cluster_errors(connection, self._package)
-        return connection
-
-    def error_for(self, error: Exception) -> FencedLockError:
-        if not _is_redirection(error):
-            return super().error_for(error)
-        led: Any = error
-        if not hasattr(led, "reached_at"):
-            led.reached_at = self._reached_at(_place(led.host, int(led.port), self._place))
-        return BackendUnavailableError(f"the lock server at {self.where} has given the slot away")
 
 
 class ClusterNodes:
@@ -111,78 +91,6 @@ class _Slots(NamedTuple):
     first: int
     last: int
     master: Place
-
-
-class _Subscribers:
-    """The subscribers of a client, or of one of its event loops: one at each master where it waits.
-
-    A message that is published at one node comes to all others. But only the node itself knows who
-    listens there, and a message from another one takes longer.
-    """
-
-    def __init__(self, client_id: str) -> None:
-        self._client_id = client_id
-        self._listener: Listener | None = None
-        self._loop: Any = None
-        self._opened: dict[RedisBackend, Subscriber] = {}
-        self._mutex = make_mutex()
-
-    def read_in(self, loop: Any) -> None:
-        """Have this event loop read, in place of threads."""
-        self._loop = loop
-
-    def open(self, listener: Listener, _timeout_seconds: float) -> None:
-        """Open subscribers from now on, where claims wait."""
-        self._listener = listener
-
-    def open_at(self, node: RedisBackend, timeout_seconds: float) -> None:
-        """Open the subscriber at this node, if this was not done before."""
-        subscriber = self._opened.get(node)
-        if subscriber is None:
-            with self._mutex:
-                subscriber = self._opened.get(node) or node.subscriber_of(self._client_id)
-                if self._loop is not None:
-                    subscriber.read_in(self._loop)
-                self._opened[node] = subscriber
-        if self._listener is not None:
-            subscriber.open(self._listener, timeout_seconds)
-
-    def request_poll(self, claim: Claim) -> None:
-        """Have a claim ask the node that has its lock now, and wait there."""
-        if self._listener is not None:
-            self._listener.request_poll(claim.id)
-
-    def leave(self, node: RedisBackend) -> None:
-        """Leave a node that is no master any more, and have all claims send a beat.
-
-        The node closes the subscriber that no event loop reads.
-        """
-        subscriber = self._opened.pop(node, None)
-        if subscriber is None:
-            return
-
-        def close() -> None:
-            subscriber.leave_loop()
-            subscriber.close(0.0)
-
-        if self._loop is not None:
-            try:
-                self._loop.call_soon_threadsafe(close)
-            except RuntimeError:  # the loop was closed
-                close()
-        if self._listener is not None:
-            self._listener.reconnected()
-
-    def leave_loop(self) -> None:
-        """Have the event loop read no more. Called in its thread, before :meth:`close`."""
-        for subscriber in list(self._opened.values()):
-            subscriber.leave_loop()
-
-    def close(self, timeout_seconds: float) -> None:
-        """Close the subscribers of an event loop. The nodes close the others."""
-        for node, subscriber in self._opened.copy().items():
-            subscriber.close(timeout_seconds)
-            node.forget_subscriber(self._client_id)
 
 
 class ClusterClaimState(RedisClaimState):
@@ -698,64 +606,6 @@ class _HashOnly(RedisLock):
     """A lock without its queue and its tombstones."""
 
 
-class _Asking:
-    """Connections that say ASKING before a call, so that a node serves a slot that it imports."""
-
-    def __init__(self, connections: Connections) -> None:
-        self._connections = connections
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._connections, name)
-
-    def converse(
-        self,
-        packed: bytes,
-        seconds: float,
-        now: float,
-        attempts: int = 1,
-        talk: Any = None,
-        *_: Any,
-    ) -> tuple[Any, int]:
-        both = partial(Wire.ask_lines, count=2)
-        replies, sent = self._connections.converse(
-            pack("ASKING") + packed, seconds, now, attempts, both
-        )
-        return (replies[1] if talk is None else replies[1:]), sent
-
-    def ask(self, packed: bytes, timeout_seconds: float) -> Any:
-        return self._connections.ask(packed, timeout_seconds, first=pack("ASKING"))
-
-
-def _asking(node: RedisBackend) -> RedisBackend:
-    """Return the node for one call with one key, in a slot that is half moved."""
-    return node.with_single_key(cast("Connections", _Asking(node.connections)))
-
-
-def _is_half_moved(error: BaseException) -> bool:
-    return type(error.__cause__).__name__ in ("AskError", "TryAgainError")
-
-
 def _bound(target: Claim | Hold) -> ClusterLock:
     assert isinstance(target.bound, ClusterLock)
     return target.bound
-
-
-def _is_redirection(error: BaseException | None, kind: str = "AskError") -> bool:
-    """Return True if an error names the node to ask. The class of MOVED is derived from ASK's."""
-    return kind in [cls.__name__ for cls in type(error).__mro__]
-
-
-def _leads_to(error: BaseException | None) -> tuple[Place, bool] | None:
-    """Return the node that an error names, and True if the slot is there for good.
-
-    Return None for any other error.
-    """
-    if not _is_redirection(error):
-        return None
-    led: Any = error
-    return led.reached_at, _is_redirection(error, "MovedError")
-
-
-def _place(host: str, port: int, asked: Place) -> Place:
-    """Return the place that a node has named. Without a host, it is that of the node itself."""
-    return host if host not in ("", "?") else asked[0], port
