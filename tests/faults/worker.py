@@ -200,7 +200,7 @@ class Worker:
         if self.settings.url.startswith("redis+quorum"):
             servers = backend._nodes
         elif self.settings.url.startswith("redis+cluster"):
-            servers = list(backend._masters.values())
+            servers = backend._topology.nodes_in_use()
         else:
             servers = [backend]
         return [

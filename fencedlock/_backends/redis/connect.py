@@ -80,7 +80,8 @@ def single_server_backend(
 
 
 def _cluster(seeds: ClusterSeeds, settings: BackendSettings) -> BackendFactory:
-    from fencedlock._backends.redis.cluster.backend import ClusterBackend, ClusterNodes
+    from fencedlock._backends.redis.cluster.backend import ClusterBackend
+    from fencedlock._backends.redis.cluster.topology import ClusterNodes
 
     nodes = ClusterNodes(seeds.places, seeds.make_client, seeds.remap)
     for place in seeds.places:

@@ -154,8 +154,8 @@ def test_a_silent_master_costs_no_lock_at_the_others(
     for lock in locks:
         lock.acquire()
     backend: Any = client._state.backend
-    silent = backend._map[0].master  # it is asked first who has which slots
-    others = [lock for lock in locks if backend._master_place(lock_slot(lock)) != silent]
+    silent = backend._topology._map[0].master  # it is asked first who has which slots
+    others = [lock for lock in locks if backend._topology.place_of(lock_slot(lock)) != silent]
     frozen = next(node for node in cluster.nodes if node.port == silent[1])
     frozen.freeze()
     try:
@@ -185,16 +185,16 @@ def test_the_node_that_has_failed_is_asked_last_who_has_which_slots(
         pass
     backend: Any = client._state.backend
     asked: list[Any] = []
-    ask = backend._ask_slots
+    ask = backend._topology._ask_slots
 
     def ask_and_note(place: Any, *rest: Any) -> Any:
         asked.append(place)
         return ask(place, *rest)
 
-    backend._ask_slots = ask_and_note
-    failed = backend._master_place(SLOT)
-    backend._refresh_from = 0.0
-    backend.learn(BackendUnavailableError("CLUSTERDOWN"), SLOT)
+    backend._topology._ask_slots = ask_and_note
+    failed = backend._topology.place_of(SLOT)
+    backend._topology._refresh_from = 0.0
+    backend._topology.learn(BackendUnavailableError("CLUSTERDOWN"), SLOT)
     assert asked
     assert failed not in asked
 
@@ -242,7 +242,9 @@ def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
         with client.RLock(f"job/{number}"):
             pass
     backend: Any = client._state.backend
-    source = next(node for node in cluster.nodes if node.port == backend._master_place(SLOT)[1])
+    source = next(
+        node for node in cluster.nodes if node.port == backend._topology.place_of(SLOT)[1]
+    )
     target = next(node for node in cluster.nodes if node is not source)
     with client.RLock("x") as token, moving_slot(SLOT, source, target):
         pass
@@ -299,7 +301,7 @@ def test_event_loops_leave_no_subscribers_behind(cluster: ClusterServer, connect
             asyncio.run(wait())
             eventually(lambda: not client.inspect("x").waiters)
     backend: Any = client._state.backend
-    eventually(lambda: all(len(node._subscribers) == 1 for node in backend.masters()))
+    eventually(lambda: all(len(node._subscribers) == 1 for node in backend._topology.masters()))
 
 
 @pytest.mark.parametrize("kind", [redis.cluster.RedisCluster, valkey.cluster.ValkeyCluster])
@@ -437,8 +439,10 @@ def test_refreshing_the_slots_does_not_hold_up_other_calls(
     client = connect(f"redis+cluster://127.0.0.1:{cluster.nodes[0].port},127.0.0.1:{free_port()}")
     client.ping()
     backend: Any = client._state.backend
-    monkeypatch.setattr(backend._nodes, "connector_of", lambda place: pytest.fail(f"made {place}"))
-    backend._refresh_from = 0.0
-    backend.refresh(Deadline(60))
-    with ThreadPoolExecutor() as threads, backend._mutex:
+    monkeypatch.setattr(
+        backend._topology._nodes, "connector_of", lambda place: pytest.fail(f"made {place}")
+    )
+    backend._topology._refresh_from = 0.0
+    backend._topology.refresh(Deadline(60))
+    with ThreadPoolExecutor() as threads, backend._topology._mutex:
         assert threads.submit(backend.server_of, backend.bind_lock("x")).result(30)

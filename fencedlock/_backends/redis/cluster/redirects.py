@@ -1,12 +1,16 @@
-"""The redirections of a cluster."""
+"""The MOVED and ASK redirections by which a cluster node refers a request to another node.
+
+The errors are recognized by their class names, because they may come from redis-py or valkey-py.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, cast
+from typing import NamedTuple, Protocol, cast
 
 from fencedlock._backends.redis.backend import RedisBackend
+from fencedlock._backends.redis.clients import Place, RedisClient
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.redis_py import ClientConnection, parse_cluster_errors
@@ -14,14 +18,30 @@ from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 
-Place = tuple[str, int]
-"""The host and the port of a node."""
+
+class Redirect(NamedTuple):
+    """The node to which an error refers the request."""
+
+    place: Place
+    is_permanent: bool
+    """True for MOVED. False for ASK, which is sent while the slot is being migrated."""
+
+
+class _RedirectError(Protocol):
+    """The client package's error for MOVED or ASK."""
+
+    host: str
+    port: int | str
+    reached_at: Place
+    """Where this client reaches the named node. :class:`NodeConnector` adds this attribute."""
 
 
 class NodeConnector(Connector):
-    """Opens connections to one node. The errors that lead to another node are outages here."""
+    """Opens connections to one node, and reports redirections as BackendUnavailableError."""
 
-    def __init__(self, client: Any, place: Place, reached_at: Callable[[Place], Place]) -> None:
+    def __init__(
+        self, client: RedisClient, place: Place, reached_at: Callable[[Place], Place]
+    ) -> None:
         super().__init__(client)
         self._place = place
         self._reached_at = reached_at
@@ -34,19 +54,45 @@ class NodeConnector(Connector):
     def error_for(self, error: Exception) -> FencedLockError:
         if not _is_redirection(error):
             return super().error_for(error)
-        led: Any = error
-        if not hasattr(led, "reached_at"):
-            led.reached_at = self._reached_at(_place(led.host, int(led.port), self._place))
+        redirect = cast("_RedirectError", error)
+        if not hasattr(redirect, "reached_at"):
+            named = named_place(redirect.host, int(redirect.port), self._place)
+            redirect.reached_at = self._reached_at(named)
         return BackendUnavailableError(f"the lock server at {self.where} has given the slot away")
 
 
-class _Asking:
-    """Connections that say ASKING before a call, so that a node serves a slot that it imports."""
+def redirect_of(error: BaseException) -> Redirect | None:
+    """Return the redirection that caused one of our errors, or None if there was none."""
+    cause = error.__cause__
+    if not _is_redirection(cause):
+        return None
+    return Redirect(cast("_RedirectError", cause).reached_at, _is_redirection(cause, "MovedError"))
+
+
+def is_half_moved(error: BaseException) -> bool:
+    """Return True if one of our errors was caused by a slot that is being migrated."""
+    return type(error.__cause__).__name__ in ("AskError", "TryAgainError")
+
+
+def _is_redirection(error: BaseException | None, kind: str = "AskError") -> bool:
+    """Return True if the error has a class of this name. MovedError derives from AskError."""
+    return kind in [cls.__name__ for cls in type(error).__mro__]
+
+
+def named_place(host: str, port: int, asked: Place) -> Place:
+    """Return the address that a node has named. A missing host means the node's own host."""
+    if host in ("", "?"):
+        host = asked[0]
+    return host, port
+
+
+class _AskingConnections:
+    """Sends ASKING before each request, so that a node serves a slot that it is importing."""
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self._connections, name)
 
     def converse(
@@ -55,44 +101,19 @@ class _Asking:
         seconds: float,
         now: float,
         attempts: int = 1,
-        talk: Any = None,
-        *_: Any,
-    ) -> tuple[Any, int]:
+        talk: Callable[[Wire, bytes], object] | None = None,
+        *_: object,
+    ) -> tuple[object, int]:
         both = partial(Wire.ask_lines, count=2)
         replies, sent = self._connections.converse(
             pack("ASKING") + packed, seconds, now, attempts, both
         )
         return (replies[1] if talk is None else replies[1:]), sent
 
-    def ask(self, packed: bytes, timeout_seconds: float) -> Any:
+    def ask(self, packed: bytes, timeout_seconds: float) -> object:
         return self._connections.ask(packed, timeout_seconds, first=pack("ASKING"))
 
 
-def _asking(node: RedisBackend) -> RedisBackend:
-    """Return the node for one call with one key, in a slot that is half moved."""
-    return node.with_single_key(cast("Connections", _Asking(node.connections)))
-
-
-def _is_half_moved(error: BaseException) -> bool:
-    return type(error.__cause__).__name__ in ("AskError", "TryAgainError")
-
-
-def _is_redirection(error: BaseException | None, kind: str = "AskError") -> bool:
-    """Return True if an error names the node to ask. The class of MOVED is derived from ASK's."""
-    return kind in [cls.__name__ for cls in type(error).__mro__]
-
-
-def _leads_to(error: BaseException | None) -> tuple[Place, bool] | None:
-    """Return the node that an error names, and True if the slot is there for good.
-
-    Return None for any other error.
-    """
-    if not _is_redirection(error):
-        return None
-    led: Any = error
-    return led.reached_at, _is_redirection(error, "MovedError")
-
-
-def _place(host: str, port: int, asked: Place) -> Place:
-    """Return the place that a node has named. Without a host, it is that of the node itself."""
-    return host if host not in ("", "?") else asked[0], port
+def with_asking(node: RedisBackend) -> RedisBackend:
+    """Return a view of the node for one single-key request to a slot that is being migrated."""
+    return node.with_single_key(cast("Connections", _AskingConnections(node.connections)))

@@ -1,40 +1,46 @@
-"""The subscribers of a cluster."""
+"""The subscribers of a cluster client: one on each master on which a claim waits.
+
+A published message reaches every node of a cluster. A waiter still subscribes on the master of its
+lock, because only that node knows who is subscribed there, and because its messages arrive sooner.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Final
 
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._core.backend import Listener
-from fencedlock._core.claims import Claim
+from fencedlock._core.claims import Claim, client_id_of
 from fencedlock._platform.interrupts import make_mutex
 
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
-class _Subscribers:
-    """The subscribers of a client, or of one of its event loops: one at each master where it waits.
 
-    A message that is published at one node comes to all others. But only the node itself knows who
-    listens there, and a message from another one takes longer.
+class SubscriberGroup:
+    """The subscribers of a client, or of one of its event loops.
+
+    Any thread may open a subscriber. The mutex ensures that each node gets only one.
     """
 
     def __init__(self, client_id: str) -> None:
         self._client_id = client_id
         self._listener: Listener | None = None
-        self._loop: Any = None
+        self._loop: AbstractEventLoop | None = None
         self._opened: dict[RedisBackend, Subscriber] = {}
         self._mutex = make_mutex()
 
-    def read_in(self, loop: Any) -> None:
-        """Have this event loop read, in place of threads."""
+    def read_in(self, loop: AbstractEventLoop) -> None:
+        """Let this event loop read the notifications instead of a thread."""
         self._loop = loop
 
     def open(self, listener: Listener, _timeout_seconds: float) -> None:
-        """Open subscribers from now on, where claims wait."""
+        """Set the listener. Subscribers are opened later, by :meth:`open_at`."""
         self._listener = listener
 
     def open_at(self, node: RedisBackend, timeout_seconds: float) -> None:
-        """Open the subscriber at this node, if this was not done before."""
+        """Open the subscriber on this node, unless it is already open."""
         subscriber = self._opened.get(node)
         if subscriber is None:
             with self._mutex:
@@ -46,14 +52,14 @@ class _Subscribers:
             subscriber.open(self._listener, timeout_seconds)
 
     def request_poll(self, claim: Claim) -> None:
-        """Have a claim ask the node that has its lock now, and wait there."""
+        """Make a claim poll the current master of its lock, and wait there from then on."""
         if self._listener is not None:
             self._listener.request_poll(claim.id)
 
     def leave(self, node: RedisBackend) -> None:
-        """Leave a node that is no master any more, and have all claims send a beat.
+        """Forget a node that is no longer a master, and make all claims send a keepalive.
 
-        The node closes the subscriber that no event loop reads.
+        Only the subscriber of an event loop is closed here. The node closes its own subscriber.
         """
         subscriber = self._opened.pop(node, None)
         if subscriber is None:
@@ -66,18 +72,48 @@ class _Subscribers:
         if self._loop is not None:
             try:
                 self._loop.call_soon_threadsafe(close)
-            except RuntimeError:  # the loop was closed
+            except RuntimeError:  # The loop is closed.
                 close()
         if self._listener is not None:
             self._listener.reconnected()
 
     def leave_loop(self) -> None:
-        """Have the event loop read no more. Called in its thread, before :meth:`close`."""
+        """Stop reading in the event loop. Call this in the loop's thread, before :meth:`close`."""
         for subscriber in list(self._opened.values()):
             subscriber.leave_loop()
 
     def close(self, timeout_seconds: float) -> None:
-        """Close the subscribers of an event loop. The nodes close the others."""
+        """Close the subscribers of an event loop. Those of the client are closed by the nodes."""
         for node, subscriber in self._opened.copy().items():
             subscriber.close(timeout_seconds)
             node.forget_subscriber(self._client_id)
+
+
+class Subscribers:
+    """The subscriber groups of a client and of its event loops, by their client ids.
+
+    There is no mutex, because each change is a single dictionary operation.
+    """
+
+    def __init__(self, client_id: str) -> None:
+        self.of_client: Final[SubscriberGroup] = SubscriberGroup(client_id)
+        self._groups = {client_id: self.of_client}
+
+    def add_loop(self, client_id: str) -> SubscriberGroup:
+        """Create the group of an event loop."""
+        group = SubscriberGroup(client_id)
+        self._groups[client_id] = group
+        return group
+
+    def remove_loop(self, client_id: str) -> None:
+        """Forget the group of an event loop."""
+        self._groups.pop(client_id, None)
+
+    def of(self, claim: Claim) -> SubscriberGroup:
+        """Return the group that receives the notifications for a claim."""
+        return self._groups.get(client_id_of(claim.id), self.of_client)
+
+    def leave(self, node: RedisBackend) -> None:
+        """Make all groups forget a node that is no longer a master."""
+        for group in list(self._groups.values()):
+            group.leave(node)
