@@ -1,4 +1,4 @@
-"""Finds the master of a Sentinel service, and hears when another server takes over."""
+"""Finds the master of a Sentinel service, and detects failovers."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from fencedlock._backends.redis.clients import Place, RedisClient
 from fencedlock._backends.redis.connector import Connector
-from fencedlock._backends.redis.redis_py import socket_of
+from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
 from fencedlock._errors import (
     BackendMisconfiguredError,
     BackendUnavailableError,
@@ -23,162 +24,176 @@ from fencedlock._platform.threads import Worker
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
-ASK_SECONDS = 1.0
-"""The longest time to wait for the answers of the sentinels."""
+REQUEST_SECONDS = 1.0
+"""The longest time to wait for the sentinels to respond."""
 
 LAGGARD_SECONDS = 0.1
-"""The time to wait for the other sentinels after the first has answered."""
+"""How long to wait for the other sentinels after the first one has responded."""
 
-LOOK_SECONDS = 2.0
-"""The interval at which all sentinels are asked, in case that no message comes."""
+POLL_SECONDS = 2.0
+"""The interval at which all sentinels are polled, in case a failover message is missed."""
 
 ANEW_SECONDS = 10.0
-"""The time after which a lower epoch is believed. Sentinels tell each other of a failover within
-two seconds.
+"""How long most sentinels must agree on a lower epoch before it is accepted.
+
+Sentinels inform each other of a failover within two seconds.
 """
 
 PAUSE_SECONDS = 0.5
-"""The pause after no sentinel could be listened to."""
+"""The delay before a retry after subscribing has failed on every sentinel."""
 
 
 class _Master(NamedTuple):
-    """What one sentinel says. The master with the highest epoch is the present one."""
+    """The master according to one sentinel. The one with the highest epoch is current."""
 
     epoch: int
-    address: tuple[str, int]
+    address: Place
 
 
 class Sentinels:
     """The sentinels of one service.
 
-    All are asked at once, and the newest configuration counts, because a sentinel that is cut off
-    from the others goes on naming the old master. redis-py, which opens the connections, reads
-    ``is_master`` and ``check_connection``.
+    All sentinels are queried concurrently and the newest configuration wins, because a sentinel
+    that is cut off from the others keeps naming the old master. This object also stands in for the
+    connection pool of redis-py's connections, which read ``is_master`` and ``check_connection``.
+
+    The monitor thread and any thread that opens a connection query the sentinels. They update
+    ``_master`` and ``_anew_since`` under the mutex, except that ``_anew_since`` is cleared without
+    the mutex when no sentinel responds.
     """
 
     is_master = True
     check_connection = False
 
-    def __init__(self, client: Any, package: str) -> None:
+    def __init__(self, client: RedisClient, package: str) -> None:
         pool = client.connection_pool
         if not pool.is_master:
             raise ConfigurationError(
                 "can't lock on replicas: pass sentinel.master_for(service) in place of slave_for"
             )
         self.service_name: str = pool.service_name
-        self._clients = [_quick(each, package) for each in pool.sentinel_manager.sentinels]
-        self._forced_host = getattr(pool.sentinel_manager, "_force_master_ip", None)
+        self._clients = [
+            _with_short_timeouts(each, package) for each in pool.sentinel_manager.sentinels
+        ]
+        self._forced_host = _forced_master_host(pool.sentinel_manager)
         self._master: _Master | None = None
         self._anew_since: float | None = None
-        """The local time since which most sentinels agree on an epoch that is too low."""
+        """The local time since which most sentinels have agreed on a lower epoch than ours."""
         self._mutex = make_mutex()
-        self._watcher = Worker(self._watch, "fencedlock-sentinels")
+        self._monitor = Worker(self._watch, "fencedlock-sentinels")
         self._closed = False
-        self.on_switch: Callable[[], object] = lambda: None
-        """Called when another server has become the master, in any thread."""
+        self._on_switch: Callable[[], object] = lambda: None
 
-    def clients(self) -> tuple[Any, ...]:
+    def clients(self) -> tuple[RedisClient, ...]:
         """Return a redis-py client for each sentinel, for diagnostic commands."""
         return tuple(self._clients)
 
     @property
     def where(self) -> str:
-        """The service and its sentinels as they may be shown."""
+        """The service and its sentinels, without credentials, for use in messages."""
         hosts = (each.connection_pool.connection_kwargs for each in self._clients)
         named = ", ".join(f"{host.get('host')}:{host.get('port')}" for host in hosts)
         return f"{self.service_name} (by the sentinels {named})"
 
-    def get_master_address(self, timeout_seconds: float = ASK_SECONDS) -> tuple[str, int]:
-        """Return the host and port of the present master.
+    def get_master_address(self, timeout_seconds: float = REQUEST_SECONDS) -> Place:
+        """Return the host and port of the current master.
 
-        Raises BackendUnavailableError if no sentinel answers, and BackendMisconfiguredError if none
-        knows the service.
+        Raises:
+            BackendUnavailableError: No sentinel has responded.
+            BackendMisconfiguredError: No sentinel knows the service.
         """
-        self._watcher.start()
-        host, port = self._ask_all(min(timeout_seconds, ASK_SECONDS)).address
+        self._monitor.start()
+        host, port = self._ask_all(min(timeout_seconds, REQUEST_SECONDS)).address
         return self._forced_host or host, port
 
+    def report_switches_to(self, on_switch: Callable[[], object]) -> None:
+        """Set the function to call, in any thread, when another server has become the master."""
+        self._on_switch = on_switch
+
     def close(self) -> None:
-        """Listen no more, and close the connections. Those in use are closed after that use."""
+        """Stop monitoring and close the connections. Those in use are closed afterwards."""
         self._closed = True
         for client in self._clients:
             self._disconnect_if_closed(client)
 
-    def _disconnect_if_closed(self, client: Any) -> None:
+    def _disconnect_if_closed(self, client: RedisClient) -> None:
         if self._closed:
             client.connection_pool.disconnect(inuse_connections=False)
 
-    def _ask_all(self, timeout_seconds: float = ASK_SECONDS) -> _Master:
-        answers: SimpleQueue[_Master | Exception] = SimpleQueue()
+    def _ask_all(self, timeout_seconds: float = REQUEST_SECONDS) -> _Master:
+        responses: SimpleQueue[_Master | Exception] = SimpleQueue()
         for client in self._clients:
-            Worker(partial(self._ask, client, answers), "fencedlock-sentinel").start()
+            Worker(partial(self._ask, client, responses), "fencedlock-sentinel").start()
         found: list[_Master] = []
         errors: list[Exception] = []
         give_up_at = now_seconds() + timeout_seconds
         while len(found) + len(errors) < len(self._clients):
             try:
-                answer = answers.get(timeout=max(0.0, give_up_at - now_seconds()))
+                response = responses.get(timeout=max(0.0, give_up_at - now_seconds()))
             except Empty:
                 break
-            if isinstance(answer, _Master):
-                found.append(answer)
+            if isinstance(response, _Master):
+                found.append(response)
                 give_up_at = min(give_up_at, now_seconds() + LAGGARD_SECONDS)
             else:
-                errors.append(answer)
+                errors.append(response)
         if not found:
             self._anew_since = None
-            raise self._nobody(errors)
+            raise self._no_master_error(errors)
         agreed = len(found) > len(self._clients) // 2 and len(set(found)) == 1
         return self._newest(max(found), agreed=agreed)
 
-    def _ask(self, client: Any, answers: SimpleQueue[_Master | Exception]) -> None:
+    def _ask(self, client: RedisClient, responses: SimpleQueue[_Master | Exception]) -> None:
         try:
-            # In the middle of a failover, the sentinel that leads it has the new epoch, but still
-            # the old address in this answer. The next answer has the new one.
+            # During a failover, the leading sentinel reports the new epoch together with the old
+            # address. The second command returns the new address.
             epoch = int(client.sentinel_master(self.service_name)["config-epoch"])
             host, port = client.sentinel_get_master_addr_by_name(self.service_name)
-            answers.put(_Master(epoch, (_text(host), int(port))))
+            responses.put(_Master(epoch, (_text(host), int(port))))
         except Exception as error:
-            answers.put(error)
+            responses.put(error)
         finally:
             self._disconnect_if_closed(client)
 
-    def _newest(self, said: _Master, *, agreed: bool) -> _Master:
-        """Return the master of the highest epoch so far, and tell of a switch.
+    def _newest(self, reported: _Master, *, agreed: bool) -> _Master:
+        """Return the master with the highest epoch seen so far, and report a change of master.
 
-        With a lower epoch, the sentinels may be behind, because all that know better are away. But
-        if most of them agree on it for a while, they were set up anew, and count from 0 again.
+        A lower epoch usually means that the responding sentinels are out of date. But if most of
+        them agree on it for a while, they have been set up again and are counting from 0.
         """
         with self._mutex:
-            before, now, since = self._master, now_seconds(), self._anew_since
+            now = now_seconds()
+            before = self._master
+            since = self._anew_since
             self._anew_since = None
-            if before is not None and said.epoch < before.epoch:
+            if before is not None and reported.epoch < before.epoch:
                 if not agreed:
-                    self._anew_since = since  # some are silent now, but nobody knows better
+                    # Too few agree now, but none has reported a higher epoch.
+                    self._anew_since = since
                     return before
                 if since is None or now - since < ANEW_SECONDS:
                     self._anew_since = now if since is None else since
                     return before
-            self._master = said
-        if before is not None and said.address != before.address:
-            logger.info("%s:%d is the master of %s now", *said.address, self.service_name)
-            self.on_switch()
-        return said
+            self._master = reported
+        if before is not None and reported.address != before.address:
+            logger.info("%s:%d is the master of %s now", *reported.address, self.service_name)
+            self._on_switch()
+        return reported
 
-    def _nobody(self, errors: list[Exception]) -> Exception:
-        said = next((str(each) for each in errors if "No such master" in str(each)), None)
-        if said is not None:
+    def _no_master_error(self, errors: list[Exception]) -> Exception:
+        reported = next((str(each) for each in errors if "No such master" in str(each)), None)
+        if reported is not None:
             return BackendMisconfiguredError(
                 f"the sentinels know no master called {self.service_name!r}: name the service as "
                 "in 'sentinel monitor'"
             )
-        words = f": {errors[0]}" if errors else " in time"
-        return BackendUnavailableError(f"no sentinel of {self.where} answers{words}")
+        detail = f": {errors[0]}" if errors else " in time"
+        return BackendUnavailableError(f"no sentinel of {self.where} answers{detail}")
 
-    # --- the watcher's thread
+    # --- the monitor thread
 
     def _watch(self) -> None:
-        """Listen to one sentinel after another, and ask all now and then."""
+        """Subscribe to one sentinel at a time, and poll all of them periodically."""
         while not self._closed:
             for client in self._clients:
                 if not self._closed:
@@ -186,15 +201,15 @@ class Sentinels:
             if not self._closed:
                 time.sleep(PAUSE_SECONDS)
 
-    def _listen(self, client: Any) -> None:
+    def _listen(self, client: RedisClient) -> None:
         channel = client.pubsub(ignore_subscribe_messages=True)
         try:
-            # The sentinel that leads a failover names the new master from the promotion on, but
-            # announces the switch only when all replicas follow.
+            # The leading sentinel names the new master as soon as it is promoted, but sends
+            # +switch-master only when all replicas follow the new master.
             channel.subscribe("+switch-master", "+promoted-slave")
             while not self._closed:
                 self._ask_all()
-                channel.get_message(timeout=LOOK_SECONDS)
+                channel.get_message(timeout=POLL_SECONDS)
         except Exception as error:
             logger.debug("a sentinel can't be listened to: %s", error)
         finally:
@@ -202,13 +217,13 @@ class Sentinels:
 
 
 class SentinelConnector(Connector):
-    """Opens connections to the master that the sentinels name, and checks that it is one."""
+    """Opens connections to the master that the sentinels name, and verifies its role."""
 
-    def __init__(self, client: Any) -> None:
+    def __init__(self, client: RedisClient) -> None:
         super().__init__(client)
         self.sentinels: Sentinels = Sentinels(client, self._package)
 
-    def __call__(self) -> Any:
+    def __call__(self) -> ClientConnection:
         connection = super().__call__()
         connection.connection_pool = self.sentinels
         return connection
@@ -218,7 +233,7 @@ class SentinelConnector(Connector):
         return _master_only(bounded, self.sentinels, self.exceptions.ConnectionError)
 
     def watch(self, on_switch: Callable[[], object]) -> None:
-        self.sentinels.on_switch = on_switch
+        self.sentinels.report_switches_to(on_switch)
 
     def close(self) -> None:
         self.sentinels.close()
@@ -231,10 +246,9 @@ class SentinelConnector(Connector):
 def _master_only(
     connection_class: type, sentinels: Sentinels, connection_error: type[Exception]
 ) -> type:
-    """Return a subclass of the connection class that connects to the master, and to no replica.
+    """Return a subclass of the connection class that refuses to connect to a replica.
 
-    A sentinel that is behind may name a server that has become a replica. A replica's answers would
-    be those of the past.
+    An out-of-date sentinel may name a server that has become a replica, whose data may be stale.
     """
 
     class MasterOnly(connection_class):  # type: ignore[misc]
@@ -250,20 +264,29 @@ def _master_only(
     return MasterOnly
 
 
+def _forced_master_host(manager: object) -> str | None:
+    """Return the ``force_master_ip`` argument of a ``Sentinel`` object, or None.
+
+    This is the adapter for the private ``_force_master_ip``. Old versions of redis-py lack the
+    option, so a missing attribute means that the host from the sentinels is used.
+    """
+    return getattr(manager, "_force_master_ip", None)
+
+
 def _text(host: str | bytes) -> str:
     return host.decode() if isinstance(host, bytes) else host
 
 
-def _quick(sentinel: Any, package: str) -> Any:
-    """Return a client of the same sentinel that waits for its answers only for a short time."""
+def _with_short_timeouts(sentinel: RedisClient, package: str) -> RedisClient:
+    """Return a new client for the same sentinel, with short timeouts and no retries."""
     pool = sentinel.connection_pool
     retry = import_module(f"{package}.retry").Retry(
         import_module(f"{package}.backoff").NoBackoff(), 0
     )
     settings = {
         **pool.connection_kwargs,
-        "socket_timeout": ASK_SECONDS,
-        "socket_connect_timeout": ASK_SECONDS,
+        "socket_timeout": REQUEST_SECONDS,
+        "socket_connect_timeout": REQUEST_SECONDS,
         "retry": retry,
         "decode_responses": False,
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -262,6 +263,14 @@ def test_sentinels_that_answer_late_do_not_put_that_off(monkeypatch: pytest.Monk
         assert known._newest(anew, agreed=agreed) is before
     monkeypatch.setattr(sentinels, "ANEW_SECONDS", 0.0)
     assert known._newest(anew, agreed=True) is anew
+
+
+def test_a_forced_master_host_is_read_where_redis_py_has_the_option() -> None:
+    assert sentinels._forced_master_host(object()) is None
+    if "force_master_ip" not in inspect.signature(redis.sentinel.Sentinel).parameters:
+        pytest.skip("this version of redis-py has no force_master_ip")
+    manager = redis.sentinel.Sentinel([("h", 1)], force_master_ip="10.0.0.1")
+    assert sentinels._forced_master_host(manager) == "10.0.0.1"
 
 
 def test_the_doctor_compares_a_failover_with_the_lease(
