@@ -162,7 +162,8 @@ def _describe(server: Server, timeout_seconds: float) -> list[str]:
         texts = [
             (
                 f"{_product(info)} with {replicas} replica{'s' if replicas > 1 else ''}, which may "
-                "lag: a failover may forget the newest grants, whose stale writes only fences refuse"
+                "lag: a failover may forget the newest grants, whose stale writes only fences "
+                "refuse"
             )
         ]
     else:

@@ -1,0 +1,124 @@
+"""The client's side of the operations on one in-memory lock."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from fencedlock._backends.memory.child_warning import child_warning
+from fencedlock._backends.memory.store import StoredLock
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.info import Detail, LockInfo
+from fencedlock._core.responses import (
+    RELEASED,
+    ClaimResponse,
+    NotOurs,
+    ReleaseResponse,
+    Renewed,
+    RenewResponse,
+)
+from fencedlock._platform.clock import now_seconds
+
+
+class Session:
+    """One client, as other clients need to know it when they end one of its holds.
+
+    The session is the :class:`~fencedlock._core.claims.BackendState` of all claims of the client.
+    A backend with a server needs an object for each claim instead, to track lost responses.
+    """
+
+    unanswered: bool = False
+
+    def __init__(self, lock_delay_seconds: float) -> None:
+        self.lock_delay_seconds: float = lock_delay_seconds
+        self._verify_holds: Callable[[], object] = lambda: None
+
+    def report_losses_to(self, verify_holds: Callable[[], object]) -> None:
+        """Connect the session to its client. This is called once, before the first claim."""
+        self._verify_holds = verify_holds
+
+    def hold_ended(self) -> None:
+        """Have the client find out which hold it has lost. No periodic renewal would notice."""
+        self._verify_holds()
+
+
+def _session_of(claim: Claim) -> Session:
+    session: Session = claim.backend_state
+    return session
+
+
+def _lock_delay_of(claim: Claim) -> float:
+    return _session_of(claim).lock_delay_seconds
+
+
+class MemoryLock:
+    """Implements :class:`~fencedlock._core.claims.ExpiringLock`, a ``BoundLock``.
+
+    Each call to the stored lock is atomic, and stands for a request to a server. Waiters and
+    clients are notified afterwards, when the mutex of the store is no longer held.
+    """
+
+    def __init__(self, name: str, stored: StoredLock, session: Session) -> None:
+        self.name: str = name
+        self._stored = stored
+        self._session = session
+
+    def begin(self) -> Session:
+        return self._session
+
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
+        child_warning.warn_if_due(self.name)
+        if self._stored.grants or self._stored.queue:
+            self._hand_off()
+        return self._stored.acquire(claim, join=join)
+
+    def renew(self, hold: Hold) -> RenewResponse:
+        """Store the depth, the lease length and the remaining permits of a hold."""
+        if hold.claim_id not in self._stored.grants:
+            return NotOurs()
+        self._stored.update(hold, hold.next_update())
+        self._hand_off()
+        if hold.deadline == math.inf:
+            return Renewed(math.inf)
+        return Renewed(now_seconds() + hold.lease_seconds)
+
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
+        if not self._stored.release(hold):
+            return NotOurs()
+        if self._stored.queue:
+            self._hand_off()
+        return RELEASED
+
+    def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
+        self._stored.withdraw(claim)
+        self._hand_off()
+
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
+        self._hand_off(spare_recent=True)
+        return self._stored.info()
+
+    def force_release(self, token: int, timeout_seconds: float) -> bool:
+        ended = self._stored.force_release(token)
+        self._hand_off()
+        for claim in ended:
+            _session_of(claim).hold_ended()
+        return bool(ended)
+
+    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
+        self._hand_off()
+        if not self._stored.expire_detached(token, seconds):
+            return False
+        self._hand_off()
+        return True
+
+    def raise_floor(self, token: int, timeout_seconds: float) -> None:
+        self._stored.raise_floor(token)
+
+    def _hand_off(self, *, spare_recent: bool = False) -> None:
+        """End the holds that are over, grant the lock to waiters, and notify those affected."""
+        changes = self._stored.advance(_lock_delay_of, spare_recent=spare_recent)
+        for claim in changes.granted:
+            claim.request_poll()
+            claim.wake()
+        for claim in changes.abandoned:
+            _session_of(claim).hold_ended()

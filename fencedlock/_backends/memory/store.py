@@ -1,0 +1,366 @@
+"""The stand-in for a lock server: the holders and the queue of every in-memory lock.
+
+An exclusive lock is treated as a shared lock that has only writers, so one set of rules
+(``_core/shared_locks.py``) covers locks, semaphores and read-write locks.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from fencedlock._core.claims import KEPT, Claim, Hold, HoldUpdate
+from fencedlock._core.info import DETACHED, Holder, LockInfo, Waiter
+from fencedlock._core.responses import Busy, ClaimResponse, Gone, Waiting
+from fencedlock._core.shared_locks import (
+    LONG_HOLD_SECONDS,
+    READ,
+    WRITE,
+    Allocation,
+    PermitRequest,
+    fits,
+    free_slots,
+    info_of,
+    is_sponsored,
+    may_overtake,
+    refusal,
+)
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.process import in_child, unlock_in_child
+
+POLL_SECONDS = 0.05
+"""How often a waiter checks whether the holder's thread has ended or its time is up."""
+
+_EXCLUSIVE_REQUEST = PermitRequest(WRITE)
+_EXCLUSIVE_ALLOCATION = Allocation(joined=0, limit=0, slots=())
+
+_mutex = make_mutex()
+"""Guards every :class:`StoredLock` of the process."""
+unlock_in_child(_mutex)
+
+
+@dataclass(slots=True)
+class _Grant:
+    """One holder of a lock. Only its :class:`StoredLock` changes it."""
+
+    claim: Claim
+    allocation: Allocation
+    token: int
+    since: float
+    """When the lock was granted, in seconds since the epoch."""
+    abandoned: bool
+    """True if the previous hold ended without a release."""
+    permits: int
+    lease_seconds: float
+    depth: int = 1
+    until: float = math.inf
+    """The local time at which the grant ends, if it is kept, detached or in its lock delay."""
+
+    def holder(self, owner: str) -> Holder:
+        remaining = self.lease_seconds if self.until == math.inf else self.until - now_seconds()
+        return self.allocation.holder(
+            owner,
+            self.claim.owner.holder,
+            grant=self.token,
+            permits=self.permits,
+            remaining=remaining,
+            since=self.since,
+        )
+
+    def is_recent(self) -> bool:
+        """Return True if, on a server, the first renewal of the hold would not yet be due."""
+        return 0 <= time.time() - self.since < self.lease_seconds / 3
+
+    def is_orphaned(self) -> bool:
+        """Return True if nobody is left to release the grant."""
+        claim = self.claim
+        if self.until != math.inf:
+            return False
+        if claim.loop is not None and not claim.has_entered:
+            loop = claim.loop()
+            return loop is None or loop.is_closed()
+        # A handle releases its own holds when it is garbage-collected.
+        return claim.owner.kind != "handle" and not claim.owner.alive()
+
+
+class _Place(NamedTuple):
+    """One waiter in the queue of a lock."""
+
+    claim: Claim
+    issued: int
+    """The highest token that had been issued when the claim arrived."""
+
+    def waiter(self) -> Waiter:
+        claim = self.claim
+        request = claim.permit_request or _EXCLUSIVE_REQUEST
+        return request.waiter(claim.id, claim.owner.holder, claim.waiter_ttl_seconds)
+
+
+class Changes(NamedTuple):
+    """The claims that must be notified after :meth:`StoredLock.advance`."""
+
+    granted: list[Claim]
+    abandoned: list[Claim]
+
+
+class StoredLock:
+    """The state of one name.
+
+    Only the methods of this class change the fields, in any thread, under the module's mutex. Each
+    public method takes the mutex, and the private ones expect it. Other code may read ``grants``
+    and ``queue`` without the mutex, to skip a call that would have nothing to do.
+    """
+
+    __slots__ = (
+        "_abandoned",
+        "_abandoned_slots",
+        "_floor",
+        "_issued",
+        "_kind",
+        "_name",
+        "grants",
+        "queue",
+    )
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.grants: dict[str, _Grant] = {}
+        """The holders by owner: a claim id, ``KEPT``, or the owner of a detached hold."""
+        self.queue: dict[str, _Place] = {}
+        """The waiters by claim id, in order of arrival."""
+        self._kind = "lock"
+        """The kind of the latest claim. It applies only while the name has holders or waiters."""
+        self._issued = 0
+        self._floor = 0
+        self._abandoned = False
+        """True if the last exclusive hold ended without a release."""
+        self._abandoned_slots: set[int] = set()
+        """The slots of a semaphore whose last holder ended without a release."""
+
+    def acquire(self, claim: Claim, *, join: bool) -> ClaimResponse:
+        """Grant the lock if possible. Otherwise, with ``join``, put the claim in the queue."""
+        request = claim.permit_request
+        kind = "lock" if request is None else request.kind
+        with _mutex:
+            is_in_use = self.grants or self.queue
+            if kind != self._kind and is_in_use:
+                raise refusal(self._name, request, self._kind)
+            self._kind = kind
+            if request is not None and self.grants:
+                newest = next(reversed(self.grants.values()))
+                claim.saw_limit(newest.allocation.limit)
+            if claim.closed or (claim.detached and claim.detached not in self.grants):
+                return Gone()
+            if claim.detached:
+                self._attach(claim)
+            elif claim.id not in self.grants:  # A repeated request gets the same grant.
+                if (is_in_use or request) and not self._may_enter(claim):
+                    return self._enqueue(claim) if join else Busy()
+                self._grant(claim)
+            grant = self.grants[claim.id]
+        return grant.token, math.inf, grant.abandoned, False
+
+    def update(self, hold: Hold, update: HoldUpdate) -> None:
+        """Store the depth and the lease length of a hold, and take back the permits it returned."""
+        with _mutex:
+            grant = self.grants.get(hold.claim_id)
+            if grant is None:
+                return
+            grant.depth = update.depth
+            grant.lease_seconds = update.lease_seconds
+            returned = grant.allocation.slots[hold.permits : grant.permits]
+            self._abandoned_slots.difference_update(returned)
+            grant.permits = hold.permits
+
+    def release(self, hold: Hold) -> bool:
+        """End a hold, or leave it to its successor. Return False if it had already ended."""
+        with _mutex:
+            if hold.claim_id not in self.grants:
+                return False
+            if not hold.successor:
+                self._end(hold.claim_id, abandoned=False)
+                return True
+            owner = hold.claim_id if hold.claim.permit_request else hold.successor
+            grant = self.grants.pop(hold.claim_id)
+            self.grants[owner] = grant
+            grant.until = hold.closed_until
+            grant.depth = 1
+            grant.token = hold.token
+            self._issued = max(self._issued, hold.token)
+            return True
+
+    def withdraw(self, claim: Claim) -> None:
+        """Remove the place and the grant of a claim. A hold that it attached is detached again."""
+        with _mutex:
+            self.queue.pop(claim.id, None)
+            grant = self.grants.pop(claim.id, None)
+            if grant is not None and claim.detached:
+                self.grants[claim.detached] = grant
+                grant.until = now_seconds() + claim.lease_seconds
+
+    def advance(self, lock_delay_of: Callable[[Claim], float], *, spare_recent: bool) -> Changes:
+        """End the grants that are over, then grant the lock to the waiters that fit.
+
+        With ``spare_recent``, a recent grant survives the end of its thread. An inspection then
+        shows the lock as held until the first renewal is due, as it does on a server.
+        """
+        changes = Changes(granted=[], abandoned=[])
+        now = now_seconds()
+        with _mutex:
+            for owner, grant in list(self.grants.items()):
+                if grant.until <= now:
+                    self._end(owner, abandoned=owner != KEPT)
+                elif not (spare_recent and grant.is_recent()) and grant.is_orphaned():
+                    changes.abandoned.append(grant.claim)
+                    grant.until = now + lock_delay_of(grant.claim)
+                    if grant.until == now:
+                        self._end(owner, abandoned=True)
+            for place in list(self.queue.values()):
+                if not self._may_enter(place.claim):
+                    break  # A waiter that may overtake this one finds out at its next poll.
+                self._grant(place.claim)
+                changes.granted.append(place.claim)
+        return changes
+
+    def info(self) -> LockInfo:
+        """Return the holders and the queue."""
+        with _mutex:
+            waiters = [place.waiter() for place in self.queue.values()]
+            info = info_of(self._name, self._holders(), waiters)
+            info = replace(info, issued=self._issued or None)
+            if self._kind != "lock":
+                return info
+            depth = sum([grant.depth for grant in self.grants.values()])
+        return replace(info, kind="lock", count=depth, _holders=())
+
+    def force_release(self, token: int) -> list[Claim]:
+        """End the grant with this token. Return the claims whose grants have ended."""
+        with _mutex:
+            found = {
+                owner: grant.claim for owner, grant in self.grants.items() if grant.token == token
+            }
+            for owner in found:
+                self._end(owner, abandoned=True)
+        return list(found.values())
+
+    def expire_detached(self, token: int, seconds: float) -> bool:
+        """Make a detached hold end after ``seconds``. Return False if it had already ended."""
+        with _mutex:
+            detached = [owner for owner in self.grants if owner.startswith(DETACHED)]
+            if not detached or self.grants[detached[0]].token != token:
+                return False
+            if seconds:
+                self.grants[detached[0]].until = now_seconds() + seconds
+            else:
+                self._end(detached[0], abandoned=False)
+            return True
+
+    def raise_floor(self, token: int) -> None:
+        """Make every later token greater than this one."""
+        with _mutex:
+            self._issued = max(self._issued, token)
+            self._floor = max(self._floor, token)
+
+    def _holders(self) -> list[Holder]:
+        return [grant.holder(owner) for owner, grant in self.grants.items()]
+
+    def _may_enter(self, claim: Claim) -> bool:
+        """Return True if the claim fits beside the holders, and no waiter has priority over it."""
+        request = claim.permit_request or _EXCLUSIVE_REQUEST
+        if request.sponsor and is_sponsored(request, self._holders()):
+            return True
+        grants = self.grants.values()
+        if not fits(request.permits, [grant.permits for grant in grants], request.limit.value):
+            return False
+        long_ago = time.time() - LONG_HOLD_SECONDS
+        for place in self.queue.values():
+            if place.claim is claim:
+                break
+            older = [
+                grant.permits
+                for grant in grants
+                if grant.token <= place.issued or grant.since < long_ago
+            ]
+            if not may_overtake(place.waiter(), older, request.limit.value):
+                return False
+        return True
+
+    def _enqueue(self, claim: Claim) -> Waiting:
+        self.queue.setdefault(claim.id, _Place(claim, self._issued))
+        now = now_seconds()
+        return Waiting(asked_at=now, issued=self._issued, recheck_at=now + POLL_SECONDS)
+
+    def _attach(self, claim: Claim) -> None:
+        grant = self.grants.pop(claim.detached)
+        self.grants[claim.id] = grant
+        grant.claim = claim
+        grant.until = math.inf
+        grant.lease_seconds = claim.lease_seconds
+
+    def _grant(self, claim: Claim) -> None:
+        # Tokens follow the clock, so a fence that outlives this process accepts those of the next.
+        since = time.time()
+        token = max(self._issued + 1, int(since * 1e6))
+        self._issued = token
+        request = claim.permit_request
+        if request is None:
+            permits = WRITE
+            allocation = _EXCLUSIVE_ALLOCATION
+        else:
+            permits = request.permits
+            allocation = self._allocate(request)
+            claim.allot(token, allocation)
+        if allocation.slots:
+            abandoned = not self._abandoned_slots.isdisjoint(allocation.slots)
+        else:
+            abandoned = self._abandoned
+        self.queue.pop(claim.id, None)
+        self.grants[claim.id] = _Grant(
+            claim, allocation, token, since, abandoned, permits, claim.lease_seconds
+        )
+
+    def _allocate(self, request: PermitRequest) -> Allocation:
+        holders = self._holders()
+        readers_token = max([each.token for each in holders if each.permits == READ], default=0)
+        return Allocation(
+            joined=readers_token if readers_token > self._floor else 0,
+            limit=request.limit.value,
+            slots=free_slots(request.permits, holders),
+        )
+
+    def _end(self, owner: str, *, abandoned: bool) -> None:
+        grant = self.grants.pop(owner)
+        if grant.permits == WRITE:
+            self._abandoned = abandoned
+        elif abandoned:
+            self._abandoned_slots.update(grant.allocation.slots[: grant.permits])
+        else:
+            self._abandoned_slots.difference_update(grant.allocation.slots[: grant.permits])
+
+
+class Store:
+    """The locks of one URL and namespace. They are only ever added, which needs no mutex."""
+
+    def __init__(self) -> None:
+        self._locks: dict[str, StoredLock] = {}
+
+    def lock(self, name: str) -> StoredLock:
+        """Return the state of a name, and create it at the first use."""
+        return self._locks.setdefault(name, StoredLock(name))
+
+    def names(self, prefix: str) -> list[str]:
+        """Return the names with this prefix that have been used."""
+        return [name for name in list(self._locks) if name.startswith(prefix)]
+
+
+_stores: dict[tuple[str, str], Store] = {}
+in_child("mutexes", _stores.clear)
+
+
+def open_store(store_name: str, namespace: str) -> Store:
+    """Return the store that all clients with this name and namespace share in this process."""
+    return _stores.setdefault((store_name, namespace), Store())
