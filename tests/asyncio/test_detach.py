@@ -11,11 +11,12 @@ import pytest
 
 import fencedlock
 from fencedlock import LockLostError, NotOwnedError
+from fencedlock._core.capabilities import Feature
 from fencedlock.asyncio import FairLock, Lock, RLock
 from tests.support.async_waiting import eventually
 from tests.support.servers import LockServer
 
-pytestmark = pytest.mark.not_on_quorum
+pytestmark = pytest.mark.needs(Feature.DETACH)
 
 CLASSES = pytest.mark.parametrize("cls", [RLock, FairLock, Lock])
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._core.capabilities import Feature
 from fencedlock.asyncio import FairLock, Lock, RLock
 from tests.support.async_waiting import eventually, waiting
 from tests.support.fixture_types import Connect
@@ -370,7 +371,7 @@ def test_arguments_are_checked_when_the_call_is_made(client: fencedlock.Client, 
         lock.acquire().send(None)
 
 
-@pytest.mark.not_on_quorum
+@pytest.mark.needs(Feature.KEEP)
 def test_keep_closes_the_lock(client: fencedlock.Client, name: str) -> None:
     async def main() -> None:
         lock = RLock(name, client=client)

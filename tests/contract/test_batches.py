@@ -13,6 +13,7 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, FencingToken
+from fencedlock._core.capabilities import Feature
 from fencedlock._runtime import cohort
 from tests.support.contenders import Contender, visit
 from tests.support.fixture_types import Connect, NewContender, NewRedis
@@ -93,7 +94,7 @@ def test_a_passed_hold_is_like_any_other(client: Client, name: str, line_up: Lin
     assert following.ask("wait_lost", name, 60)
 
 
-@pytest.mark.not_on_quorum
+@pytest.mark.needs(Feature.DETACH)
 def test_a_passed_hold_is_attached_with_its_own_token(
     client: Client, name: str, line_up: LineUp
 ) -> None:

@@ -11,6 +11,7 @@ import warnings
 import pytest
 
 import fencedlock
+from fencedlock._core.capabilities import Feature
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 
@@ -41,8 +42,8 @@ _numbers = itertools.count(1)
 )
 def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> None:
     client = connect(backend.url)
-    if "Semaphore" in cls and "quorum" in backend.url:
-        pytest.skip("a quorum has no semaphores")
+    if "Semaphore" in cls and Feature.SHARED_LOCKS not in client._state.backend.capabilities:
+        pytest.skip("the backend has no semaphores")
     client._state.scheduler.start()
     _start_threads(client)
     make = lambda *a, **k: getattr(client, cls)(f"cpython/{next(_numbers)}", *a, **k)  # noqa: E731

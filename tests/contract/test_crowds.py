@@ -24,12 +24,13 @@ from fencedlock import (
     MultiLock,
     WouldDeadlockError,
 )
+from fencedlock._core.capabilities import Feature
 from fencedlock.testing import lose
 from tests.support.fixture_types import Connect, NewServer
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
-pytestmark = pytest.mark.not_on_quorum
+pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
 
 
 def window_of(client: Client) -> int:

@@ -9,12 +9,13 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, ConfigurationError
+from fencedlock._core.capabilities import Feature
 from tests.support.actors import NewActor
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
 pytestmark = [
-    pytest.mark.not_on_quorum,
+    pytest.mark.needs(Feature.SHARED_LOCKS),
     pytest.mark.filterwarnings("ignore:the .*handle of held lock:ResourceWarning"),
 ]
 

@@ -17,6 +17,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import LockLostError, NotOwnedError
+from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import ExpiringLock
 from fencedlock.testing import lose
 from tests.support.contenders import Contender
@@ -24,7 +25,7 @@ from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.not_on_quorum
+pytestmark = pytest.mark.needs(Feature.DETACH)
 
 CLASSES = pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
 

@@ -15,6 +15,7 @@ import pytest
 
 import fencedlock
 from fencedlock import exclusive
+from fencedlock._core.capabilities import Feature
 from tests.support.contenders import Contender
 
 
@@ -166,7 +167,7 @@ def test_a_time_out_of_the_body_is_no_busy_lock(
 
 
 @pytest.mark.slow
-@pytest.mark.not_on_quorum
+@pytest.mark.needs(Feature.KEEP)
 @pytest.mark.parametrize("fails", [False, True])
 def test_the_lock_stays_closed_for_at_least_so_long(
     fails: bool, shape: str, client: fencedlock.Client, other: Contender, name: str
@@ -187,7 +188,7 @@ def test_the_lock_stays_closed_for_at_least_so_long(
     assert time.monotonic() - begun > 1.9
 
 
-@pytest.mark.not_on_quorum
+@pytest.mark.needs(Feature.KEEP)
 def test_a_long_body_needs_no_more_time(
     shape: str, client: fencedlock.Client, other: Contender, name: str
 ) -> None:

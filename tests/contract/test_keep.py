@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._core.capabilities import Feature
 from tests.support.contenders import Contender
 from tests.support.fixture_types import NewContender
 from tests.support.proxy import HOLD
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.not_on_quorum
+pytestmark = pytest.mark.needs(Feature.KEEP)
 
 KEEP_SECONDS = 1.0
 

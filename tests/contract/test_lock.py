@@ -12,6 +12,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken, LockLostError
+from fencedlock._core.capabilities import Feature
 from tests.support.contenders import Contender
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import REDIS_KINDS, TOPOLOGIES, LockServer
@@ -270,7 +271,7 @@ def test_locks_lists_held_and_awaited_locks_of_a_prefix(
     )
 
 
-@pytest.mark.not_on_quorum
+@pytest.mark.needs(Feature.DETACH, Feature.KEEP)
 def test_each_operation_works_on_each_kind_of_server(client: fencedlock.Client, name: str) -> None:
     """The details of these operations are tested on fewer kinds."""
     lock = client.FairLock(name)

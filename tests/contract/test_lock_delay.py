@@ -7,10 +7,11 @@ import time
 import pytest
 
 import fencedlock
+from fencedlock._core.capabilities import Feature
 from tests.support.fixture_types import Connect, NewContender, NewServer
 from tests.support.servers import LockServer
 
-pytestmark = pytest.mark.not_on_quorum
+pytestmark = pytest.mark.needs(Feature.LOCK_DELAY)
 
 TTL_SECONDS = 1
 DELAY_SECONDS = 2

@@ -14,6 +14,7 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, WouldDeadlockError
+from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import Claim
 from fencedlock._runtime import nesting
 from tests.support.contenders import visit
@@ -21,7 +22,7 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
-pytestmark = pytest.mark.not_on_quorum
+pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import fencedlock.asyncio
+from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import lifecycle
 from tests.support.fixture_types import Connect
@@ -64,7 +65,7 @@ def test_closing_goes_on_while_releases_are_answered(
         assert not first.abandoned
 
 
-@pytest.mark.not_on_quorum
+@pytest.mark.needs(Feature.LOCK_DELAY)
 def test_a_release_ends_the_lock_delay_after_an_outage_longer_than_the_lease(
     backend: LockServer, client: fencedlock.Client, connect: Connect, proxy: Any, name: str
 ) -> None:

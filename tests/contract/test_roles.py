@@ -16,6 +16,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken, LockLostError
+from fencedlock._core.capabilities import Feature
 from fencedlock._platform import liveness
 from fencedlock._runtime import client_state, owners
 from tests.support.actors import RIVAL, ROLES, Actor, NewActor
@@ -24,7 +25,7 @@ from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
 pytestmark = [
-    pytest.mark.not_on_quorum,
+    pytest.mark.needs(Feature.SHARED_LOCKS),
     pytest.mark.parametrize("role", ROLES),
     pytest.mark.filterwarnings("ignore:the .*handle of held lock:ResourceWarning"),
 ]

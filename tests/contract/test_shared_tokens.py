@@ -9,12 +9,13 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, ConfigurationError, FencingToken, LockLostError, StaleTokenError
+from fencedlock._core.capabilities import Feature
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.testing import lose
 from tests.support.actors import NewActor
 from tests.support.everyday import examples
 
-pytestmark = pytest.mark.not_on_quorum
+pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
 
 
 def test_a_fence_accepts_concurrent_permits_and_refuses_a_lost_one(

@@ -33,6 +33,7 @@ from fencedlock import (
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.keys import locks_prefix
 from fencedlock._backends.etcd.messages import messages
+from fencedlock._core.capabilities import Feature
 from tests.support import servers
 from tests.support.etcd_servers import EtcdServer
 from tests.support.everyday import examples
@@ -223,7 +224,7 @@ class LockMachine(RuleBasedStateMachine):
         else:
             self.at(owner, lock.renew)
 
-    @precondition(lambda self: "quorum" not in self.operator.source)
+    @precondition(lambda self: Feature.DETACH in self.operator._state.backend.capabilities)
     @rule(owner=st.integers(0, OWNERS - 1))
     def detaches(self, owner: int) -> None:
         assume(owner not in self.waiting)

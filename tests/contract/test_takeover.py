@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import fencedlock
+from fencedlock._core.capabilities import Feature
 from fencedlock._platform import liveness
 from fencedlock._runtime import takeover
 from tests.support.contenders import Contender
@@ -58,7 +59,7 @@ def test_a_waiter_takes_over_from_one_that_waited_before_it(
     assert other.ask("abandoned", name)
 
 
-@pytest.mark.not_on_quorum
+@pytest.mark.needs(Feature.DETACH)
 def test_a_hold_that_is_detached_at_the_last_moment_stays(
     client: fencedlock.Client, contender: NewContender, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,7 +76,7 @@ def test_a_hold_that_is_detached_at_the_last_moment_stays(
     assert client.inspect(name).detached
 
 
-@pytest.mark.not_on_quorum
+@pytest.mark.needs(Feature.LOCK_DELAY)
 def test_a_holder_with_a_lock_delay_keeps_its_lease(
     backend: LockServer,
     client: fencedlock.Client,

@@ -25,6 +25,7 @@ from fencedlock import _errors as errors
 from fencedlock._backends.etcd.keys import FloorHistory
 from fencedlock._backends.redis.cluster import redirects
 from fencedlock._backends.redis.wire import BoundedSocket
+from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
 from tests.support.any_server import shared_server
@@ -180,7 +181,7 @@ CALLS = {
 @pytest.mark.parametrize(
     "call",
     [
-        pytest.param(call, marks=pytest.mark.not_on_quorum if call == "detach" else ())
+        pytest.param(call, marks=pytest.mark.needs(Feature.DETACH) if call == "detach" else ())
         for call in CALLS
     ],
 )
