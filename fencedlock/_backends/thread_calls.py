@@ -1,4 +1,4 @@
-"""Calls for the tasks of an event loop, made by threads, for a backend whose own calls block."""
+"""Adapts a backend with blocking calls to asyncio, by running the calls in threads."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from typing import Any
+from typing import Any, TypeVar
 
 from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold
@@ -17,33 +17,46 @@ from fencedlock._core.waiting import MIN_REQUEST_SECONDS
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 
+_T = TypeVar("_T")
+
 RELEASE_ATTEMPTS = 2
 
 
 class _Lane:
-    """The threads that ask one server. If it is silent, calls to others do not wait for them."""
+    """The threads for one server, so that an unresponsive server does not delay the others.
+
+    The request threads record their times here without a mutex, because each is one assignment.
+    """
 
     def __init__(self) -> None:
-        self.askers = ThreadPoolExecutor(8, thread_name_prefix="fencedlock-asyncio")
-        self.enders = ThreadPoolExecutor(4, thread_name_prefix="fencedlock-asyncio")
-        """The threads for releases and withdrawals, which do not wait behind questions."""
-        self.answered_at = 0.0
-        """The local time of the last answer to the question of a claim."""
-        self.failed_at = 0.0
-        """The local time at which such a question was given up last."""
+        self.request_threads = ThreadPoolExecutor(8, thread_name_prefix="fencedlock-asyncio")
+        self.release_threads = ThreadPoolExecutor(4, thread_name_prefix="fencedlock-asyncio")
+        """The threads for releases and withdrawals, which must not queue behind lock requests."""
+        self.responded_at = 0.0
+        """The local time of the last response to a lock request."""
+        self._failed_at = 0.0
+        """The local time at which a lock request last ended without a response."""
+
+    def record_response(self) -> None:
+        """Record that a lock request has received its response."""
+        self.responded_at = now_seconds()
+
+    def record_failure(self) -> None:
+        """Record that a lock request has ended without a response."""
+        self._failed_at = now_seconds()
 
     def raise_if_silent(self, since: float) -> None:
-        """Raise BackendUnavailableError if a question had no answer since this time, and none has.
+        """Raise BackendUnavailableError if a request failed after ``since`` and the last response.
 
-        Otherwise there are only many tasks, which the server serves one after another.
+        Otherwise a long wait only means that the server is serving many tasks in turn.
         """
-        if self.failed_at > max(since, self.answered_at):
+        if self._failed_at > max(since, self.responded_at):
             raise _not_sent()
 
 
 def _not_sent() -> BackendUnavailableError:
     error = BackendUnavailableError(
-        "the lock server gave no answer in time to the questions before this one, so it "
+        "the lock server gave no response in time to the requests before this one, so it "
         "was not sent"
     )
     error.record_attempt(sent=False)
@@ -51,24 +64,27 @@ def _not_sent() -> BackendUnavailableError:
 
 
 class _Contenders:
-    """What the tasks share that are asking for one lock."""
+    """The state shared by the tasks of one event loop that request the same lock.
+
+    Only the loop uses ``turn``. The request threads call :meth:`record`, which needs no mutex.
+    """
 
     def __init__(self) -> None:
         self.turn = asyncio.Lock()
-        """Orders fair claims. Threads would bring them to the server in any order."""
+        """Orders fair claims, which the threads would otherwise send in any order."""
         self._busy_at: dict[str, float] = {}
-        """When the lock was last found busy, by the text of the claim's demand."""
+        """When the lock was last found busy, for each permit request (as a string)."""
 
-    def record(self, claim: Claim, answer: ClaimResponse) -> None:
-        """Remember if the server's answer shows that the lock is busy for claims like this one."""
-        is_refused = isinstance(answer, (Busy, Waiting)) and not answer.no_service
-        if is_refused or (isinstance(answer, tuple) and claim.permit_request is None):
+    def record(self, claim: Claim, response: ClaimResponse) -> None:
+        """Remember whether the response shows that the lock is busy for claims like this one."""
+        is_refused = isinstance(response, (Busy, Waiting)) and not response.no_service
+        if is_refused or (isinstance(response, tuple) and claim.permit_request is None):
             self._busy_at[str(claim.permit_request)] = now_seconds()
 
     def may_give_up(self, claim: Claim, since: float) -> bool:
-        """Return True if the claim's time is over, and the lock was busy after this local time.
+        """Return True if the claim has timed out, and the lock was found busy after ``since``.
 
-        Without that answer the claim has to ask, because the lock may be free or the server down.
+        Otherwise the claim must send a request, because the lock may be free or the server down.
         """
         return (
             now_seconds() >= claim.give_up_at
@@ -77,19 +93,23 @@ class _Contenders:
 
 
 class ThreadCalls:
-    """Implements :class:`fencedlock._core.backend.LoopCalls` by the blocking calls of a backend."""
+    """Implements :class:`~fencedlock._core.backend.LoopCalls` with a backend's blocking calls.
+
+    There is no mutex. Worker threads only add or remove single entries of the collections, which is
+    atomic, and the loop copies a collection before it iterates over it.
+    """
 
     def __init__(self, backend: Backend, threads: Executor) -> None:
         self._backend = backend
         self._threads = threads
-        self._asking: dict[Claim, Future[Any]] = {}
-        """The questions of claims that are under way."""
+        self._requests: dict[Claim, Future[ClaimResponse]] = {}
+        """The pending lock request of each claim."""
         self._contenders: weakref.WeakValueDictionary[str, _Contenders] = (
             weakref.WeakValueDictionary()
         )
         self._lanes: defaultdict[Hashable, _Lane] = defaultdict(_Lane)
-        self._ending: set[Future[Any]] = set()
-        """The releases and withdrawals that are under way."""
+        self._releases: set[Future[Any]] = set()
+        """The pending releases and withdrawals."""
 
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
         await self._in_thread(self._backend.listen, listener, timeout_seconds)
@@ -106,21 +126,21 @@ class ThreadCalls:
         began_at = now_seconds()
         contenders = self._contenders_for(claim)
         turn = contenders.turn
-        taking = asyncio.ensure_future(turn.acquire())
+        next_turn = asyncio.ensure_future(turn.acquire())
         try:
-            while not taking.done():
+            while not next_turn.done():
                 left = claim.give_up_at - now_seconds()
                 if contenders.may_give_up(claim, began_at):
                     return Busy()
                 if left <= 0:
                     break
                 asked_at = now_seconds()
-                await asyncio.wait((taking,), timeout=min(timeout_seconds, left))
-                if not taking.done():
+                await asyncio.wait((next_turn,), timeout=min(timeout_seconds, left))
+                if not next_turn.done():
                     self._lane(claim.bound).raise_if_silent(asked_at)
             return await self._acquire(claim, join, timeout_seconds)
         finally:
-            if not (taking.cancel() or taking.cancelled()):
+            if not (next_turn.cancel() or next_turn.cancelled()):
                 turn.release()
 
     def _contenders_for(self, claim: Claim) -> _Contenders:
@@ -131,50 +151,48 @@ class ThreadCalls:
         return self._lanes[self._backend.server_of(bound)]
 
     def threads_of(self, bound: BoundLock) -> Executor:
-        return self._lane(bound).askers
+        return self._lane(bound).request_threads
 
     async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
-        asked_at, lane = now_seconds(), self._lane(claim.bound)
+        asked_at = now_seconds()
+        lane = self._lane(claim.bound)
         contenders = self._contenders_for(claim)
 
-        def ask() -> ClaimResponse:
+        def send() -> ClaimResponse:
             lane.raise_if_silent(asked_at)
             if contenders.may_give_up(claim, asked_at):
                 return Busy()
             left = claim.give_up_at - now_seconds()
             try:
-                answer = claim.bound.acquire(
+                response = claim.bound.acquire(
                     claim, join, min(timeout_seconds, max(left, MIN_REQUEST_SECONDS))
                 )
             except BackendUnavailableError:
-                lane.failed_at = now_seconds()
+                lane.record_failure()
                 raise
-            lane.answered_at = now_seconds()
-            contenders.record(claim, answer)
-            return answer
+            lane.record_response()
+            contenders.record(claim, response)
+            return response
 
-        asking = self._submit(ask, threads=lane.askers)
-        self._asking[claim] = asking
-        asking.add_done_callback(lambda _: self._asking.pop(claim, None))
-        answer: asyncio.Future[ClaimResponse] = asyncio.wrap_future(asking)
+        request = self._submit(send, threads=lane.request_threads)
+        self._requests[claim] = request
+        request.add_done_callback(lambda _: self._requests.pop(claim, None))
+        response: asyncio.Future[ClaimResponse] = asyncio.wrap_future(request)
         try:
             if claim.give_up_at != math.inf:
                 seconds = max(claim.give_up_at - asked_at, MIN_REQUEST_SECONDS)
-                await asyncio.wait((answer,), timeout=seconds)
-                # All threads may wait for a silent server, for callers that have more time.
-                if lane.answered_at < asked_at and asking.cancel():
+                await asyncio.wait((response,), timeout=seconds)
+                # Callers with longer timeouts may occupy every thread while the server is silent.
+                if lane.responded_at < asked_at and request.cancel():
                     raise _not_sent()
-            return await answer
+            return await response
         finally:
-            answer.cancel()
+            response.cancel()
 
     async def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        answers: list[ClaimResponse | Exception] = await asyncio.wrap_future(
-            self._submit(self._backend.keep_alive, claims, timeout_seconds)
-        )
-        return answers
+        return await self._in_thread(self._backend.keep_alive, claims, timeout_seconds)
 
     def release(
         self,
@@ -182,56 +200,58 @@ class ThreadCalls:
         timeout_seconds: float,
         on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
-        action = self._end_by(hold.bound.release, hold, timeout_seconds, RELEASE_ATTEMPTS)
-        action.add_done_callback(lambda done: on_response(done.exception() or done.result()))
+        future = self._submit_release(hold.bound.release, hold, timeout_seconds, RELEASE_ATTEMPTS)
+        future.add_done_callback(lambda done: on_response(done.exception() or done.result()))
 
     def withdraw(
         self, claim: Claim, timeout_seconds: float, on_end: Callable[[bool], object]
     ) -> None:
-        def withdraw(_: Future[Any] | None = None) -> None:
-            action = self._end_by(claim.bound.withdraw, claim, timeout_seconds)
-            action.add_done_callback(lambda done: on_end(done.exception() is None))
+        def withdraw(_: object = None) -> None:
+            future = self._submit_release(claim.bound.withdraw, claim, timeout_seconds)
+            future.add_done_callback(lambda done: on_end(done.exception() is None))
 
-        asking = self._asking.get(claim)
-        if asking is None or asking.done():
+        request = self._requests.get(claim)
+        if request is None or request.done():
             withdraw()
         else:
-            # It can't be called back, and would take a place after the withdrawal.
-            asking.add_done_callback(withdraw)
+            # A running request cannot be cancelled, and could join the queue after the withdrawal.
+            request.add_done_callback(withdraw)
 
     async def drain(self, timeout_seconds: float) -> None:
-        under_way = [
-            asyncio.wrap_future(action) for action in (*self._asking.values(), *self._ending)
+        pending = [
+            asyncio.wrap_future(future) for future in (*self._requests.values(), *self._releases)
         ]
-        if under_way:
-            done, _ = await asyncio.wait(under_way, timeout=timeout_seconds)
-            for action in done:
-                if not action.cancelled():
-                    action.exception()  # whoever began it has been told
+        if pending:
+            done, _ = await asyncio.wait(pending, timeout=timeout_seconds)
+            for future in done:
+                if not future.cancelled():
+                    future.exception()  # Mark it as retrieved. The caller has its own copy.
 
     def close(self) -> None:
-        """Start no more threads. Calls that are under way end by their own time limits."""
+        """Accept no more calls. Pending calls end by their own timeouts."""
         for lane in list(self._lanes.values()):
-            lane.askers.shutdown(wait=False)
-            lane.enders.shutdown(wait=False)
+            lane.request_threads.shutdown(wait=False)
+            lane.release_threads.shutdown(wait=False)
 
-    async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
+    async def _in_thread(self, function: Callable[..., _T], *arguments: object) -> _T:
         return await asyncio.wrap_future(self._submit(function, *arguments))
 
     def _submit(
-        self, function: Callable[..., Any], *arguments: Any, threads: Executor | None = None
-    ) -> Future[Any]:
+        self, function: Callable[..., _T], *arguments: object, threads: Executor | None = None
+    ) -> Future[_T]:
         try:
             return (threads or self._threads).submit(function, *arguments)
-        except RuntimeError as error:  # the interpreter ends, or the loop was closed
-            failed: Future[Any] = Future()
+        except RuntimeError as error:  # The interpreter is exiting, or the executor is shut down.
+            failed: Future[_T] = Future()
             failed.set_exception(BackendUnavailableError(f"no thread can be started: {error}"))
             return failed
 
-    def _end_by(
-        self, function: Callable[..., Any], target: Claim | Hold, *arguments: Any
-    ) -> Future[Any]:
-        action = self._submit(function, target, *arguments, threads=self._lane(target.bound).enders)
-        self._ending.add(action)
-        action.add_done_callback(self._ending.discard)
-        return action
+    def _submit_release(
+        self, function: Callable[..., _T], target: Claim | Hold, *arguments: object
+    ) -> Future[_T]:
+        future = self._submit(
+            function, target, *arguments, threads=self._lane(target.bound).release_threads
+        )
+        self._releases.add(future)
+        future.add_done_callback(self._releases.discard)
+        return future

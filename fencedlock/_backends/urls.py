@@ -1,7 +1,7 @@
-"""Reads the URLs of lock servers: their syntax, and the options of Redis and of etcd.
+"""The URL syntax that all backends share. Each backend interprets the parts in its own folder.
 
-URLs are not split by ``urllib``, because its errors may quote a password, and because it refuses a
-list of hosts that contains an IPv6 address.
+``urllib`` is not used to split URLs, because its errors may quote a password, and because it
+rejects a list of hosts that contains an IPv6 address.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl, quote, unquote
 from fencedlock._errors import ConfigurationError
 
 _URL = re.compile(
-    # There is no @ after the hosts. A password that is not percent-encoded could end there.
+    # No @ is allowed after the hosts, because it could be the end of an unencoded password.
     r"([a-z][a-z0-9+.-]*)://(?:([^/?#]*)@)?([^/?#@]*)(/[^?#@]*)?(?:\?([^#@]*))?",
     re.IGNORECASE,
 )
@@ -32,7 +32,7 @@ class Host(NamedTuple):
     """One host of a URL."""
 
     name: str
-    """An IPv6 address has no brackets here. Empty if the URL names no host."""
+    """The host name, or an IPv6 address without brackets. Empty if the URL names no host."""
     port: int | None
 
     def __str__(self) -> str:
@@ -42,7 +42,7 @@ class Host(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """The parts of a URL, decoded."""
+    """The decoded parts of a URL."""
 
     scheme: str
     hosts: tuple[Host, ...]
@@ -55,7 +55,7 @@ class Address:
 
     @property
     def shown(self) -> str:
-        """The URL without its user, password and options. Only the option ``db`` is included."""
+        """The URL without its user, its password, and all options except ``db``."""
         database = self.options.get("db")
         return f"{self._server}{self.path}{f'?db={database}' if database else ''}"
 
@@ -68,13 +68,13 @@ class Address:
         return ConfigurationError(f"the URL {self._server!r} {problem}")
 
     def refuse_other_options(self, known: Collection[str], takes: str) -> None:
-        """Raise ConfigurationError if the query has an option that is not known.
+        """Raise ConfigurationError if the query has an option that is not in ``known``.
 
-        ``takes`` says in the error which options the server has.
+        ``takes`` is a phrase for the error message that lists the options of the server.
         """
         for name in self.options:
             if name not in known:
-                # Another text may be the end of a password that is not percent-encoded.
+                # A name with other characters may be the end of an unencoded password, so hide it.
                 shown = f" {name}=" if re.fullmatch("[a-z_]+", name) else ""
                 raise self.error(
                     f"has the unknown option{shown} in its query: {takes}, besides the settings of "
@@ -83,9 +83,10 @@ class Address:
 
 
 def parsed(url: str) -> Address:
-    """Return the parts of a URL. White space around it is ignored.
+    """Split a URL into its parts, ignoring surrounding whitespace.
 
-    Raises ConfigurationError if the URL is not valid. The error does not quote it.
+    Raises:
+        ConfigurationError: The URL is invalid. The message does not quote the URL.
     """
     found = _URL.fullmatch(url.strip())
     if found is None:
@@ -110,5 +111,5 @@ def _host(text: str) -> Host:
 
 
 def without_password(url: str) -> str:
-    """Return the part of a valid URL that may be shown."""
+    """Return a valid URL without its credentials, for logs and error messages."""
     return parsed(url).shown

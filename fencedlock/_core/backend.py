@@ -1,12 +1,13 @@
-"""The interface between the library and a lock server. Each backend implements it.
+"""The interface between the library and a lock server, which each backend implements.
 
-A :class:`Backend` is one server as one client sees it. :meth:`Backend.bind_lock` returns a
-:class:`BoundLock`, the operations on one named lock. All times are local times of this process
-(:func:`fencedlock._platform.clock.now_seconds`). All tokens are numbers.
+A :class:`Backend` is one client's view of one server. :meth:`Backend.bind_lock` returns a
+:class:`BoundLock`, which has the operations on one named lock. ``_backends/memory/`` is the
+smallest implementation. All points in time are local times of this process, as returned by
+:func:`fencedlock._platform.clock.now_seconds`, and all tokens are plain integers.
 
-Every operation may raise :class:`~fencedlock.BackendUnavailableError`, which means that the outcome
-is unknown, and :class:`~fencedlock.BackendError`, which means that the server refused and nothing
-was done.
+Every operation that sends a request may raise two errors.
+:class:`~fencedlock.BackendUnavailableError` means that the outcome is unknown. Any other
+:class:`~fencedlock.BackendError` means that the server refused the request and changed nothing.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import BoundLock, Claim, Hold
@@ -29,57 +30,63 @@ from fencedlock._core.shared_locks import Allocation
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.wakeup import Wakeup
 
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop, Future
+
 
 class Listener(Protocol):
-    """Receives the messages that the server sends without a request."""
+    """Receives the notifications that the server sends on its own initiative."""
 
     def notify(
-        self, claim_id: str, token: int, abandoned: bool, share: Allocation | None = None
+        self, claim_id: str, token: int, abandoned: bool, allocation: Allocation | None = None
     ) -> None:
         """Record that a release has granted the lock to this claim."""
 
     def request_poll(self, claim_id: str) -> None:
-        """Have a waiting claim ask again, because the lease of the holder has changed.
+        """Make a waiting claim poll the server, because the holder's lease has changed.
 
-        The id ``client/owner`` means all claims of an owner.
+        An id of the form ``client/owner`` addresses all claims of that owner.
         """
 
     def reconnected(self) -> None:
-        """Send a beat for every waiting claim now, because notifications may have been missed."""
+        """Send a keepalive for every waiting claim, since notifications may have been missed."""
 
     def maintain_by(self, at: float) -> None:
-        """Have :meth:`Backend.maintain` called at this local time or earlier."""
+        """Schedule a call of :meth:`Backend.maintain` for this local time or earlier."""
 
 
-SleepOn: TypeAlias = Callable[[Waiting, Any], bool]
-"""Lets a task sleep on when the answer "wait" comes. Returns False if the task has to look at once.
+SleepOn: TypeAlias = Callable[[Waiting, "Future[Any]"], bool]
+"""Lets a task keep sleeping when its request gets the response ``Waiting``.
+
+It is called with the response and the future that the task awaits. It returns True if it will
+complete the future later, and False if the task must handle the response at once.
 """
 
 
 class LoopCalls(Protocol):
-    """The calls that the tasks of one event loop make to the lock server, without blocking it.
+    """The non-blocking calls that the tasks of one event loop make to the lock server.
 
-    All methods are called in the thread of the loop. They raise and return what the operations of a
-    bound lock do. :meth:`release` and :meth:`withdraw` begin when they are called, the others when
-    they are awaited.
+    All methods are called in the thread of the loop. Their results and errors are those of the
+    :class:`BoundLock` operations. :meth:`release` and :meth:`withdraw` start when they are called,
+    and the other requests start when they are awaited.
     """
 
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        """Open the connection on which notifications arrive, and wait for it until the timeout."""
+        """Open the connection for notifications, and wait until it is ready or the timeout."""
 
     async def acquire(
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
     ) -> ClaimResponse:
-        """Ask for the lock once. With ``join``, take a place in its queue if it is not free.
+        """Request the lock once. With ``join``, join its queue if it is not free.
 
-        The calls may give ``sleep`` the answer "wait" as soon as it comes, with a future. If it
-        returns True, they return the answer when the future is done.
+        As an optimization, an implementation may pass a ``Waiting`` response to ``sleep`` as soon
+        as it arrives. If ``sleep`` returns True, this method returns only when the future is done.
         """
 
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> Awaitable[list[ClaimResponse | Exception]]:
-        """Keep the places of waiting claims in their queues."""
+        """Keep waiting claims in their queues, like :meth:`Backend.keep_alive`."""
 
     def release(
         self,
@@ -87,158 +94,176 @@ class LoopCalls(Protocol):
         timeout_seconds: float,
         on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
-        """End the hold, and call ``on_response`` with the answer or the error, in any thread."""
+        """End the hold, and call ``on_response`` with the response or the error, in any thread."""
 
     def withdraw(
         self, claim: Claim, timeout_seconds: float, on_end: Callable[[bool], object]
     ) -> None:
-        """Remove the claim from the server. Call ``on_end`` in any thread, with True if it was."""
+        """Remove the claim from the server, and call ``on_end(succeeded)`` in any thread."""
 
     def threads_of(self, bound: BoundLock) -> Executor:
-        """Return the threads for other calls about this lock, which block."""
+        """Return the executor for other, blocking calls about this lock."""
 
     async def drain(self, timeout_seconds: float) -> None:
-        """Wait until what was asked is answered, or until the timeout."""
+        """Wait until every pending request has its response, or until the timeout."""
 
     def close(self) -> None:
-        """Close the connections. What was not answered fails. May be called in any thread."""
+        """Close the connections and fail the pending requests. Any thread may call this."""
 
 
 class Backend(ABC):
-    """One lock server from the point of view of one client."""
+    """One client's view of one lock server.
+
+    A subclass implements the abstract methods and sets the attributes that have no default. The
+    other methods are optional hooks. Several threads call the methods concurrently, so a backend
+    protects its own state. A forked child creates a new backend instead of using its parent's.
+    """
 
     capabilities: Capabilities
     """The optional features that this backend supports."""
     request_timeout_seconds: float
-    """The longest time that a request waits for its answer, in seconds.
+    """The longest time for which a request waits for its response.
 
-    A request about a short lease waits for less.
+    Requests about a short lease use a shorter timeout.
     """
     lock_delay_seconds: float
-    """For how long a lock stays closed after a lease that has ended without a release."""
+    """How long a lock stays closed after a lease has expired without a release."""
     max_lease_seconds: float
-    """The longest lease for which the server remembers who holds a lock."""
+    """The longest lease during which the server is certain to remember the holder."""
     leases_expire: bool = True
-    """False if leases have no end. The heartbeat's thread starts only for unusual work then."""
+    """False if leases never expire. The heartbeat thread then starts only when it has other work.
+    """
     window_size: int = 64
-    """How many claims with one wish may ask the server: see :mod:`~.runtime.windows`."""
+    """How many equal claims of a process may wait at the server. See ``_runtime/windows.py``."""
     quarantine_seconds: float | None = None
-    """For how long a server of a quorum does not count after a restart. None without a quorum.
+    """How long a server of a quorum is ignored after a restart, or None for other backends.
 
-    A quorum keeps no lease for longer than that, and none that its owner does not renew.
+    A lease must not be longer than the quarantine, unless the quarantine is 0.
     """
 
     @abstractmethod
     def bind_lock(self, name: str) -> BoundLock:
         """Return the operations on one lock, without I/O.
 
-        Raises ConfigurationError for an invalid name.
+        Raises:
+            ConfigurationError: The name is invalid.
         """
 
     @abstractmethod
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        """Keep the places of waiting claims in their queues, in one exchange.
+        """Keep waiting claims in their queues, in one round trip.
 
-        Return one answer or one error for each claim. A beat never takes a new place.
+        Return one response or one error for each claim. A claim that has lost its place does not
+        get a new one.
         """
 
     @abstractmethod
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
     ) -> list[RenewResponse | Exception]:
-        """Extend the leases of these holds and store their depths, in one exchange.
+        """Extend the leases of these holds and store their depths, in one round trip.
 
-        Return one answer or one error for each hold. A lease gets the length that the latest
-        operation of the hold asks for, and no packet of an older operation shortens it. With
-        ``exact``, the lease begins now, even if it was renewed a moment ago.
+        Return one response or one error for each hold. A lease gets the length that the latest
+        operation of the hold requested, and a delayed request of an older operation must not
+        shorten it. With ``exact``, the lease restarts now even if it was renewed a moment ago.
         """
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
-        """Release the first of these holds of one server, as many as fit into one exchange.
+        """Release as many holds from the start of the list as fit into one round trip.
 
-        Return their number. Raises BackendError if one of them may not be released.
+        All holds are on the same server. Return the number of holds that were released.
+
+        Raises:
+            BackendError: One of those holds may not have been released.
         """
         holds[0].bound.release(holds[0], timeout_seconds)
         return 1
 
     def server_of(self, bound: BoundLock) -> Hashable:
-        """Return which server has the lock, without I/O, if some may fail while others work."""
+        """Identify the server that stores the lock, without I/O.
+
+        Override this if servers fail independently, so that one does not delay calls to the others.
+        """
         return None
 
     def forgets_at(self, target: Claim | Hold, since: float) -> float:
-        """Return the local time at which the server has forgotten the target by itself.
+        """Return the local time by which the server forgets the target without a request.
 
-        The caller knows that the last beat of the target was not later than ``since``.
+        The last renewal or keepalive of the target must not have been later than ``since``.
         """
         return since + target.lease_seconds + self.lock_delay_seconds
 
     def saw(self, name: str, token: int, now: float) -> None:
-        """Record a token that a message brought.
+        """Record a token that arrived in a notification.
 
-        From then on this client gets only greater tokens, even if the server loses its data. The
-        backend itself records the tokens that come in answers.
+        Afterwards this client gets only greater tokens, even if the server loses its data. The
+        backend records the tokens in responses by itself.
         """
         return
 
     @abstractmethod
-    def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> LoopCalls:
+    def calls_of_loop(
+        self, loop: AbstractEventLoop, client_id: str, threads: Executor
+    ) -> LoopCalls:
         """Return the calls for the tasks of this event loop, without I/O.
 
-        The ids of claims that are made in the loop begin with ``client_id``, which no other loop
-        has. What blocks is done by ``threads``.
+        The ids of the loop's claims start with ``client_id``, which is unique to the loop. Blocking
+        work can be submitted to ``threads``.
         """
 
     def inherit(self, parent: Backend) -> None:
-        """Take over, in a forked child, what the backend of the parent knows about tokens."""
+        """In a forked child, take over the tokens that the parent's backend has seen."""
         return
 
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        """Open the connection on which notifications arrive, and wait for it until the timeout.
+        """Open the connection for notifications, and wait until it is ready or the timeout.
 
-        Without this connection, waiters ask the server more often.
+        Without this connection, waiters poll the server more often.
         """
         return
 
     def set_callbacks(
         self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
     ) -> None:
-        """Receive what the backend may call at any time, also if it has no listener.
+        """Receive two callbacks that the backend may call at any time, even without a listener.
 
-        ``verify_holds`` is for when another server takes over, which may not know the last grants.
-        ``maintain_by`` has :meth:`maintain` called at this local time or earlier.
+        Args:
+            verify_holds: Makes the client renew all its holds now. Call it when holds may have been
+                lost, for example after a failover to a server that may lack the latest grants.
+            maintain_by: Schedules a call of :meth:`maintain` for this local time or earlier.
         """
         return
 
     def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:
-        """Let the calling thread sleep until the wakeup of its claim is set or until the timeout.
+        """Block the calling thread until the wakeup of its claim is set, or until the timeout.
 
-        The backend may use the thread to read incoming messages meanwhile.
+        The backend may use the thread to read notifications in the meantime.
         """
         wakeup.wait(timeout_seconds)
 
     @abstractmethod
     def lock_names(self, prefix: str) -> Iterator[str]:
-        """Return the names of the locks that are held or waited for now."""
+        """Return the names with this prefix, including all that have a holder or a waiter."""
 
     def was_disconnected(self) -> bool:
-        """Return True if a connection has broken since the last call. Sends no request.
+        """Return True if a connection has broken since the last call, without I/O.
 
-        The server may have restarted without its data, so the heartbeat verifies all holds.
+        The server may have restarted without its data, so the heartbeat then verifies all holds.
         """
         return False
 
     def maintain(self, now: float) -> float | None:
-        """Do the work that is due, for example close idle connections.
+        """Do the periodic work that is due, such as closing idle connections.
 
-        Return the local time at which to call this again, or None if nothing is planned.
+        Return the local time of the next call, or None if no work is planned.
         """
         return None
 
     @abstractmethod
     def ping(self, timeout_seconds: float) -> None:
-        """Send a request that has no effect, and wait for the answer."""
+        """Send a request that has no effect, and wait for the response."""
 
     def check_settings(self, timeout_seconds: float) -> list[str]:
         """Return a sentence for each setting of the server that endangers locks."""
@@ -250,56 +275,58 @@ class Backend(ABC):
 
     @abstractmethod
     def close(self, timeout_seconds: float) -> None:
-        """Close all connections, which also ends the waiting for messages.
+        """Close all connections, and stop listening for notifications.
 
-        Wait until the timeout for the threads of the backend to end.
+        Wait until the backend's threads have ended, or until the timeout.
         """
 
     @abstractmethod
     def forget_connections(self) -> None:
-        """Close, in a forked child, the copies of the connections of the parent.
+        """In a forked child, close the inherited copies of the parent's sockets.
 
-        A connection stays open as long as any copy of it is open.
+        Otherwise the child would keep those connections open after the parent has closed them.
         """
 
 
 @runtime_checkable
 class BulkBackend(Protocol):
-    """A backend that can ask about many locks in one exchange. A quorum can't."""
+    """A backend that can acquire or release many locks in one round trip. This is optional."""
 
     def try_each(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        """Try once to take the lock of each claim. Return one answer or one error for each."""
+        """Try once to acquire each claim's lock. Return one response or one error for each."""
 
     def release_each(
         self, holds: Sequence[Hold], timeout_seconds: float
     ) -> list[ReleaseResponse | Exception]:
-        """Release holds of locks that have no successor. Return an answer or an error for each."""
+        """Release holds that have no successor. Return one response or one error for each."""
 
 
 BackendFactory: TypeAlias = Callable[[str], Backend]
-"""A function that makes the backend of a client from the id of the client, without I/O."""
+"""A function that takes the id of a client and creates its backend, without I/O."""
 
 
 class BackendSettings(NamedTuple):
-    """The settings of a client that its backend needs, whatever the server."""
+    """The settings of a client that concern its backend.
+
+    The ``connect.py`` of each backend refuses the settings that its server does not support.
+    """
 
     namespace: str
     socket_timeout_seconds: float
     token_memory_seconds: float | None = None
-    """None means the usual time of the server."""
+    """How long the server remembers the last token of a free lock, or None for the default."""
     ttl_seconds: float = 30.0
     min_replicas: int = 0
-    """How many replicas have to confirm a grant."""
+    """How many replicas must confirm a grant."""
     lock_delay_seconds: float = 0.0
-    """How long a lock stays closed after a lease that has ended without a release."""
-
+    """How long a lock stays closed after a lease has expired without a release."""
     quarantine_seconds: float | None = None
-    """How long a server of a quorum does not count after a restart. None means ``ttl_seconds``."""
+    """How long a server of a quorum is ignored after a restart. None means ``ttl_seconds``."""
 
     def refuse_replicas(self, server: str) -> None:
-        """Raise ConfigurationError if replicas are to confirm grants, where there are none."""
+        """Raise ConfigurationError if ``min_replicas`` is set. ``server`` names the backend."""
         if self.min_replicas:
             raise ConfigurationError(
                 f"min_replicas is for a Redis server with replicas, and not for {server}"

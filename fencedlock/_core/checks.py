@@ -1,4 +1,8 @@
-"""The checks of names and times that users pass. They apply to every backend."""
+"""Validation of the names and durations that users pass, for every backend.
+
+Each ``checked_*`` function returns its argument if it is valid, and raises ConfigurationError
+otherwise.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ _NEVER_IN_NAMESPACES = re.compile(r"[%{}\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 def checked_name(name: str) -> str:
-    """Return the name if it can be the name of a lock. Raises ConfigurationError otherwise."""
+    """Validate the name of a lock."""
     if not isinstance(name, str):
         words = f"a lock's name must be a str, not {type(name).__name__}: {name!r}"
         if hasattr(name, "__fspath__"):
@@ -49,7 +53,7 @@ def checked_name(name: str) -> str:
 
 
 def checked_namespace(namespace: str) -> str:
-    """Return the namespace if a key can begin with it. Raises ConfigurationError otherwise."""
+    """Validate a namespace, which is the prefix of every key."""
     if not isinstance(namespace, str) or not namespace or _NEVER_IN_NAMESPACES.search(namespace):
         raise ConfigurationError(
             "namespace must be a non-empty str, encodable as UTF-8, without braces, percent signs "
@@ -59,33 +63,25 @@ def checked_namespace(namespace: str) -> str:
 
 
 def encoded(name: str, needs_encoding: re.Pattern[str]) -> str:
-    """Return the name with the characters that the pattern finds percent-encoded.
+    """Percent-encode the characters of the name that match the pattern.
 
-    Two different names never get the same key, provided that the pattern finds ``%`` too.
+    Different names get different results, provided that the pattern also matches ``%``.
     """
     return needs_encoding.sub(lambda match: quote(match[0], safe=""), name)
 
 
 MIN_TTL_SECONDS = 0.1
-
-
 MAX_TTL_SECONDS = 366 * 24 * 3600.0
-"""The longest lease, in seconds. The shortest is ``MIN_TTL_SECONDS``."""
+"""The longest allowed lease. The shortest is ``MIN_TTL_SECONDS``."""
 
 
 def checked_ttl(ttl: float) -> float:
-    """Return the length of a lease in seconds as a float.
-
-    Raises ConfigurationError if it is not a valid length.
-    """
+    """Validate the length of a lease in seconds, and return it as a float."""
     return checked_seconds("ttl", ttl, MIN_TTL_SECONDS, MAX_TTL_SECONDS)
 
 
 def checked_seconds(name: str, seconds: float, least: float, most: float) -> float:
-    """Return the value of a setting as a float.
-
-    Raises ConfigurationError if it is not a number of seconds within these bounds.
-    """
+    """Validate that the setting ``name`` is a number within these bounds, and return a float."""
     if (
         isinstance(seconds, bool)
         or not isinstance(seconds, (int, float))
@@ -98,27 +94,21 @@ def checked_seconds(name: str, seconds: float, least: float, most: float) -> flo
 
 
 def checked_max_hold(max_hold: float | None, lease_seconds: float) -> float | None:
-    """Return the longest time, in seconds, for which a hold is renewed. None if there is no limit.
-
-    Raises ConfigurationError if it is no number of seconds, or shorter than the lease.
-    """
+    """Validate how long a hold may be renewed: at least one lease, or None for no limit."""
     if max_hold is None:
         return None
     return checked_seconds("max_hold", max_hold, lease_seconds, MAX_TTL_SECONDS)
 
 
 def checked_keep(keep: float, setting: str = "keep") -> float:
-    """Return for how many seconds a lock stays closed after its release.
-
-    Raises ConfigurationError if it is no number of seconds.
-    """
+    """Validate the number of seconds for which a lock stays closed after its release."""
     return checked_seconds(setting, keep, 0.0, MAX_TTL_SECONDS)
 
 
 def refuse_unknown(
     called: str, given: Iterable[str], known: Collection[str], advice: Mapping[str, str]
 ) -> None:
-    """Raise TypeError for a keyword argument that is not known, and say what may be meant."""
+    """Raise TypeError for an unknown keyword argument, and suggest what may have been meant."""
     for name in given:
         if name not in known:
             import difflib

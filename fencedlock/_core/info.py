@@ -6,31 +6,29 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 DETACHED = "detached:"
-"""How the owner of a detached hold begins. The digest of the secret follows, by which it is
-attached.
-"""
+"""The prefix of the owner of a detached hold. The digest of the hold's secret follows it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Waiter:
-    """One claim in the queue of a lock, as the server knows it."""
+    """One claim in the queue of a lock, as the server reports it."""
 
     owner: str
     holder: str
     """The host, process id and native thread id of the waiting thread."""
     remaining: float
-    """The seconds until its place is given up if it sends no beat."""
+    """The seconds until the waiter loses its place, unless it sends a keepalive."""
     permits: int = -1
-    """The number of permits that it wants, 0 for a reader, and -1 if it is exclusive."""
+    """The number of permits requested, 0 for a reader, or -1 for an exclusive claim."""
     limit: int = 0
-    """The limit of its semaphore."""
+    """The limit that the waiter's semaphore was given."""
     parents: tuple[str, ...] = ()
-    """The ``owner`` of each hold of this name inside which it waits without a timeout."""
+    """The ``owner`` of each hold of this name inside which the claim waits without a timeout."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """One hold, as the server knows it. The first fields are those of :class:`LockInfo`."""
+    """One hold, as the server reports it. :class:`LockInfo` describes the first five fields."""
 
     owner: str
     holder: str
@@ -38,42 +36,43 @@ class Holder:
     remaining: float
     held_since: float
     grant: int
-    """A number that identifies this hold. It is the token, except for readers that share theirs."""
+    """A number that identifies this hold. It equals the token, unless readers share a token."""
     permits: int = -1
-    """The number of its permits of a semaphore, 0 for a reader, and -1 if it is exclusive."""
+    """The number of permits held, 0 for a reader, or -1 for an exclusive hold."""
     slots: tuple[int, ...] = ()
-    """The numbers of its permits."""
+    """The slot number of each permit."""
     limit: int = 0
-    """The limit under which its permits were granted."""
+    """The limit under which the permits were granted."""
 
 
 @dataclass(frozen=True, slots=True)
 class LockInfo:
-    """The state of one lock on the server at one moment.
+    """A snapshot of the state of one lock on the server.
 
-    A lock that is kept closed by ``release(keep=...)`` counts as locked, with the holder and the
-    token of the hold that has ended, and its owner is ``kept``. A detached hold has the holder that
-    has detached it.
+    A lock that is kept closed by ``release(keep=...)`` counts as locked. Its owner is ``kept``, and
+    its holder and token are those of the released hold. The holder of a detached hold is the thread
+    that detached it.
     """
 
     name: str
     locked: bool
     owner: str | None
-    """The id of the claim that holds the lock, None when the lock is free."""
+    """The id of the claim that holds the lock, or None if the lock is free."""
     holder: str | None
-    """The host, process id and native thread id of the holder, None when the lock is free."""
+    """The host, process id and native thread id of the holder, or None if the lock is free."""
     token: int | None
     count: int
-    """The depth (reentrancy count) of the hold, 0 when the lock is free."""
+    """The depth (reentrancy count) of the hold, or 0 if the lock is free."""
     remaining: float
-    """The seconds that are left of the lease, 0 when the lock is free."""
+    """The seconds until the lease expires, or 0 if the lock is free."""
     issued: int | None
     """The highest token that was ever issued for the lock, as far as the server remembers."""
     waiters: tuple[Waiter, ...]
     """The queue, in order of arrival."""
     held_since: float | None = None
-    """The time at which the present hold began, in seconds since 1970: by the clock of the server
-    (Redis), or by the clock of the holder (etcd). None when the lock is free.
+    """When the current hold began, in seconds since the epoch, or None if the lock is free.
+
+    Redis uses the server's clock, and etcd uses the holder's clock.
     """
 
     kind: str = "lock"
@@ -84,31 +83,30 @@ class LockInfo:
 
     @property
     def holders(self) -> tuple[Holder, ...]:
-        """All holds, in the order of their tokens. The fields above tell of the first one."""
+        """All holds, in the order of their tokens. The other fields describe the first hold."""
         if self._holders or self.owner is None or self.token is None:
             return self._holders
-        return (
-            Holder(
-                self.owner,
-                self.holder or "",
-                self.token,
-                self.remaining,
-                self.held_since or 0.0,
-                self.token,
-            ),
+        holder = Holder(
+            owner=self.owner,
+            holder=self.holder or "",
+            token=self.token,
+            remaining=self.remaining,
+            held_since=self.held_since or 0.0,
+            grant=self.token,
         )
+        return (holder,)
 
     @property
     def detached(self) -> bool:
-        """True if the hold was detached, and nobody has attached it yet, so nobody renews it."""
+        """True if the hold is detached and not yet attached again, so that nobody renews it."""
         return self.owner is not None and self.owner.startswith(DETACHED)
 
 
 class Detail(Enum):
-    """How much of a :class:`LockInfo` is needed. A backend may tell more if that costs nothing."""
+    """Which parts of a :class:`LockInfo` the caller needs. A backend may return more."""
 
     ALL = auto()
     NO_LEASES = auto()
-    """The remaining times may be 0. etcd needs a request for each lease."""
+    """The remaining times may be 0. This saves one request for each lease on etcd."""
     LOCK_HOLDER = auto()
-    """The same, and the waiters and the holders of a pool may be missing."""
+    """Like ``NO_LEASES``, and the waiters and the holders of a shared lock may also be missing."""

@@ -1,9 +1,9 @@
-"""The rules of a *pool*: a name that several claims may hold at once.
+"""The rules of shared locks, which several claims may hold at once.
 
-Semaphores and read-write locks are pools. Their claims wait, renew and end as those of a lock do,
-and carry a :class:`PermitRequest` in addition. The kind and the limit of a name are those of its
-present holders and waiters. ``_backends/redis/lua/pool.lua`` is the twin of the rules here.
-Decisions 20 and 21 have the reasons.
+Semaphores and read-write locks are shared locks. Their claims wait, renew and end like those of an
+exclusive lock, and also carry a :class:`PermitRequest`. The current holders and waiters of a name
+determine its kind and its limit. ``_backends/redis/lua/pool.lua`` implements the same rules for
+Redis, and decisions 20 and 21 give the reasons for them.
 """
 
 from __future__ import annotations
@@ -17,18 +17,21 @@ from fencedlock._core.info import Holder, LockInfo, Waiter
 from fencedlock._errors import KindConflictError
 
 READ = 0
-"""The ``permits`` of a claim that shares the name with everybody but a writer."""
+"""The ``permits`` of a reader, which excludes only writers."""
 
 WRITE = -1
-"""The ``permits`` of a claim that holds the name alone."""
+"""The ``permits`` of a claim that excludes all others."""
 
 LONG_HOLD_SECONDS = 5.0
-"""The age from which a hold is not worth waiting for: see :func:`may_overtake`."""
+"""The age at which a hold counts as long-running. See :func:`may_overtake`."""
 
 
 @dataclass(slots=True)
 class Limit:
-    """The limit of one semaphore object. Its claims share it, so waiting claims see a change."""
+    """The limit of one semaphore object. Its claims share it, so waiting claims see a change.
+
+    Only :meth:`set` changes the fields. Any thread may read them without a mutex.
+    """
 
     value: int
     was_changed: bool = False
@@ -40,12 +43,12 @@ class Limit:
 
 
 class PermitRequest(NamedTuple):
-    """What a claim asks of a pool."""
+    """What a claim requests from a shared lock."""
 
     permits: int
     limit: Limit = Limit(0)
     sponsor: str = ""
-    """The id of a hold that lets this reader skip the queue: see :func:`is_sponsored`."""
+    """The id of a hold that lets this reader skip the queue. See :func:`is_sponsored`."""
     parents: tuple[str, ...] = ()
     """The ids of the holds inside which the claim was made, and which may be waiting for it."""
 
@@ -64,15 +67,15 @@ class PermitRequest(NamedTuple):
         return cls(int(permits), Limit(int(limit)), sponsor, tuple(parents))
 
     def waiter(self, claim_id: str, holder: str, remaining: float) -> Waiter:
-        """Describe a claim that waits with this demand."""
+        """Describe a claim that waits with this request."""
         return Waiter(claim_id, holder, remaining, self.permits, self.limit.value, self.parents)
 
 
 class Allocation(NamedTuple):
-    """What a grant of a pool has besides its own number."""
+    """What a grant of a shared lock contains in addition to its number."""
 
     joined: int
-    """The token of the readers that this reader has joined. 0 if the grant has its own token."""
+    """The token of the readers that this reader has joined, or 0 if the grant has its own token."""
     limit: int
     """The limit under which the permits were granted."""
     slots: tuple[int, ...]
@@ -82,14 +85,14 @@ class Allocation(NamedTuple):
 
     @classmethod
     def read(cls, text: str) -> Allocation:
-        """Parse the result of ``str(share)``. Raises ValueError."""
+        """Parse the result of ``str(allocation)``. Raises ValueError."""
         joined, limit, *slots = map(int, text.split(","))
         return cls(joined, limit, tuple(slots))
 
     def holder(
         self, claim_id: str, who: str, *, grant: int, permits: int, remaining: float, since: float
     ) -> Holder:
-        """Describe the hold that has this share, and still has so many permits of it."""
+        """Describe a hold with this allocation that has not yet returned ``permits`` permits."""
         return Holder(
             owner=claim_id,
             holder=who,
@@ -104,45 +107,46 @@ class Allocation(NamedTuple):
 
 
 def kind_of(permits: int) -> str:
-    """Return the kind of pool on which a claim has these permits."""
+    """Return the kind of shared lock that a claim with these permits uses."""
     return "semaphore" if permits > 0 else "rwlock"
 
 
 def fits(permits: int, held: Collection[int], limit: int) -> bool:
-    """Return True if a claim may hold together with holders that have the permits ``held``."""
+    """Return True if there is room for a claim. ``held`` has the permits of each current holder."""
     if permits == WRITE:
         return not held
     return WRITE not in held and sum(held) + permits <= limit
 
 
 def may_overtake(waiter: Waiter, older: Collection[int], limit: int) -> bool:
-    """Return True if a claim with this limit need not stay behind a waiter that does not fit.
+    """Return True if a claim with this limit may overtake a waiter for which there is no room.
 
     ``older`` has the permits of the holds that began before the waiter arrived, or more than
-    :data:`LONG_HOLD_SECONDS` ago. While those alone keep the waiter out, it does not block claims
-    with a larger limit. Otherwise it does, so that a stream of short holds can't starve it.
+    :data:`LONG_HOLD_SECONDS` ago. As long as those holds alone keep the waiter out, claims with a
+    larger limit may overtake it. Otherwise they may not, so that a stream of short holds cannot
+    starve the waiter.
     """
     return limit > waiter.limit and not fits(waiter.permits, older, waiter.limit)
 
 
 def is_sponsored(permit_request: PermitRequest, holders: Sequence[Holder]) -> bool:
-    """Return True if a reader enters at once, because the queue waits for its sponsor anyway.
+    """Return True if a reader may skip the queue, which is waiting for its sponsor anyway.
 
-    The sponsor is another reader. While there is a writer, only the writer can be the sponsor.
+    The sponsor must be a current holder. While there is a writer, the sponsor must be that writer.
     """
     writers = [each for each in holders if each.permits == WRITE]
     return any(each.owner == permit_request.sponsor for each in writers or holders)
 
 
 def free_slots(permits: int, holders: Sequence[Holder]) -> tuple[int, ...]:
-    """Return the lowest slots that none of these holders has, one for each permit."""
+    """Return the lowest slots that none of these holders occupies, one for each permit."""
     taken = {slot for each in holders for slot in each.slots}
     free = itertools.filterfalse(taken.__contains__, itertools.count())
     return tuple(itertools.islice(free, max(0, permits)))
 
 
 def is_deadlocked(info: LockInfo) -> bool:
-    """Return True if the queue waits for the holders, and each holder has work in the queue."""
+    """Return True if the queue waits for the holders, and every holder waits for a queued claim."""
     parents = {parent for waiter in info.waiters for parent in waiter.parents}
     if not info.holders or any(each.owner not in parents for each in info.holders):
         return False
@@ -151,14 +155,24 @@ def is_deadlocked(info: LockInfo) -> bool:
 
 
 def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> LockInfo:
-    """Return the state of a pool. The fields that a lock has too describe the oldest holder."""
+    """Return the state of a shared lock. The fields for a single holder describe the oldest one."""
     held = tuple(sorted(holders, key=lambda each: each.grant))
     users: list[Holder | Waiter] = [*held, *waiters]
     kind = kind_of(users[0].permits) if users else "lock"
     limit = max(each.limit for each in users) if kind == "semaphore" else None
     if not held:
         return LockInfo(
-            name, False, None, None, None, 0, 0.0, None, tuple(waiters), kind=kind, limit=limit
+            name=name,
+            locked=False,
+            owner=None,
+            holder=None,
+            token=None,
+            count=0,
+            remaining=0.0,
+            issued=None,
+            waiters=tuple(waiters),
+            kind=kind,
+            limit=limit,
         )
     return LockInfo(
         name=name,

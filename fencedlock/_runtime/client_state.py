@@ -376,7 +376,7 @@ class ClientState:
         self.listening = True
 
     def notify(
-        self, claim_id: str, token: int, abandoned: bool, share: Allocation | None = None
+        self, claim_id: str, token: int, abandoned: bool, allocation: Allocation | None = None
     ) -> None:
         """Record that a release has granted the lock to this claim, and wake its claimant.
 
@@ -386,8 +386,8 @@ class ClientState:
             claim = self.claims.get(claim_id)
             if claim is None or claim.closed:
                 return
-            if share is not None:
-                claim.allot(token, claim.allocations.get(token, share))
+            if allocation is not None:
+                claim.allot(token, claim.allocations.get(token, allocation))
             elif claim.permit_request is not None:
                 return
             claim.notified(token, abandoned, now_seconds())

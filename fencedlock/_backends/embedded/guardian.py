@@ -1,11 +1,11 @@
-"""The guardian of an embedded server. It runs redis-server until the last user has left.
+"""The guardian process of an embedded server, which runs redis-server until the last user has left.
 
 The first process that needs the server runs ``python guardian.py FOLDER SERVER...``. The script
-uses only the standard library. It prints "ready", or a line that says why there is no server.
+uses only the standard library. It prints "ready", or one line that says why there is no server.
 
 Each user holds a shared ``flock`` on the folder, which the kernel releases when the process dies.
-The guardian waits for the exclusive one. From the first user to the last, no other server can take
-the place of this one, because a server that does not know the leases would grant held locks again.
+The guardian waits for the exclusive lock. As long as there are users, the guardian also keeps any
+other server from starting, because a server that does not know the leases would grant held locks.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ import threading
 import time
 from pathlib import Path
 
-ANSWER_SECONDS = 1.0
+PING_TIMEOUT_SECONDS = 1.0
 RESERVE_SECONDS = 2.0
-"""The time to wait for an earlier server of the folder that is just ending or being restarted."""
+"""How long to wait for a previous server of the folder that is stopping or restarting."""
 
-LOOK_AGAIN_SECONDS = 0.005
+POLL_SECONDS = 0.005
 _PR_SET_PDEATHSIG = 1
 
 _SETTINGS = {
@@ -34,10 +34,11 @@ _SETTINGS = {
     "unixsocketperm": "700",
     "save": "",
     "appendonly": "yes",
-    # Each grant is in the file before its answer is sent, so a killed server loses none. With
-    # "everysec", a slow disk delays the writing. A crash of the machine ends all holders anyway.
+    # With "no", each grant is written to the file before the response is sent, so a killed server
+    # loses no grant. With "everysec", a slow disk would delay the write. An fsync is not needed,
+    # because a crash of the machine also ends all holders.
     "appendfsync": "no",
-    # Servers of any version can read commands, but only newer ones can read a snapshot.
+    # Every server version can read a log of commands, but only newer ones can read a snapshot.
     "aof-use-rdb-preamble": "no",
     "auto-aof-rewrite-min-size": "1mb",
     "maxmemory-policy": "noeviction",
@@ -45,9 +46,10 @@ _SETTINGS = {
 
 
 def main(folder: Path, programs: list[str]) -> None:
-    """Start the server, tell the caller the result, and restart the server if it crashes."""
+    """Start the server, report the result to the caller, and restart the server if it crashes."""
     if os.fork():
-        return  # so that no client is the parent of the guardian, which would leave a zombie
+        # The client must not be the guardian's parent, or the guardian would become a zombie.
+        return
     users = os.open(folder, os.O_RDONLY)
     reserved = _reserve(folder)
     server = _start(folder, programs, reserved)
@@ -56,25 +58,26 @@ def main(folder: Path, programs: list[str]) -> None:
     server.wait()
     while _has_data(folder):
         _start(folder, programs, reserved).wait()
-    # The leases are forgotten. The thread keeps this process, and thereby the place of the server,
-    # until all who may hold a lock have left.
+    # The data, and with it the leases, is lost. The thread keeps this process and its reservation
+    # alive until every process that may hold a lock has left.
 
 
 def _end_after_last_user(users: int) -> None:
     fcntl.flock(users, fcntl.LOCK_EX)
-    os.killpg(0, signal.SIGKILL)  # this process and the server, whose data is already in its file
+    # This kills the guardian and the server. The server's data is already in its file.
+    os.killpg(0, signal.SIGKILL)
 
 
 def _reserve(folder: Path) -> tuple[int, int]:
-    """Return open files that only one server of this path can have.
+    """Reserve the folder for one server, and return the descriptors that hold the reservation.
 
-    One is a locked file in the folder. It is worthless if the folder is deleted or renamed, so on
-    Linux the other one is an abstract socket, which is in no folder.
+    The first descriptor is a locked file in the folder. That lock is useless if the folder is
+    deleted or renamed, so on Linux the second one is an abstract socket, which has no file.
     """
     lock = os.open(folder / "server.lock", os.O_RDWR | os.O_CREAT, 0o600)
     name = socket.socket(socket.AF_UNIX)
     parent = folder.parent.resolve()
-    # Containers may share the network and have folders of the same path, but on other devices.
+    # Containers may share a network namespace and have the same path on different devices.
     place = hashlib.sha256(os.fsencode(f"{parent.stat().st_dev}:{parent / folder.name}"))
     give_up_at = time.monotonic() + RESERVE_SECONDS
     while True:
@@ -83,7 +86,7 @@ def _reserve(folder: Path) -> tuple[int, int]:
             if sys.platform.startswith("linux"):
                 name.bind(f"\0fencedlock-{place.hexdigest()}")
         except OSError:
-            if answers(folder):
+            if is_responding(folder):
                 sys.exit("ready")
             if time.monotonic() >= give_up_at:
                 sys.exit(
@@ -91,51 +94,55 @@ def _reserve(folder: Path) -> tuple[int, int]:
                     "it was used. Locks may still be held there: end all processes that use the "
                     "folder, then try again"
                 )
-            time.sleep(LOOK_AGAIN_SECONDS)
+            time.sleep(POLL_SECONDS)
         else:
             return lock, name.detach()
 
 
 def _start(folder: Path, programs: list[str], reserved: tuple[int, int]) -> subprocess.Popen[bytes]:
-    """Return the first of these servers that answers. If all end instead, exit with the reason."""
+    """Start the first of these programs that works. If none does, exit with the reason."""
     settings = {**_SETTINGS, "dir": str(folder), "unixsocket": str(folder / "redis.sock")}
     if (folder / "appendonlydir").exists():
-        # Servers before Redis 7 would overlook the data there. They refuse this setting.
+        # Servers before Redis 7 would ignore the data there. This setting makes them refuse to
+        # start.
         settings["appenddirname"] = "appendonlydir"
+    command = [programs[0]]
+    for key, value in settings.items():
+        command += [f"--{key}", value]
     log = folder / "redis.log"
     with log.open("ab") as output:
-        server = subprocess.Popen(  # noqa: S603 - the binary was found by embedded.py
-            [programs[0], *(word for key in settings for word in (f"--{key}", settings[key]))],
+        server = subprocess.Popen(  # noqa: S603 - the binary was found by server.py
+            command,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             cwd=folder,
-            pass_fds=reserved,  # so they are reserved as long as the guardian or the server lives
+            pass_fds=reserved,  # The reservation lasts while the guardian or the server is alive.
             preexec_fn=end_with_parent,  # noqa: PLW1509 - the other thread only waits for a lock
         )
-    while not answers(folder):
+    while not is_responding(folder):
         if server.poll() is not None:
-            if programs[1:]:  # Redis 6 can't read what a newer server has left
+            if programs[1:]:  # Redis 6 cannot read the data of a newer server.
                 return _start(folder, programs[1:], reserved)
-            said = " | ".join(log.read_text(errors="replace").splitlines()[-3:])
+            log_tail = " | ".join(log.read_text(errors="replace").splitlines()[-3:])
             sys.exit(
-                f"it ended with status {server.returncode}: {said}; if it can't read the data that "
+                f"it ended with status {server.returncode}: {log_tail}; if it can't read the data that "
                 "another, perhaps newer server has left, delete the folder when no process uses it"
             )
-        time.sleep(LOOK_AGAIN_SECONDS)
+        time.sleep(POLL_SECONDS)
     return server
 
 
 def _has_data(folder: Path) -> bool:
-    # Servers before Redis 7 have the second file.
+    # Servers before Redis 7 write the second file.
     data = ("appendonlydir/appendonly.aof.manifest", "appendonly.aof")
     return any((folder / name).exists() for name in data)
 
 
 def end_with_parent() -> None:
-    """Have the kernel kill this process when its parent dies, however it dies.
+    """Ask the kernel to kill this process when its parent dies, for whatever reason.
 
-    This works on Linux only. Elsewhere the process lives on.
+    This works only on Linux. On other systems the process outlives its parent.
     """
     try:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -143,10 +150,10 @@ def end_with_parent() -> None:
         pass
 
 
-def answers(folder: Path) -> bool:
-    """Return True if the server of the folder has loaded its data and answers commands."""
+def is_responding(folder: Path) -> bool:
+    """Return True if the server of the folder has loaded its data and responds to commands."""
     with socket.socket(socket.AF_UNIX) as probe:
-        probe.settimeout(ANSWER_SECONDS)
+        probe.settimeout(PING_TIMEOUT_SECONDS)
         try:
             probe.connect(str(folder / "redis.sock"))
             probe.sendall(b"PING\r\n")

@@ -1,7 +1,8 @@
-"""``embedded://``: a real redis-server that the processes of one user on one host share.
+"""A real redis-server that the processes of one user on one host share.
 
-It listens on a unix socket in a folder of mode 0700 and has no TCP port. The first process that
-needs it starts its guardian (guardian.py), which runs it until the last user has left.
+The server listens on a Unix socket in a folder with mode 0700, and has no TCP port. The first
+process that needs the server starts a guardian process (``guardian.py``), which runs the server
+until its last user has left.
 """
 
 from __future__ import annotations
@@ -23,19 +24,22 @@ from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import make_mutex
 
 MAX_SOCKET_PATH_BYTES = 100
-"""The longest path of a socket that is accepted. Systems allow 104 to 108 bytes."""
+"""The longest socket path that is accepted. Operating systems allow 104 to 108 bytes."""
 
 START_SECONDS = 10.0
-"""The time to wait for another process that starts the server, for a caller without a limit."""
+"""How long a connection without a timeout waits for another process to start the server."""
 
-LOOK_SECONDS = 0.01
+POLL_SECONDS = 0.01
 
 _SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin", "/sbin")
-"""Folders where servers are installed, and which the PATH of an ordinary user often lacks."""
+"""Folders that may contain a server, but are often missing from an ordinary user's PATH."""
 
 
 class EmbeddedServer:
-    """The embedded server of one folder, as one client sees it."""
+    """One client's view of the embedded server of one folder.
+
+    Only :meth:`enter` and :meth:`leave` change the fields, in any thread, under ``_mutex``.
+    """
 
     def __init__(self, url: str) -> None:
         path = unquote(urlsplit(url).path)
@@ -50,7 +54,7 @@ class EmbeddedServer:
         self._guardian = [*script, str(self.folder), *find_servers()]
         self._mutex = make_mutex()
         self._opened: int | None = None
-        """The folder, with a shared lock that makes this process a user of the server."""
+        """A descriptor of the folder. Its shared ``flock`` marks this process as a user."""
         self._left = False
 
     def client(self) -> Any:
@@ -75,9 +79,9 @@ class EmbeddedServer:
         )
 
     def enter(self) -> None:
-        """Make this process a user of the server. The server is not ended while it has users."""
+        """Register this process as a user. The server keeps running while it has users."""
         with self._mutex:
-            if self._left:  # a connection was still being opened when the client was closed
+            if self._left:  # The client was closed while a connection was being opened.
                 raise BackendUnavailableError(
                     f"the client of the server in {self.folder} is closed"
                 )
@@ -88,7 +92,7 @@ class EmbeddedServer:
             except OSError:
                 is_same = False
             if not is_same:
-                # A server in the new folder would not know what this process holds.
+                # A server in the new folder would not know about the locks of this process.
                 raise BackendUnavailableError(
                     f"{self.folder} was deleted or replaced while this process used it: restart "
                     "all processes that use it"
@@ -110,33 +114,36 @@ class EmbeddedServer:
                 "who can write there can take the locks: remove it, or name another one, "
                 "for example embedded:///home/me/locks"
             )
-        fcntl.flock(opened, fcntl.LOCK_SH)  # waits while a guardian ends the server
+        fcntl.flock(opened, fcntl.LOCK_SH)  # This blocks while a guardian is stopping the server.
         return opened
 
     def leave(self) -> None:
-        """Stop counting this process as a user, for good, because the client is closed."""
+        """Unregister this process permanently, because the client is closed."""
         with self._mutex:
             self._left = True
-            opened, self._opened = self._opened, None
+            opened = self._opened
+            self._opened = None
             if opened is not None:
                 os.close(opened)
 
-    def start(self, patience_seconds: float) -> None:
-        """Start the server, unless another process has done so meanwhile.
+    def start(self, timeout_seconds: float) -> None:
+        """Start the server, unless another process has started it in the meantime.
 
-        Raises BackendUnavailableError if the server does not start, or if somebody else is still
-        starting it after this time. That may be the code that a signal handler has interrupted.
+        Raises:
+            BackendUnavailableError: The server did not start, or another caller was still starting
+                it at the timeout. That caller may be code that a signal handler has interrupted, so
+                waiting without a timeout could deadlock.
         """
         lock = os.open(self.folder / "start.lock", os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            deadline = Deadline(patience_seconds)
+            deadline = Deadline(timeout_seconds)
             while not _try_lock(lock):
                 if not deadline.left():
                     raise BackendUnavailableError(
                         f"the embedded server in {self.folder} is still being started"
                     )
-                time.sleep(LOOK_SECONDS)
-            if guardian.answers(self.folder):
+                time.sleep(POLL_SECONDS)
+            if guardian.is_responding(self.folder):
                 return
             with subprocess.Popen(  # noqa: S603
                 self._guardian,
@@ -147,16 +154,17 @@ class EmbeddedServer:
                 start_new_session=True,
             ) as starter:
                 assert starter.stdout is not None
-                said = "its guardian died"
-                for line in starter.stdout:  # of a traceback, the last line tells the error
-                    said = line.strip()
-                    if said == "ready":
+                output_line = "its guardian died"
+                for line in starter.stdout:  # In a traceback, the last line has the error.
+                    output_line = line.strip()
+                    if output_line == "ready":
                         return
             raise BackendUnavailableError(
-                f"the embedded server in {self.folder} did not start: {said}"
+                f"the embedded server in {self.folder} did not start: {output_line}"
             )
         finally:
-            fcntl.flock(lock, fcntl.LOCK_UN)  # a process that was forked meanwhile has it open, too
+            # Closing is not enough, because a child that was forked meanwhile shares the lock.
+            fcntl.flock(lock, fcntl.LOCK_UN)
             os.close(lock)
 
 
@@ -169,10 +177,10 @@ def _try_lock(descriptor: int) -> bool:
 
 
 def _default_folder() -> Path:
-    """Return the folder of ``embedded://`` without a path.
+    """Return the folder for ``embedded://`` without a path.
 
-    It is in the folder that the system keeps for this user's session, if there is one, because no
-    cleaner of /tmp touches that. Otherwise it is in /tmp.
+    The runtime directory of the user's session is preferred, because jobs that clean /tmp do not
+    touch it. Without such a directory, the folder is in /tmp.
     """
     session = Path(os.environ.get("XDG_RUNTIME_DIR", ""))
     # After "su" or "sudo", the variable may name the folder of another user.
@@ -184,8 +192,8 @@ def _default_folder() -> Path:
 def _find_python() -> str:
     """Return the Python interpreter of this environment.
 
-    ``sys.executable`` may be another program: one that embeds Python, or one that was frozen by
-    PyInstaller, which has no interpreter.
+    ``sys.executable`` is not reliable. It may be a program that embeds Python, or one that was
+    frozen by PyInstaller and has no interpreter.
     """
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     python = Path(sys.exec_prefix, "bin", f"python{version}")
@@ -198,7 +206,7 @@ def _find_python() -> str:
 
 
 def find_servers() -> list[str]:
-    """Return the server programs, in the order to try. Raises ConfigurationError without any."""
+    """Return the server executables in order of preference, or raise ConfigurationError."""
     found = [
         shutil.which(name, path=folder)
         for name in ("redis-server", "valkey-server")

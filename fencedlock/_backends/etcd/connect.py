@@ -56,11 +56,13 @@ def _factory(connect: Callable[[], Connections], settings: BackendSettings) -> B
 
 
 def settings_of(address: Address) -> Settings:
-    """Return the settings in an ``etcd://`` or ``etcds://`` URL.
+    """Return the connection settings in an ``etcd://`` or ``etcds://`` URL.
 
     Examples are ``etcd://user:password@host:2379,host2:2379`` and
-    ``etcds://host?ca=file&cert=file&key=file``. Raises ConfigurationError if they are invalid, and
-    if the packages for etcd are not installed.
+    ``etcds://host?ca=file&cert=file&key=file``.
+
+    Raises:
+        ConfigurationError: The URL is invalid, or the packages for etcd are not installed.
     """
     if not (find_spec("grpc") and find_spec("google") and find_spec("google.protobuf")):
         raise ConfigurationError("etcd needs grpcio and protobuf: pip install 'fencedlock[etcd]'")

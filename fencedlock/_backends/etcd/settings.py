@@ -13,12 +13,10 @@ class Settings:
     """The endpoints, each as ``host:port``."""
     tls: bool = False
     ca: str | None = None
-    """The file of the authorities that sign the servers' certificates. None means those of the
-    system.
-    """
+    """The file of the CAs that sign the servers' certificates, or None for the system's CAs."""
     cert: str | None = None
-    """The file of this client's own certificate, for mutual TLS."""
+    """The file of this client's certificate, for mutual TLS."""
     key: str | None = None
-    """The file of the private key of ``cert``."""
+    """The file of the private key for ``cert``."""
     user: str | None = field(default=None, repr=False)
     password: str | None = field(default=None, repr=False)

@@ -18,7 +18,7 @@ SENTINEL_PORT = 26379
 
 
 _SENTINEL_PREFIX = "sentinel_"
-"""The beginning of the options of a URL that are for the connections to sentinels."""
+"""The prefix of the URL options that apply to the connections to sentinels."""
 
 
 _CLUSTER_CLASSES = {("redis.cluster", "RedisCluster"), ("valkey.cluster", "ValkeyCluster")}
@@ -55,10 +55,10 @@ def is_sentinel_client(client: object) -> bool:
 def client_of(
     address: Address, timeout_seconds: float, pool_class: Any = None, **pool_arguments: Any
 ) -> RedisClient:
-    """Return a client of redis-py for a ``redis://``, ``rediss://`` or ``unix://`` URL.
+    """Return a redis-py client for a ``redis://``, ``rediss://`` or ``unix://`` URL.
 
-    Raises ConfigurationError if the URL names several hosts, and for anything else in it that
-    redis-py does not accept.
+    Raises:
+        ConfigurationError: The URL names several hosts, or redis-py does not accept it.
     """
     import redis
 
@@ -76,7 +76,7 @@ def client_of(
     with_tls = address.scheme == "rediss"
     connection_class = redis.SSLConnection if with_tls else redis.Connection
     known = {"max_connections"}
-    for cls in connection_class.__mro__[:-1]:  # without object
+    for cls in connection_class.__mro__[:-1]:  # The last class is object.
         known.update(inspect.signature(cls).parameters)
     address.refuse_other_options(known, "it takes those of redis-py's connections")
     if with_tls and address.options.get("ssl_cert_reqs") != "none":
@@ -90,9 +90,10 @@ def client_of(
             socket_timeout=timeout_seconds,
             **pool_arguments,
         )
-        pool.connection_class(**pool.connection_kwargs)  # raises errors that would come later
+        # Creating a connection, without opening it, reveals invalid options now.
+        pool.connection_class(**pool.connection_kwargs)
     except (TypeError, ValueError, AttributeError, redis.RedisError):
-        # The error of redis-py may quote a value.
+        # The message of redis-py may quote a secret, so it is left out.
         options = ", ".join(f"{name}=" for name in address.options) or "none"
         raise address.error(
             f"is refused by redis-py: correct the values of its options, which are {options}"
@@ -101,12 +102,10 @@ def client_of(
 
 
 def master_of(address: Address, timeout_seconds: float) -> RedisClient:
-    """Return a client of redis-py for the master of a ``redis+sentinel://`` URL.
+    """Return a redis-py client for the master of a ``redis+sentinel://`` URL.
 
-    The user, the password and the options are those of the master. An option of the sentinels
-    begins with ``sentinel_``.
-
-    Raises what :func:`client_of` raises.
+    The user, the password and the options apply to the master. Options for the sentinels start with
+    ``sentinel_``. The errors are those of :func:`client_of`.
     """
     from redis import sentinel
 
@@ -151,9 +150,10 @@ def master_of(address: Address, timeout_seconds: float) -> RedisClient:
 
 
 def nodes_of(address: Address, timeout_seconds: float) -> ClusterSeeds:
-    """Return the nodes of a ``redis+cluster://`` URL, and a function that makes a node's client.
+    """Return the seed nodes of a ``redis+cluster://`` URL.
 
-    Raises what :func:`client_of` raises. Only Valkey 9 has other databases than 0 in a cluster.
+    The URL may name a database, although only Valkey 9 supports databases other than 0 in a
+    cluster. Creating a node's client raises the errors of :func:`client_of`.
     """
 
     def client_at(place: Place) -> RedisClient:
@@ -164,13 +164,13 @@ def nodes_of(address: Address, timeout_seconds: float) -> ClusterSeeds:
 
 
 def nodes_of_client(cluster: RedisClient) -> ClusterSeeds:
-    """Return the same for a ready ``redis.cluster.RedisCluster``, whose settings are used."""
+    """Return the seed nodes of a ``RedisCluster`` client. Their connections use its settings."""
     manager = cluster.nodes_manager
     make = getattr(manager, "create_redis_node", None) or manager.create_valkey_node
     settings = {
         name: value
         for name, value in cluster.get_connection_kwargs().items()
-        if not name.endswith("_connect_func")  # which is for reading from replicas
+        if not name.endswith("_connect_func")  # That function prepares for reading from replicas.
     }
     prepare = getattr(cluster, "user_on_connect_func", None)
     if prepare is not None:
@@ -181,7 +181,7 @@ def nodes_of_client(cluster: RedisClient) -> ClusterSeeds:
             prepare(connection)
 
         settings[name] = on_connect
-    # With dynamic_startup_nodes=False, these are names that stay while addresses change.
+    # With dynamic_startup_nodes=False, the startup nodes are host names that outlive addresses.
     nodes = (*cluster.get_nodes(), *manager.startup_nodes.values())
     places = list(dict.fromkeys((node.host, node.port) for node in nodes))
     remap = getattr(manager, "address_remap", None)
@@ -189,10 +189,7 @@ def nodes_of_client(cluster: RedisClient) -> ClusterSeeds:
 
 
 def servers_of(address: Address, timeout_seconds: float) -> list[RedisClient]:
-    """Return a client for each host of the URL.
-
-    Raises what :func:`client_of` raises.
-    """
+    """Return a client for each host of the URL. The errors are those of :func:`client_of`."""
     scheme = address.scheme.partition("+")[0]
     return [
         client_of(replace(address, scheme=scheme, hosts=(host,)), timeout_seconds)
