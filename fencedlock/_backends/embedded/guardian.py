@@ -126,8 +126,9 @@ def _start(folder: Path, programs: list[str], reserved: tuple[int, int]) -> subp
                 return _start(folder, programs[1:], reserved)
             log_tail = " | ".join(log.read_text(errors="replace").splitlines()[-3:])
             sys.exit(
-                f"it ended with status {server.returncode}: {log_tail}; if it can't read the data that "
-                "another, perhaps newer server has left, delete the folder when no process uses it"
+                f"it ended with status {server.returncode}: {log_tail}; if it can't read the data "
+                "that another, perhaps newer server has left, delete the folder when no process "
+                "uses it"
             )
         time.sleep(POLL_SECONDS)
     return server

@@ -15,10 +15,11 @@ import sys
 import time
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from fencedlock._backends.embedded import guardian
+from fencedlock._backends.redis.clients import RedisClient
+from fencedlock._backends.redis.redis_py import socket_of
 from fencedlock._errors import BackendUnavailableError, ConfigurationError
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import make_mutex
@@ -57,7 +58,7 @@ class EmbeddedServer:
         """A descriptor of the folder. Its shared ``flock`` marks this process as a user."""
         self._left = False
 
-    def client(self) -> Any:
+    def client(self) -> RedisClient:
         """Return a redis-py client, without I/O. Its connections start the server if needed."""
         import redis
 
@@ -65,7 +66,7 @@ class EmbeddedServer:
 
         class EmbeddedConnection(redis.UnixDomainSocketConnection):
             def connect(self) -> None:
-                if self._sock is not None:
+                if socket_of(self) is not None:
                     return
                 server.enter()
                 try:

@@ -94,6 +94,7 @@ class RedisLoopCalls:
                 return False  # The caller parses the reply again, and raises the error.
             if request.sent == 1:
                 backend_state.settled(before_us)
+            assert request.future is not None  # Only requests of tasks have this hook.
             return isinstance(waiting, Waiting) and sleep(waiting, request.future)
 
         while late < MAX_LATE:
