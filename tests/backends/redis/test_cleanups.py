@@ -35,7 +35,7 @@ def test_what_has_expired_is_not_sent(client: fencedlock.Client) -> None:
 def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) -> None:
     """Beats are sent in time while cleanups that take many seconds in total are waiting.
 
-    Each cleanup takes as long as a slow answer, or as long as it may wait for an answer.
+    Each cleanup takes as long as a slow answer, or as long as it may wait for a response.
     """
     undone = 0
 

@@ -236,7 +236,7 @@ def is_alive(known: weakref.ref[Any]) -> bool:
 
 
 @pytest.mark.parametrize("answer", [LOSE, b"-LOADING Redis is loading the dataset in memory\r\n"])
-def test_a_subscriber_that_is_at_another_server_is_found_out_though_the_first_question_fails(
+def test_a_subscriber_that_is_at_another_server_is_found_out_though_the_first_request_fails(
     answer: str | bytes,
     own_server: Callable[..., Any],
     proxy: NewProxy,
@@ -246,7 +246,7 @@ def test_a_subscriber_that_is_at_another_server_is_found_out_though_the_first_qu
     """The connections of calls are closed, but the connection of the subscriber is not."""
     first, second = own_server(), own_server()
     wire = proxy(first)
-    # The check of the server's settings may take a quarter of this time for each question.
+    # The check of the server's settings may take a quarter of this time for each request.
     remote = connect(wire.url, ttl=60, socket_timeout=2)
     with remote.RLock("x"):
         remote._state.listen(5)

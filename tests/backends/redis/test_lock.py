@@ -232,7 +232,7 @@ def test_a_hand_over_lets_the_token_be_remembered_for_another_week(
         assert raw.ttl(key) > 7 * 86_400
 
 
-def test_a_hand_over_whose_answer_is_lost_is_a_release(
+def test_a_hand_over_whose_response_is_lost_is_a_release(
     server: RedisServer,
     connect: Connect,
     proxy: NewProxy,

@@ -140,7 +140,7 @@ def test_an_answer_that_comes_in_two_pieces_is_read_as_one(
     )
 
 
-def test_after_an_answer_to_another_question_no_connection_is_trusted(
+def test_after_an_answer_to_another_request_no_connection_is_trusted(
     client: fencedlock.Client, name: str
 ) -> None:
     backend: Any = client._state.backend
@@ -167,7 +167,7 @@ def test_after_the_end_of_a_lost_hold_no_late_packet_gets_the_lock_again(
     eventually(lambda: not client.inspect(name).locked)
     claim.backend_state.not_after_us = backend.server_us(
         now_seconds() + 60
-    )  # of an unanswered question
+    )  # of an unanswered request
     hold = Hold(claim, token, 0.0, False, weakref.ref(client), {})
     hold.leave_to(successor, 1, now_seconds())
     assert isinstance(bound.release(hold, 5), NotOurs)

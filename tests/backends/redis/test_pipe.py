@@ -1,4 +1,4 @@
-"""The connection of an event loop: cuts, silence, long replies, many questions, TLS and users."""
+"""The connection of an event loop: cuts, silence, long replies, many requests, TLS and users."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_connection_that_was_cut_is_opened_anew(
 
 @pytest.mark.parametrize("method", ["_read", "_send"])
 @pytest.mark.parametrize("kind", [TimeLimit, TimeLimitError])
-def test_no_task_takes_the_answer_to_another_question_after_an_interrupt(
+def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
     method: str,
     kind: type[Exception],
     client: fencedlock.Client,
@@ -100,7 +100,7 @@ def test_no_task_takes_the_answer_to_another_question_after_an_interrupt(
             assert tried is False or isinstance(tried, kind), f"{tried} at {interrupt.where}"
             assert used is True or isinstance(used, kind), f"{used} at {interrupt.where}"
             in_vain += not interrupt.came
-            if in_vain == 5:  # some calls are short, since they find half an answer
+            if in_vain == 5:  # some calls are short, since they find half a response
                 break
         assert number - in_vain >= 10
         await own.aclose()
@@ -223,7 +223,7 @@ def test_a_waiter_whose_loop_hears_nothing_asks_more_often(
     run(main)
 
 
-def test_the_end_of_a_loop_waits_for_the_answer_to_a_release(
+def test_the_end_of_a_loop_waits_for_the_response_to_a_release(
     wire: Proxy,
     client: fencedlock.Client,
     remote: fencedlock.Client,
@@ -383,7 +383,7 @@ def test_garbage_is_one_clear_error(wire: Proxy, remote: fencedlock.Client, name
 
 
 @pytest.mark.slow
-def test_many_questions_at_once_find_room(connect: Connect, own_server: Callable[..., Any]) -> None:
+def test_many_requests_at_once_find_room(connect: Connect, own_server: Callable[..., Any]) -> None:
     """While the server stands still, more is sent than the socket takes."""
     server = own_server()
     client = connect(server.url, ttl=300, socket_timeout=60)
@@ -496,7 +496,7 @@ def test_tls(tls: tuple[RedisServer, int, Path], connect: Callable[..., Any]) ->
     run(main)
 
 
-def test_the_first_question_of_a_client_is_not_late(
+def test_the_first_request_of_a_client_is_not_late(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     """Otherwise it would be asked again, and a task that asks after it would overtake it."""

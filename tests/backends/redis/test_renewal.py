@@ -61,7 +61,7 @@ def assert_believed(
 
 
 @pytest.mark.parametrize(("before", "after"), [(60, 5), (5, 60)])
-def test_a_beat_whose_answer_is_read_after_a_renewal(
+def test_a_beat_whose_response_is_read_after_a_renewal(
     before: float,
     after: float,
     gate: _Gate,

@@ -180,7 +180,7 @@ class _Silences:
         listener = self.ends.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
-        for _ in range(3):  # the backlog is full, so the next SYN gets no answer
+        for _ in range(3):  # the backlog is full, so the next SYN gets no response
             filler = self.ends.enter_context(socket.socket())
             filler.setblocking(False)
             filler.connect_ex(listener.getsockname())
@@ -208,7 +208,7 @@ class _Silences:
         return f"{self.wire.url}?client_name=slow"
 
     def questions_after_the_script_was_unknown(self) -> str:
-        """The question is asked again with the script's text, and gets no answer then."""
+        """The request is asked again with the script's text, and gets no response then."""
 
         def rule(request: bytes) -> str | bytes | None:
             if b"EVALSHA" in request:
@@ -274,7 +274,7 @@ def test_a_new_connection_that_fails_costs_no_short_lease(
 ) -> None:
     """All open connections are cut, and the first new one fails while it is being opened.
 
-    It gets no answer, or is closed. The next connection works.
+    It gets no response, or is closed. The next connection works.
     """
     lock = connect(f"{wire.url}?client_name=opened", ttl=3).RLock(name)
     with lock:
@@ -305,7 +305,7 @@ def test_a_new_connection_that_is_cut_costs_a_caller_little_time(
 def test_subscribing_is_part_of_the_time_that_a_caller_has(
     client: fencedlock.Client, connect: Connect, wire: Proxy, name: str
 ) -> None:
-    """The server goes silent after its first answer, which says that the lock is held."""
+    """The server goes silent after its first response, which says that the lock is held."""
     remote = connect(wire.url, ttl=30)
     with remote.RLock(name):
         pass

@@ -280,7 +280,7 @@ def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnect
     lock.acquire()
     waiter = threading.Thread(target=visit, args=(far.FairLock(name),))
     waiter.start()
-    # Wait until the waiter has the answer that it waits. If the connection were cut before this
+    # Wait until the waiter has the response that it waits. If the connection were cut before this
     # answer, the waiter would ask again and take the lock at once.
     eventually(lambda: any(claim.issued is not None for claim in list(far._state.claims.values())))
     wire.rule = lambda request: HOLD_AND_CUT if b"SUBSCRIBE" in request else None

@@ -421,7 +421,7 @@ def seen(backend: RedisBackend) -> tuple[float, int, dict[str, int]]:
 @given(
     floor=st.integers(0, NOW_US + 10), token=st.integers(10**9, 2**52), asked_at=st.floats(1e3, 1e6)
 )
-def test_an_answer_that_is_a_number_is_a_grant_in_few_words(
+def test_a_response_that_is_a_number_is_a_grant_in_few_words(
     backends: tuple[RedisBackend, RedisBackend],
     client: fencedlock.Client,
     name: str,
@@ -452,13 +452,13 @@ def test_an_answer_that_is_a_number_is_a_grant_in_few_words(
     delays=st.lists(st.floats(0, 1e7), min_size=1, max_size=5),
     asked_at=st.floats(1e3, 1e6),
 )
-def test_an_answer_that_took_long_does_not_put_the_server_s_time_ahead(
+def test_a_response_that_took_long_does_not_put_the_server_s_time_ahead(
     backends: tuple[RedisBackend, RedisBackend],
     ahead_us: float,
     delays: list[float],
     asked_at: float,
 ) -> None:
-    """Whether it was granted late, or its process was stopped before it read the answer."""
+    """Whether it was granted late, or its process was stopped before it read the response."""
     backend = backends[0]
     bound: Any = backend.bind_lock("x")
     claim = Claim("c/1/1", bound, this_thread.owner, 30, fair=True, blocking=True)
