@@ -333,8 +333,10 @@ def test_in_a_cluster_the_resource_is_the_hash_tag(own_server: NewRedis) -> None
             fence.set(cluster, FencingToken("accounts/a", 5), "{accounts/a}:balance", "3")
         with pytest.raises(ConfigurationError, match=r"'\{accounts/a\}:…'"):
             fence.set(cluster, token, "elsewhere", "1")
+        # redis-py 5 has no transactions in a cluster.
+        is_transaction = not redis.__version__.startswith("5.")
         with (
-            cluster.pipeline(transaction=True) as pipeline,
+            cluster.pipeline(transaction=is_transaction) as pipeline,
             pytest.raises(TypeError, match=r"in a cluster.*script\(\)"),
         ):
             fence.check(pipeline, token)
