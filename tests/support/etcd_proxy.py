@@ -48,9 +48,14 @@ class EtcdProxy:
         return f"etcd://127.0.0.1:{self.port}"
 
     def close(self) -> None:
+        if self._ended.is_set():
+            return
         self._ended.set()
         self._server.stop(0).wait()
         self._channel.close()
+        # gRPC's threads run for as long as a server object exists, and a fork waits for their end.
+        # The server is in a reference cycle with this proxy, so it would last until a collection.
+        del self._server
 
     def wait_for(self, condition: Callable[[], bool], timeout: float = 60) -> None:
         with self.arrived:
@@ -113,7 +118,7 @@ class EtcdProxy:
         call: grpc.StreamStreamMultiCallable[bytes, bytes] = self._channel.stream_stream(
             method, None, None
         )
-        responses = call(requests, metadata=context.invocation_metadata())
+        responses = call(_until_cancelled(requests), metadata=context.invocation_metadata())
 
         def give_up() -> None:
             responses.cancel()
@@ -123,6 +128,20 @@ class EtcdProxy:
             yield from responses
         except grpc.RpcError as error:
             context.abort(error.code(), error.details() or "")
+        finally:
+            # A stream that fails raises itself, so its traceback closes a reference cycle with this
+            # frame. The cycle would keep the server's call, and with it gRPC's threads, alive.
+            if isinstance(responses, grpc.RpcError):
+                responses.__traceback__ = None
+
+
+def _until_cancelled(requests: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the requests of a stream until its client ends or cancels it."""
+    try:
+        yield from requests
+    except grpc.RpcError as error:
+        # gRPC stores this error in the state of the call, so its traceback closes a cycle too.
+        error.__traceback__ = None
 
 
 class _Handlers(grpc.GenericRpcHandler):

@@ -528,11 +528,19 @@ class Connections:
         exception that a signal handler raises meanwhile for a broken message.
         """
         call = self._callable(index, method)
-        reply = call(
-            request.SerializeToString(),
-            timeout=timeout_seconds,
-            metadata=self._metadata() if metadata is None else metadata,
-        )
+        try:
+            reply = call(
+                request.SerializeToString(),
+                timeout=timeout_seconds,
+                metadata=self._metadata() if metadata is None else metadata,
+            )
+        except self._grpc.RpcError:
+            raise
+        except BaseException as error:
+            # gRPC itself raises ValueError if the channel was closed meanwhile.
+            if not isinstance(error, ValueError) or raised_by_handler(error) is not None:
+                core.record_interrupted_call()
+            raise
         return method.response.FromString(reply)
 
     def _callable(self, index: int, method: Method) -> Any:
@@ -592,7 +600,7 @@ class Connections:
         for stream in streams:
             stream.cancel()
         for channel in too_many:
-            channel.close()
+            core.close_channel(channel)
 
     def was_disconnected(self) -> bool:
         """Return True if a call has failed since the last check, or if there is no connection."""
@@ -615,7 +623,7 @@ class Connections:
             del self._retired[: len(old)]
             next_at = self._retired[0][0] + RETIREMENT_SECONDS if self._retired else None
         for channel in old:
-            channel.close()
+            core.close_channel(channel)
         return next_at
 
     def _raise_if_closed(self) -> None:
@@ -633,7 +641,7 @@ class Connections:
             channels = [*self._channels.values(), *(channel for _, channel in self._retired)]
             self._channels, self._calls, self._retired = {}, {}, []
         for channel in channels:
-            channel.close()
+            core.close_channel(channel)
         return bool(channels)
 
     # --- forks: gRPC survives a fork only while it does nothing

@@ -16,7 +16,7 @@ from contextlib import nullcontext
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fencedlock._errors import (
     BackendMisconfiguredError,
@@ -27,6 +27,9 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex
 from fencedlock._platform.process import in_child
 from fencedlock._platform.threads import SharedWeakSet
+
+if TYPE_CHECKING:
+    from grpc import Channel
 
 TASKS = Path("/proc/self/task")
 """The directory in which Linux lists the threads of this process."""
@@ -42,7 +45,8 @@ back during the wait, each up to its own timeout.
 SHORT_SHUTDOWN_SECONDS = 0.25
 """The limit of that wait when the threads are not expected to end.
 
-If they did not end before an earlier fork, other code in this process probably uses gRPC too.
+They never end after gRPC has leaked a call. If they did not end before an earlier fork, other code
+in this process probably uses gRPC too.
 """
 
 GRPC_THREADS: Final = (
@@ -278,6 +282,10 @@ class Core:
         """The idents of the threads that are inside ``os.fork()``, and have stopped gRPC for it."""
         self._shutdown_seconds = SHUTDOWN_SECONDS
         """The longest time that the next fork waits for gRPC's threads to end."""
+        self._may_have_leaked = False
+        """True after an interrupt has ended a call. See :meth:`record_interrupted_call`."""
+        self._connecting_until = 0.0
+        """The local time until which a channel that is closed may still be trying to connect."""
         self._inherited_channels: list[object] = []
 
     def register(self, forkable: Forkable) -> None:
@@ -298,6 +306,22 @@ class Core:
             )
         self.is_used = True
 
+    def record_interrupted_call(self) -> None:
+        """Record that an exception from a signal handler has come out of a gRPC call.
+
+        gRPC does not free a call that is interrupted between its creation and its response. The
+        leaked call keeps gRPC Core and its threads running for the rest of the process's life, even
+        after all channels are closed. A fork that waited the full time for those threads would hold
+        back the renewals of all leases in vain.
+        """
+        self._may_have_leaked = True
+
+    def close_channel(self, channel: Channel) -> None:
+        """Close a channel, and record whether its attempt to connect may outlast it."""
+        if is_disconnected(channel):
+            self._connecting_until = now_seconds() + SHUTDOWN_SECONDS
+        channel.close()
+
     def keep_inherited(self, channels: Iterable[object]) -> None:
         """In a forked child, keep the parent's open channels from ever being destroyed.
 
@@ -313,7 +337,12 @@ class Core:
             self._wait_for_shutdown()
 
     def _wait_for_shutdown(self) -> None:
-        give_up_at = now_seconds() + self._shutdown_seconds
+        now = now_seconds()
+        if self._may_have_leaked and now >= self._connecting_until:
+            # The threads will not end, so they only get a moment to become idle.
+            give_up_at = now + SHORT_SHUTDOWN_SECONDS
+        else:
+            give_up_at = now + self._shutdown_seconds
         while _grpc_is_alive():
             if now_seconds() >= give_up_at:
                 self._shutdown_seconds = SHORT_SHUTDOWN_SECONDS

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import gc
+import socket
+import subprocess
 import sys
 import threading
 from contextlib import nullcontext
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -13,8 +16,9 @@ import grpc
 import pytest
 
 from fencedlock._backends.etcd import grpc_process
-from fencedlock._backends.etcd.connections import _endpoint_of
+from fencedlock._backends.etcd.connections import STATUS, _endpoint_of
 from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import NewEtcd
 
 
 class TestInstalledGrpc:
@@ -25,7 +29,9 @@ class TestInstalledGrpc:
             etcd_server.endpoint, [("grpc.use_local_subchannel_pool", 1)]
         ) as channel:
             assert grpc_process.is_disconnected(channel)
-            channel.unary_unary("/etcdserverpb.Maintenance/Status", None, None)(b"", timeout=30)
+            status: grpc.UnaryUnaryMultiCallable[bytes, bytes]
+            status = channel.unary_unary(STATUS.path, None, None)
+            status(b"", timeout=30)
             assert not grpc_process.is_disconnected(channel)
 
     def test_the_condition_of_a_channel_is_replaced(self) -> None:
@@ -68,3 +74,96 @@ class TestFallbacks:
     def test_an_etcd3_client_needs_no_private_url(self) -> None:
         assert _endpoint_of(SimpleNamespace(_url="h:2379")) == "h:2379"
         assert _endpoint_of(object()) == "etcd3's endpoint"
+
+
+def run_in_new_process(program: str, *arguments: str) -> None:
+    """Run a program in a process in which no other test has left gRPC running."""
+    subprocess.run(
+        [sys.executable, "-W", "ignore", "-c", program, *arguments],
+        cwd=Path(__file__).parents[3],
+        check=True,
+        timeout=60,
+    )
+
+
+INTERRUPTED_CALL = """
+import os, signal, sys, time
+import fencedlock
+from fencedlock._backends.etcd import grpc_process
+
+grpc_process.core._shutdown_seconds = 600  # the test times out if the fork waits in vain
+client = fencedlock.connect(sys.argv[1], socket_timeout=30)
+client.ping()
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+server_pid = int(sys.argv[2])
+os.kill(server_pid, signal.SIGSTOP)
+time.sleep(0.2)
+try:
+    signal.setitimer(signal.ITIMER_REAL, 0.2)
+    while True:
+        client.ping()
+except KeyboardInterrupt:
+    os.kill(server_pid, signal.SIGCONT)
+"""
+
+FORK = """
+child = os.fork()
+if not child:
+    os._exit(0 if client.RLock("child").acquire(timeout=20) else 1)
+assert os.waitpid(child, 0)[1] == 0
+assert client.RLock("parent").acquire(timeout=20)
+"""
+
+CONNECT_TO_A_SILENT_SERVER = """
+other = fencedlock.connect(sys.argv[3], socket_timeout=0.1)
+try:
+    other.RLock("x").acquire(False)
+except fencedlock.BackendUnavailableError:
+    pass
+grpc_process.core._shutdown_seconds = 1
+began_at = time.monotonic()
+grpc_process.core.before_fork()
+assert time.monotonic() - began_at >= 1
+"""
+
+CLOSED_PROXY = """
+import gc, sys, time
+import fencedlock
+from fencedlock._backends.etcd import grpc_process
+from tests.support.etcd_proxy import EtcdProxy
+
+gc.disable()
+proxy = EtcdProxy(sys.argv[1])
+with fencedlock.connect(proxy.url) as client, client.RLock("closed proxy"):
+    assert not client.Lock("closed proxy").acquire(timeout=0.1)
+proxy.close()
+give_up_at = time.monotonic() + 20
+while grpc_process._grpc_is_alive():
+    assert time.monotonic() < give_up_at
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not grpc_process.TASKS.exists(), reason="only Linux lists the threads of gRPC")
+class TestWaitBeforeFork:
+    def test_a_fork_does_not_stall_after_an_interrupted_call(self, start: NewEtcd) -> None:
+        """gRPC leaks the call, so its threads never end."""
+        server = start()
+        assert server.process is not None
+        run_in_new_process(INTERRUPTED_CALL + FORK, server.url, str(server.process.pid))
+
+    def test_a_fork_still_waits_for_an_attempt_to_connect(self, start: NewEtcd) -> None:
+        server = start()
+        assert server.process is not None
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            run_in_new_process(
+                INTERRUPTED_CALL + CONNECT_TO_A_SILENT_SERVER,
+                server.url,
+                str(server.process.pid),
+                f"etcd://127.0.0.1:{silent.getsockname()[1]}",
+            )
+
+    def test_a_closed_proxy_does_not_keep_grpc_running(self, etcd_server: EtcdServer) -> None:
+        """Otherwise it would stall a fork in a later test of the same worker."""
+        run_in_new_process(CLOSED_PROXY, etcd_server.endpoint)
