@@ -62,7 +62,7 @@ class PostgreSQLServer(DatabaseServer):
             self.folder = Path(tempfile.mkdtemp(prefix="flpg"))  # the one given is root's alone
             os.chown(self.folder, nobody.pw_uid, nobody.pw_gid)
         self._run("initdb", "--no-sync", "-Upostgres", "--auth=trust", "-EUTF8", "--locale=C")
-        LOGS.add(self.folder / "log")
+        LOGS.setdefault(self.folder / "log", None)
         options = f"-F -k {self.folder} -c max_connections=300 -c listen_addresses="
         self._run("pg_ctl", "start", "--wait", f"--log={self.folder}/log", f"--options={options}")
 

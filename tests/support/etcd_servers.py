@@ -31,6 +31,9 @@ from tests.support.servers import (
 if TYPE_CHECKING:
     from tests.support.etcd_proxy import EtcdProxy
 
+RESTART_PAUSE_SECONDS = 0.5
+"""The pause before a restart is retried. Another socket may have taken the port meanwhile."""
+
 
 def find_etcd(kind: str, program: str = "etcd") -> str:
     """Return the path of a program of this kind of etcd. Skip the test, with the reason, if there
@@ -73,8 +76,11 @@ class EtcdServer(ServerProcess):
         self.peer_port = 0
 
     def start(self) -> EtcdServer:
+        """Start the server. A restart keeps the ports, because clients know them."""
+        is_restart = self.port != 0
         for _ in range(20):
-            port, peer_port = self.port or free_port(), self.peer_port or free_port()
+            port = self.port or free_port()
+            peer_port = self.peer_port or free_port()
             client, peer = f"{self.scheme}://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
             settings = {
                 "data-dir": str(self.folder / "data"),
@@ -106,9 +112,12 @@ class EtcdServer(ServerProcess):
                 time.sleep(0.01)
             is_silent = self.process.poll() is None
             self.kill()
-            self.port = self.peer_port = 0
             if is_silent:
                 break
+            if is_restart:
+                time.sleep(RESTART_PAUSE_SECONDS)
+            else:
+                self.port = self.peer_port = 0
         raise RuntimeError(f"etcd does not start: {(self.folder / 'log').read_text()[-2000:]}")
 
     @property

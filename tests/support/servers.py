@@ -6,6 +6,7 @@ Each has a folder of its own, listens on a free port and ends with the test sess
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -116,17 +117,37 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-LOGS: set[Path] = set()
-"""The logs of all servers that the tests of this process have started."""
+LOGS: dict[Path, subprocess.Popen[bytes] | None] = {}
+"""The logs of all servers that this process has started, each with its process if known."""
+
+_GO_CRASH = re.compile(r"^(panic|fatal error|SIG[A-Z]+): ", re.MULTILINE)
 
 
 def start_server(command: list[str], log: Path, **options: Any) -> subprocess.Popen[bytes]:
     """Start the process of a server. What it says goes to this log, which a failing test shows."""
-    LOGS.add(log)
     with log.open("ab") as output:
-        return subprocess.Popen(
+        process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options
         )
+    LOGS[log] = process
+    return process
+
+
+def describe_server(log: Path) -> str:
+    """Return whether the server with this log is running, and the relevant lines of the log.
+
+    These are the last lines, unless a Go program such as etcd has crashed. Go prints the reason for
+    a crash before the stack traces.
+    """
+    text = log.read_text(errors="replace")
+    crash = _GO_CRASH.search(text)
+    lines = text[crash.start() :].splitlines()[:30] if crash else text.splitlines()[-10:]
+    process = LOGS[log]
+    if process is not None:
+        status = process.poll()
+        state = "is still running" if status is None else f"has exited with status {status}"
+        lines.insert(0, f"The server {state}.")
+    return "\n".join(lines)
 
 
 class LockServer(Protocol):
