@@ -77,9 +77,9 @@ def test_the_doctor_tells_of_masters_that_nothing_can_replace(
     cluster: ClusterServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["doctor", "--url", cluster.url]) == 1
-    told = capsys.readouterr().out
-    assert told.count("has no replica, so nothing can take over") == 3
-    assert "a failover begins" not in told
+    output = capsys.readouterr().out
+    assert output.count("has no replica, so nothing can take over") == 3
+    assert "a failover begins" not in output
 
 
 def test_every_master_has_locks(cluster: ClusterServer, connect: Connect) -> None:
@@ -129,7 +129,7 @@ def test_a_slot_moves_while_its_lock_is_held_and_waited_for(
 def test_a_waiter_is_found_after_its_slot_has_moved(
     kind: str, cluster: ClusterServer, connect: Connect, contender: NewContender
 ) -> None:
-    """It listens at the node before, and would send a beat to the new one much later."""
+    """It listens at the node before, and would send a keepalive to the new one much later."""
     client = connect(cluster.url, ttl=30)
     waiter = contender(kind, connect(cluster.url, ttl=30))
     lock = client.FairLock("x")
@@ -273,7 +273,7 @@ def test_a_master_dies_and_its_replica_takes_over(
     master.kill()
     with replica.node_client() as raw:
         eventually(lambda: raw.role()[0] == b"master")
-    eventually(lambda: lock.remaining() > 15)  # a beat has reached the new master
+    eventually(lambda: lock.remaining() > 15)  # a renewal has reached the new master
     for node in cluster.nodes:
         if node is not master:
             with node.node_client() as raw:

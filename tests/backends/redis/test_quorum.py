@@ -60,7 +60,7 @@ def has_all(lock: fencedlock.RLock | fencedlock.Lock, nodes: list[RedisServer]) 
 def know_token(nodes: list[RedisServer], token: fencedlock.FencingToken) -> bool:
     """Return True if these servers know the hold by this token.
 
-    One that was asked late may have granted the lock with another one, until the next beat.
+    One that was asked late may have granted the lock with another one, until its renewal.
     """
     for node in nodes:
         with fencedlock.connect(node.url) as alone:
@@ -147,7 +147,7 @@ def test_a_holder_that_gets_the_last_server_late_leaves_nothing_in_its_queue(
         waiter.tell("acquire", "x")
         eventually(lambda: alone.inspect("x").waiters)
     assert waiter.answer(TTL_SECONDS) is True
-    rival.detach()  # this hold ends without a release, so that nobody tells the waiter
+    rival.detach()  # this hold ends without a release, so that nobody notifies the waiter
     eventually(lambda: alone.inspect("x").locked and not alone.inspect("x").detached)
     assert not alone.inspect("x").waiters, "the release would grant it once more"
     waiter.ask("release", "x")
@@ -190,7 +190,7 @@ def test_an_acquisition_leaves_nothing_to_the_garbage_collector(
         gc.enable()
 
 
-def test_a_question_without_an_answer_may_still_be_executed(connect: Connect) -> None:
+def test_a_request_without_a_response_may_still_be_executed(connect: Connect) -> None:
     """So a withdrawal has to name the time until which the server has to refuse it."""
     backend: Any = connect("redis+quorum://h1,h2,h3")._state.backend
     lock = backend._nodes[0].bind_lock("x")
@@ -214,7 +214,7 @@ def test_a_holder_that_never_waited_gets_the_last_server_soon(
         eventually(partial(has_all, lock, nodes), timeout=10)
 
 
-def test_a_beat_does_not_put_off_the_next_question(
+def test_a_keepalive_does_not_put_off_the_next_request(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     """The claim may have lost its places at all servers, and then it has to ask."""
@@ -227,9 +227,9 @@ def test_a_beat_does_not_put_off_the_next_question(
         table = waiting._state
         (claim,) = eventually(lambda: [each for each in table.claims.values() if each.recheck_at])
         claim.recheck_at = planned_at = now_seconds() + 0.1
-        (answer,) = table.backend.keep_alive([claim], 5)
-        assert isinstance(answer, Waiting)
-        assert answer.recheck_at <= planned_at
+        (response,) = table.backend.keep_alive([claim], 5)
+        assert isinstance(response, Waiting)
+        assert response.recheck_at <= planned_at
     assert waiter.answer(TTL_SECONDS) is True
     waiter.ask("release", "x")
 
@@ -274,7 +274,7 @@ def test_force_ends_a_hold_of_which_the_servers_know_different_tokens(
 def test_force_has_ended_a_hold_when_it_says_so(
     nodes: list[RedisServer], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One server tells late by which token it knows the hold, and another one ends it late."""
+    """One server reports late by which token it knows the hold, and another one ends it late."""
 
     def delay(method: str, node: RedisServer, seconds: float) -> None:
         undelayed = getattr(LockAtServer, method)
@@ -306,7 +306,7 @@ def test_force_has_ended_a_hold_when_it_says_so(
 def test_a_renewal_by_a_token_that_is_being_replaced_loses_no_server(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """Its answer says that the hold is not there, because the server knows it by another token."""
+    """It responds that the hold is not there, because the server knows it by another token."""
     lock = connect(url_of(nodes), ttl=30).RLock("x")
     with lock:
         eventually(lambda: has_all(lock, nodes))
@@ -457,7 +457,7 @@ def test_a_waiter_takes_back_a_server_that_it_had_left_to_the_holder(
 def test_a_waiter_leaves_only_a_minority_to_the_holder(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
-    """It had left each server when that was free, if a busy machine told of them one by one."""
+    """It had left each server when that was free, if a busy machine reported them one by one."""
     client = connect(url_of(nodes), ttl=60)
     lock, waiter = client.RLock("x"), contender("process", client)
     lock.acquire()
@@ -664,11 +664,11 @@ def test_doctor_tells_of_each_server(
 ) -> None:
     nodes[2].kill()
     assert main(["doctor", "--url", url_of(nodes)]) == 1
-    told = capsys.readouterr().out
-    assert "a quorum of 3 servers" in told
+    output = capsys.readouterr().out
+    assert "a quorum of 3 servers" in output
     for node in nodes:
-        assert f"127.0.0.1:{node.port}" in told
-    assert told.count("the quorum lacks a server") == 1
+        assert f"127.0.0.1:{node.port}" in output
+    assert output.count("the quorum lacks a server") == 1
 
 
 def test_the_log_tells_once_that_a_server_is_away_and_once_that_it_is_back(
@@ -686,10 +686,10 @@ def test_the_log_tells_once_that_a_server_is_away_and_once_that_it_is_back(
             return "again" in caplog.text
 
     eventually(is_back)
-    told = [each.getMessage() for each in caplog.records if "quorum" in each.getMessage()]
-    assert len(told) == 2, told
-    assert "can't be used" in told[0]
-    assert f":{nodes[0].port}/0 serves its quorum again" in told[1]
+    output = [each.getMessage() for each in caplog.records if "quorum" in each.getMessage()]
+    assert len(output) == 2, output
+    assert "can't be used" in output[0]
+    assert f":{nodes[0].port}/0 serves its quorum again" in output[1]
 
 
 def test_who_waits_in_vain_for_a_quorum_that_has_restarted_hears_why(
@@ -703,7 +703,7 @@ def test_who_waits_in_vain_for_a_quorum_that_has_restarted_hears_why(
             waiting.ask("acquire", "x", timeout=0.5)
 
 
-def test_an_answer_from_before_a_message_takes_no_grant_away(
+def test_a_response_from_before_a_message_takes_no_grant_away(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     """Otherwise another claim would get the server while this one counts on it."""
@@ -713,8 +713,10 @@ def test_an_answer_from_before_a_message_takes_no_grant_away(
         bound: Any = hold.bound
         vote = bound.ballot_of(hold.claim).votes[0]
         granted = vote.claim.grant
-        for answer in (Waiting(0, 0, 0), Busy(), Gone()):
-            vote.record_response(answer, None, now_seconds())  # it was sent when no grant was known
+        for response in (Waiting(0, 0, 0), Busy(), Gone()):
+            vote.record_response(
+                response, None, now_seconds()
+            )  # it was sent when no grant was known
             assert vote.claim.grant is granted
         vote.record_response(Gone(), granted, now_seconds())
         assert vote.claim.grant is None
@@ -751,7 +753,7 @@ def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
 def test_what_is_left_of_a_hold_ends_with_its_lease(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """Beats may have renewed it at one server, which would keep others out for one more lease."""
+    """Keepalives may have renewed it at one server, which would block others for another lease."""
     client, alone = connect(url_of(nodes), ttl=60), connect(nodes[0].url)
     lock = client.RLock("x")
     lock.acquire()
@@ -820,13 +822,13 @@ def test_the_first_claim_of_a_host_with_a_wrong_clock_has_its_right_place(
 def test_a_message_of_a_server_that_may_have_forgotten_holds_makes_the_claim_ask(
     counts: bool,
 ) -> None:
-    told: list[str] = []
+    output: list[str] = []
     listener: Any = SimpleNamespace(
-        notify=lambda *_: told.append("granted"),
-        request_poll=lambda _: told.append("ask"),
+        notify=lambda *_: output.append("granted"),
+        request_poll=lambda _: output.append("ask"),
         maintain_by=None,
         reconnected=lambda: None,
     )
     node: Any = SimpleNamespace(counts=lambda: counts)
     NodeListener(node, listener).notify("c-1/2/3", 1, False)
-    assert told == ["granted" if counts else "ask"]
+    assert output == ["granted" if counts else "ask"]

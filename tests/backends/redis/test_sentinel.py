@@ -186,7 +186,7 @@ def test_closing_leaves_no_connection_to_a_sentinel(
     eventually(lambda: not connections(), 20)
 
 
-def test_no_sentinel_answers(connect: Connect) -> None:
+def test_no_sentinel_responds(connect: Connect) -> None:
     client = connect("redis+sentinel://127.0.0.1:1,127.0.0.1:2/locks", outage_timeout=0.3)
     with pytest.raises(fencedlock.BackendUnavailableError, match="no sentinel of locks"):
         client.RLock("x").acquire()
@@ -254,7 +254,7 @@ def test_sentinels_that_were_set_up_anew_are_believed_after_a_while(
         assert raw.exists("fencedlock:{x}")
 
 
-def test_sentinels_that_answer_late_do_not_put_that_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sentinels_that_respond_late_do_not_put_that_off(monkeypatch: pytest.MonkeyPatch) -> None:
     service = redis.sentinel.Sentinel([("h", 1)]).master_for("locks")
     known = sentinels.Sentinels(service, "redis")
     before, anew = sentinels._Master(7, ("a", 1)), sentinels._Master(0, ("b", 1))
@@ -277,9 +277,9 @@ def test_the_doctor_compares_a_failover_with_the_lease(
     service: SentinelService, capsys: pytest.CaptureFixture[str]
 ) -> None:
     main(["doctor", "--url", service.url])
-    told = capsys.readouterr().out
-    assert "with 2 replicas, which may lag" in told
-    assert "leases of 30 s outlast it" in told
+    output = capsys.readouterr().out
+    assert "with 2 replicas, which may lag" in output
+    assert "leases of 30 s outlast it" in output
     for sentinel in service.sentinels:
         with redis.Redis(port=sentinel.port) as raw:
             raw.sentinel_set(service.name, "down-after-milliseconds", "60000")
@@ -291,16 +291,16 @@ def test_the_doctor_compares_a_failover_with_the_lease(
 def test_the_doctor_tells_why_no_failover_is_possible(
     service: SentinelService, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def told() -> str:
+    def output() -> str:
         main(["doctor", "--url", service.url])
         return capsys.readouterr().out
 
-    assert "is away" not in told()
-    assert "take over" not in told()
+    assert "is away" not in output()
+    assert "take over" not in output()
     for sentinel in service.sentinels[1:]:
         sentinel.kill()
-    assert told().count("is away") == 2
-    eventually(lambda: "the sentinels can't replace a master that fails: NOQUORUM" in told())
+    assert output().count("is away") == 2
+    eventually(lambda: "the sentinels can't replace a master that fails: NOQUORUM" in output())
     for server in service.servers[1:]:
         server.kill()
-    eventually(lambda: "no replica can take over" in told())
+    eventually(lambda: "no replica can take over" in output())

@@ -6,8 +6,8 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from functools import partial
-from typing import Any
 
+from fencedlock._backends.redis.clients import RedisClient
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.diagnose import QuorumDiagnosis
 from fencedlock._backends.redis.floors import Floors
@@ -50,7 +50,9 @@ class QuorumBackend(Backend):
 
     capabilities: Capabilities = CAPABILITIES
 
-    def __init__(self, clients: Sequence[Any], settings: BackendSettings, client_id: str) -> None:
+    def __init__(
+        self, clients: Sequence[RedisClient], settings: BackendSettings, client_id: str
+    ) -> None:
         nodes = [Node(Connector(client), settings, client_id) for client in clients]
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = 0.0
