@@ -118,7 +118,7 @@ class EtcdFence:
                 "a transaction without put= or delete= protects nothing: name what it writes"
             )
         holder = self._holder_of(token)
-        connections = self._bind(token.lock).cluster.connections
+        connections = self._bind(token.lock).session.connections
         while True:
             key, revision = holder
             is_held = messages.created_at(revision, key)

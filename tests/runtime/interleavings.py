@@ -82,7 +82,7 @@ class Numbers:
 
     def __init__(self) -> None:
         self.places, self.ticket = Places(), EtcdClaimState()
-        self.ticket.number = self.places.take()
+        self.ticket.reserve_place_number(self.places)
         self.taken: list[int] = []
 
     def take(self) -> None:

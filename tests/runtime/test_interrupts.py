@@ -22,7 +22,7 @@ import redis
 
 import fencedlock
 from fencedlock import _errors as errors
-from fencedlock._backends.etcd.keys import FloorHistory
+from fencedlock._backends.etcd.keys import FloorHistory, FloorStep
 from fencedlock._backends.redis.cluster import redirects
 from fencedlock._backends.redis.wire import BoundedSocket
 from fencedlock._core.capabilities import Feature
@@ -349,7 +349,7 @@ def _error_of_handler() -> BaseException:
 @pytest.mark.parametrize(
     "call",
     [
-        lambda: FloorHistory(5, [(5, 100), (1, 50)]).token_of(9),
+        lambda: FloorHistory(5, [FloorStep(5, 100), FloorStep(1, 50)]).token_of(9),
         lambda: redirects._is_redirection(redis.exceptions.MovedError("1 h:1")),
         lambda: raised_by_handler(_error_of_handler()),
     ],

@@ -28,7 +28,7 @@ def release_of_any_hold() -> None:
 
 
 def no_tombstones() -> None:
-    """A claim that is over leaves no tombstone, although a question of it may still arrive."""
+    """A claim that is over leaves no tombstone, although a request of it may still arrive."""
     end_claim = EtcdLock._end_claim
 
     def wrong(self: EtcdLock, claim: Claim, *arguments: Any, **options: Any) -> Any:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from fencedlock._backends.etcd.claim_state import EtcdClaimState, Places, claim_state_of
-from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
+from fencedlock._backends.etcd.claim_state import EtcdClaimState, claim_state_of
+from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections, Counted
 from fencedlock._backends.etcd.diagnose import EtcdDiagnosis
 from fencedlock._backends.etcd.keys import after, lock_keys, locks_prefix, name_of
-from fencedlock._backends.etcd.leases import Lease, Leases
-from fencedlock._backends.etcd.lock import EtcdLock, release_answer
+from fencedlock._backends.etcd.leases import Lease
+from fencedlock._backends.etcd.lock import EtcdLock, release_response
+from fencedlock._backends.etcd.message_types import (
+    TxnRequest,
+    TxnResponse,
+)
 from fencedlock._backends.etcd.messages import messages
-from fencedlock._backends.etcd.watcher import Watcher
+from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
@@ -28,18 +32,20 @@ from fencedlock._core.responses import (
     Renewed,
     RenewResponse,
 )
-from fencedlock._errors import BackendError, BackendMisconfiguredError, FencedLockError
+from fencedlock._errors import BackendError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
 _PAGE = 1000
+"""The number of keys that one request of :meth:`EtcdBackend.lock_names` reads."""
+
 _TOGETHER = 100
 """The number of locks in one transaction. etcd allows 128 operations by default."""
 
-CLOSING_SECONDS = 1.0
-"""How long closing waits at most for the leases to end. Later they end by themselves."""
-
 _Target = TypeVar("_Target", Hold, Claim)
-_Answer = TypeVar("_Answer")
+_Response = TypeVar("_Response")
 
 
 class EtcdBackend(Backend):
@@ -56,49 +62,27 @@ class EtcdBackend(Backend):
         self.max_lease_seconds: float = float("inf")
         self._namespace = checked_namespace(settings.namespace)
         self.connections: Connections = connections
-        self.leases: Leases = Leases(connections, self._namespace, self.lock_delay_seconds)
-        self.places: Places = Places()
-        self.watcher: Watcher = Watcher(connections, self.request_timeout_seconds)
-        self.disconnected_at: float = 0.0
-        """The local time at which a broken connection was last noticed. A lease that was renewed
-        before that time may be gone.
-        """
-        self.highest_revision: int = 0
-        """The highest revision of the cluster that this client has seen; 0 before the first."""
-
-    def saw_revision(self, revision: int, at_least: int) -> None:
-        """Record the revision at which the cluster answered a transaction.
-
-        ``at_least`` is the highest revision that was known before the transaction was sent. Raises
-        BackendMisconfiguredError if ``revision`` is lower, because tokens would go back too.
-        """
-        if revision < at_least:
-            raise BackendMisconfiguredError(
-                f"etcd's revision has gone back from {at_least} to {revision}, and fencing tokens "
-                "with it: it was restored from a backup, or replaced. Restore it with "
-                "--bump-revision, or raise the floor of each lock that has a fence; then connect "
-                "anew"
-            )
-        self.highest_revision = max(self.highest_revision, revision)
+        self.session: Final[EtcdSession] = EtcdSession(
+            connections, self._namespace, self.request_timeout_seconds, self.lock_delay_seconds
+        )
 
     # --- the operations of many locks
 
     def bind_lock(self, name: str) -> EtcdLock:
-        return EtcdLock(self, name, lock_keys(self._namespace, name))
+        return EtcdLock(self.session, name, lock_keys(self._namespace, name))
 
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        round_ = _Round(self, timeout_seconds)
-        return [round_.answer(round_.beat, claim) for claim in claims]
+        round_ = _Round(self.session, timeout_seconds)
+        return [round_.response_or_error(round_.keep_alive, claim) for claim in claims]
 
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
     ) -> list[RenewResponse | Exception]:
-        round_ = _Round(self, timeout_seconds)
-        return [
-            round_.answer(round_.renew_exactly if exact else round_.renew, hold) for hold in holds
-        ]
+        round_ = _Round(self.session, timeout_seconds)
+        renew = round_.renew_exactly if exact else round_.renew
+        return [round_.response_or_error(renew, hold) for hold in holds]
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         some = holds[:_TOGETHER]
@@ -119,22 +103,20 @@ class EtcdBackend(Backend):
         give_up_at = now_seconds() + timeout_seconds
         requests = [_lock_of(claim).try_request(claim, give_up_at) for claim in claims]
         for claim in claims:
-            claim_state_of(claim).unanswered = True
-        if True in [claim.closed for claim in claims]:  # as in EtcdLock._ask_for
+            claim_state_of(claim).begin_request()
+        if True in [claim.closed for claim in claims]:  # in this order, as in Claiming.send
             return [Gone() for _ in claims]
-        at_least = self.highest_revision
-        answer, sent = self._together(requests, give_up_at - now_seconds())
-        self.saw_revision(answer.header.revision, at_least)
-        answers: list[ClaimResponse] = []
-        for claim, response in zip(claims, answer.responses, strict=True):
-            claim_state_of(claim).unanswered = sent > 1
-            own = response.response_txn
-            own.header.revision = answer.header.revision
+        at_least = self.session.highest_revision
+        response, sent = self._together(requests, give_up_at - now_seconds())
+        self.session.saw_revision(response.header.revision, at_least)
+        responses: list[ClaimResponse] = []
+        for claim, each in zip(claims, response.responses, strict=True):
+            claim_state_of(claim).end_request(others_unanswered=sent > 1)
+            own = each.response_txn
+            own.header.revision = response.header.revision
             lock = _lock_of(claim)
-            answers.append(
-                lock.granted_by(own, claim, claim_state_of(claim)) if own.succeeded else Busy()
-            )
-        return answers
+            responses.append(lock.granted_by(own, claim) if own.succeeded else Busy())
+        return responses
 
     def release_each(
         self, holds: Sequence[Hold], timeout_seconds: float
@@ -147,32 +129,35 @@ class EtcdBackend(Backend):
         if True in [claim_state_of(hold).unanswered for hold in holds]:  # they need tombstones
             return [hold.bound.release(hold, timeout_seconds) for hold in holds]
         requests = [_lock_of(hold).release_request(hold) for hold in holds]
-        answer, sent = self._together(requests, timeout_seconds)
+        response, sent = self._together(requests, timeout_seconds)
         return [
-            release_answer(hold, response.response_txn, sent)
-            for hold, response in zip(holds, answer.responses, strict=True)
+            release_response(hold, each.response_txn, sent)
+            for hold, each in zip(holds, response.responses, strict=True)
         ]
 
-    def _together(self, requests: list[Any], timeout_seconds: float) -> tuple[Any, int]:
+    def _together(self, requests: list[TxnRequest], timeout_seconds: float) -> Counted[TxnResponse]:
         """Send transactions about different locks as one. Return its answer and how often."""
-        known = messages()
-        request = known.TxnRequest(success=[known.RequestOp(request_txn=each) for each in requests])
+        classes = messages()
+        request = classes.TxnRequest(
+            success=[classes.RequestOp(request_txn=each) for each in requests]
+        )
         return self.connections.call_counted(TXN, request, timeout_seconds)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         start = locks_prefix(self._namespace, prefix)
-        end, last = after(start), ""
+        end = after(start)
+        last = ""
         while True:
             request = messages().RangeRequest(key=start, range_end=end, limit=_PAGE, keys_only=True)
-            answer = self.connections.call(RANGE, request, self.request_timeout_seconds)
-            for kv in answer.kvs:
+            response = self.connections.call(RANGE, request, self.request_timeout_seconds)
+            for kv in response.kvs:
                 name = name_of(self._namespace, kv.key)
                 if name is not None and name != last:
                     last = name
                     yield name
-            if not answer.more:
+            if not response.more:
                 return
-            start = answer.kvs[-1].key + b"\0"
+            start = response.kvs[-1].key + b"\0"
 
     def forgets_at(self, target: Claim | Hold, since: float) -> float:
         lease = claim_state_of(target).maybe_lease
@@ -182,7 +167,7 @@ class EtcdBackend(Backend):
             return float("inf")  # nobody revokes its lease, and a restart of etcd begins it anew
         if not lease.gone and now_seconds() >= lease.deadline:
             # A renewal that is under way may still succeed, and keep the target for ever.
-            return since if self.leases.give_up_if_over(lease) else float("inf")
+            return since if self.session.leases.give_up_if_over(lease) else float("inf")
         return since if lease.gone else lease.deadline
 
     def ping(self, timeout_seconds: float) -> None:
@@ -203,42 +188,30 @@ class EtcdBackend(Backend):
         ]
 
     # gRPC's own asyncio interface would be a second set of connections.
-    def calls_of_loop(self, loop: Any, client_id: str, threads: Executor) -> ThreadCalls:  # noqa: ARG002
+    def calls_of_loop(
+        self,
+        loop: AbstractEventLoop,  # noqa: ARG002
+        client_id: str,  # noqa: ARG002
+        threads: Executor,
+    ) -> ThreadCalls:
         return ThreadCalls(self, threads)
 
     def inherit(self, parent: Backend) -> None:
         assert isinstance(parent, EtcdBackend)
-        self.highest_revision = parent.highest_revision
+        self.session.inherit(parent.session)
 
     # The inbox opens in the background, so the timeout is not used.
     def listen(self, listener: Listener, timeout_seconds: float) -> None:  # noqa: ARG002
-        self.watcher.open(listener)
+        self.session.watcher.open(listener)
 
     def was_disconnected(self) -> bool:
-        if not self.connections.was_disconnected():
-            return False
-        self.disconnected_at = now_seconds()
-        return True
+        return self.session.was_disconnected()
 
     def maintain(self, now: float) -> float | None:
-        times = [
-            at
-            for at in (
-                self.watcher.maintain(now),
-                self.leases.maintain(now),
-                self.connections.maintain(now),
-            )
-            if at is not None
-        ]
-        return min(times, default=None)
+        return self.session.maintain(now)
 
     def close(self, timeout_seconds: float) -> None:
-        if timeout_seconds > 0:
-            self.leases.revoke_all(
-                min(self.request_timeout_seconds, CLOSING_SECONDS, timeout_seconds)
-            )
-        self.connections.close()
-        self.watcher.close(timeout_seconds)
+        self.session.close(timeout_seconds)
 
     def forget_connections(self) -> None:
         self.connections.forget()
@@ -250,33 +223,35 @@ class _Round:
     Claims and holds that depend on the same lease share its renewal, or the error of the renewal.
     """
 
-    def __init__(self, backend: EtcdBackend, timeout_seconds: float) -> None:
-        self._backend = backend
+    def __init__(self, session: EtcdSession, timeout_seconds: float) -> None:
+        self._session = session
         self._give_up_at = now_seconds() + timeout_seconds
         self._failed: dict[Lease, FencedLockError] = {}
 
-    def answer(self, ask: Callable[[_Target], _Answer], target: _Target) -> _Answer | Exception:
+    def response_or_error(
+        self, send: Callable[[_Target], _Response], target: _Target
+    ) -> _Response | Exception:
         """Return the answer to one beat, or its error."""
         try:
-            return ask(target)
+            return send(target)
         except FencedLockError as error:
             return error
 
-    def beat(self, claim: Claim) -> ClaimResponse:
+    def keep_alive(self, claim: Claim) -> ClaimResponse:
         """Keep the place of a waiting claim."""
-        backend_state, bound = claim_state_of(claim), _lock_of(claim)
-        if backend_state.maybe_lease is None:
+        state = claim_state_of(claim)
+        bound = _lock_of(claim)
+        if state.maybe_lease is None:
             return Gone()
-        self._refresh(backend_state.lease)
-        if not self._still_has(
-            backend_state, bound.keys.place_of(claim.id, backend_state.number), backend_state.place
-        ):
+        self._refresh(state.lease)
+        place_key = bound.keys.place_of(claim.id, state.place_number)
+        if not self._still_has(state, place_key, state.place_revision):
             return Gone()
         return bound.waiting(claim.recheck_at)
 
     def renew(self, hold: Hold) -> RenewResponse:
         """Keep a hold, and write its last operation if the server has not confirmed it yet."""
-        leases = self._backend.leases
+        leases = self._session.leases
         with _lock_of(hold).changing:
             lease = claim_state_of(hold).lease
             # An earlier renewal, which asked for another length, was not answered.
@@ -287,7 +262,7 @@ class _Round:
 
     def renew_exactly(self, hold: Hold) -> RenewResponse:
         """Keep a hold for its whole length from now on."""
-        leases = self._backend.leases
+        leases = self._session.leases
         with _lock_of(hold).changing:
             asked_at = now_seconds()
             lease = leases.good(hold.lease_seconds, self._seconds_left())
@@ -296,42 +271,41 @@ class _Round:
             return self._renewed(hold, lease)
 
     def _renewed(self, hold: Hold, lease: Lease) -> RenewResponse:
-        backend_state, bound = claim_state_of(hold), _lock_of(hold)
-        if backend_state.revision < bound.last_grant and not backend_state.permit:
+        state = claim_state_of(hold)
+        bound = _lock_of(hold)
+        if bound.is_superseded(hold):
             return NotOurs()  # another thread of this client has it
-        if hold.operation != backend_state.written or lease is not backend_state.lease:
+        if hold.operation != state.written_operation or lease is not state.lease:
             ours = not lease.gone and bound.write(hold, lease, self._seconds_left())
         else:
-            ours = self._still_has(
-                backend_state, backend_state.permit or bound.keys.holder, backend_state.revision
-            )
+            ours = self._still_has(state, bound.hold_key(state), state.revision)
         # The deadline is that of the lease to which the key is known to be tied.
-        return Renewed(backend_state.lease.deadline) if ours else NotOurs()
+        return Renewed(state.lease.deadline) if ours else NotOurs()
 
     def _refresh(self, lease: Lease) -> None:
-        if lease.is_fresh(now_seconds()) and lease.asked_at >= self._backend.disconnected_at:
+        if lease.is_fresh(now_seconds()) and lease.asked_at >= self._session.disconnected_at:
             return
         if lease in self._failed:
             raise self._failed[lease]
         try:
-            self._backend.leases.renew(lease, self._seconds_left())
+            self._session.leases.renew(lease, self._seconds_left())
         except FencedLockError as error:
             self._failed[lease] = error
             raise
 
-    def _still_has(self, backend_state: EtcdClaimState, key: bytes, revision: int) -> bool:
+    def _still_has(self, state: EtcdClaimState, key: bytes, revision: int) -> bool:
         """Return True if the key still exists and was not made anew."""
-        lease = backend_state.lease
+        lease = state.lease
         if lease.gone:
             return False
-        if key in lease.keys or backend_state.since >= lease.checked_at:
+        if key in lease.keys or state.since >= lease.checked_at:
             return True
         # The list of a lease's keys may be older than the last transaction. So if the key is not in
         # it, the server is asked for the key.
-        answer = self._backend.connections.call(
+        response = self._session.connections.call(
             RANGE, messages().RangeRequest(key=key), self._seconds_left()
         )
-        return bool(answer.kvs) and answer.kvs[0].create_revision == revision
+        return bool(response.kvs) and response.kvs[0].create_revision == revision
 
     def _seconds_left(self) -> float:
         return self._give_up_at - now_seconds()
@@ -343,15 +317,15 @@ def _lock_of(target: Claim | Hold) -> EtcdLock:
 
 
 def _in_transactions(
-    send: Callable[[Sequence[_Target], float], list[_Answer]],
+    send: Callable[[Sequence[_Target], float], list[_Response]],
     targets: Sequence[_Target],
     timeout_seconds: float,
-) -> list[_Answer | Exception]:
+) -> list[_Response | Exception]:
     """Call ``send`` with as many targets as fit. After an error, all others get that error."""
-    answers: list[_Answer | Exception] = []
+    responses: list[_Response | Exception] = []
     try:
         for first in range(0, len(targets), _TOGETHER):
-            answers += send(targets[first : first + _TOGETHER], timeout_seconds)
+            responses += send(targets[first : first + _TOGETHER], timeout_seconds)
     except BackendError as error:
-        answers += [error] * (len(targets) - len(answers))
-    return answers
+        responses += [error] * (len(targets) - len(responses))
+    return responses

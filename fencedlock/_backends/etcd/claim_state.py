@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 
 from fencedlock._backends.etcd.leases import Lease
 from fencedlock._core.claims import Claim, Hold
@@ -10,84 +11,170 @@ from fencedlock._platform.interrupts import make_mutex
 
 
 class EtcdClaimState:
-    """The lease that a claim, or its hold, depends on, and the keys that were made for it."""
+    """The lease of a claim or its hold, and the keys that were created for the claim.
+
+    Only this module assigns to the fields:
+
+    - Until the grant, the thread that sends the claim's requests calls the methods, without a
+      mutex. The heartbeat and a thread that withdraws the claim read the fields.
+    - After the grant, :meth:`wrote` is called under ``EtcdLock.changing``.
+    - :class:`Places` counts :attr:`withdrawals` and takes :attr:`place_number` back under its own
+      mutex.
+    """
 
     __slots__ = (
         "asked_ms",
-        "before",
         "marks",
         "maybe_lease",
-        "number",
-        "permit",
-        "place",
+        "operation_offset",
+        "permit_key",
+        "place_number",
+        "place_revision",
         "revision",
         "since",
         "unanswered",
         "withdrawals",
-        "written",
+        "written_operation",
     )
 
     def __init__(self) -> None:
         self.maybe_lease: Lease | None = None
-        """None before the first request."""
+        """The lease that the claim's keys are tied to, or None before the first request."""
         self.unanswered: bool = False
-        """True if a request that may grant the claim had no answer, and may still be executed."""
-        self.number: int = 0
-        """Names the key of its place in the queue. 0 while it needs none."""
-        self.permit: bytes = b""
-        """The key of its hold, if it claims a share of a pool."""
+        """True if a request that may grant the claim got no response, and may still be executed."""
+        self.place_number: int = 0
+        """The number in the key of the claim's place in the queue, or 0 while it needs none."""
+        self.place_revision: int = 0
+        """The ``create_revision`` of the claim's place in the queue, or 0 without a place."""
+        self.permit_key: bytes = b""
+        """The key of the hold on a shared lock. Empty for an exclusive lock."""
         self.marks: list[bytes] = []
-        """The keys that its grant of a pool writes, and that only a release deletes."""
-        self.place: int = 0
-        """The ``create_revision`` of its place in the queue. 0 without one."""
+        """The keys that the grant of a shared lock writes, and that only a release deletes."""
         self.revision: int = 0
-        """The ``create_revision`` of the holder's key, 0 until the claim is granted.
+        """The ``create_revision`` of the hold's key, or 0 until the claim is granted.
 
-        It is the token, unless that was raised.
+        This revision is also the token, unless the floor of the lock was raised.
         """
         self.asked_ms: int = 0
-        """The time of the last request for the lock, in ms since 1970.
+        """The time of the last request for the lock, in milliseconds since 1970.
 
-        It is written into the holder's key, for people.
+        It is written into the hold's key, so that an inspection can show when the hold began.
         """
         self.since: float = 0.0
-        """A local time that is not earlier than the creation of the key of the place or hold."""
-        self.before: int = 0
-        """The number of the last operation before this claim has attached a detached hold."""
-        self.written: int = 0
-        """The last operation of the hold that the server has answered."""
+        """A local time by which the key of the place or of the hold had been created."""
+        self.operation_offset: int = 0
+        """What is added to the hold's operation numbers in the stored value.
+
+        A claim that attaches a detached hold has to continue the numbering of the earlier owners.
+        """
+        self.written_operation: int = 0
+        """The last operation of the hold that the server has confirmed."""
         self.withdrawals: int = 0
         """How many withdrawals of the claim have begun.
 
-        After Ctrl-C, one may begin while another one is under way.
+        After Ctrl-C, a second withdrawal may begin while the first is still in progress.
         """
 
     @property
     def lease(self) -> Lease:
-        """The lease that the keys are tied to. There is one from the first request on."""
+        """The lease that the claim's keys are tied to. It exists from the first request on."""
         assert self.maybe_lease is not None
         return self.maybe_lease
 
     def tie(self, lease: Lease) -> None:
-        """Depend on this lease from now on. Keys that were tied to the lease before are gone."""
+        """Use this lease from now on. The keys that were tied to the previous lease are gone."""
         self.maybe_lease = lease
-        self.place, self.revision, self.since, self.written = 0, 0, 0.0, 0
+        self.place_revision = 0
+        self.revision = 0
+        self.since = 0.0
+        self.written_operation = 0
+
+    # --- requests
+
+    def stamp(self) -> int:
+        """Record the wall-clock time of a request for the lock, and return it in milliseconds."""
+        self.asked_ms = time.time_ns() // 1_000_000
+        return self.asked_ms
+
+    def begin_request(self) -> bool:
+        """Record that a request that may grant the claim is about to be sent.
+
+        Return the previous value of :attr:`unanswered`, for :meth:`end_request`. If the request
+        raises an exception, it counts as unanswered for good.
+        """
+        was_unanswered = self.unanswered
+        self.unanswered = True
+        return was_unanswered
+
+    def end_request(self, *, others_unanswered: bool) -> None:
+        """Record that the request got its response, or was not sent after all.
+
+        ``others_unanswered`` is True if an earlier request, or another attempt of this request, may
+        still be executed.
+        """
+        self.unanswered = others_unanswered
+
+    # --- the place in the queue
+
+    def reserve_place_number(self, places: Places) -> None:
+        """Take a number for the claim's place, unless the claim has a number already."""
+        if not self.place_number:
+            self.place_number = places.take()
+
+    def abandon_place_number(self) -> None:
+        """Drop the number without giving it back, because another process uses the same key."""
+        self.place_number = 0
+
+    def placed(self, revision: int, now: float) -> None:
+        """Record that the claim has a place, which was created at this revision."""
+        self.place_revision = revision
+        self.since = now
+
+    def found_place(self, revision: int) -> None:
+        """Record that the place that an earlier request has created still exists."""
+        self.place_revision = revision
+
+    # --- the hold
+
+    def use_permit_key(self, key: bytes) -> None:
+        """Record the key that a grant of the shared lock will create."""
+        self.permit_key = key
+
+    def may_write_marks(self, marks: list[bytes]) -> None:
+        """Record the marks that the grant may write, which a release or withdrawal deletes."""
+        self.marks = marks
+
+    def attaching(self, operation: int, since_ms: int) -> None:
+        """Record the operation that attaches a detached hold, and when that hold began."""
+        self.operation_offset = operation
+        self.asked_ms = since_ms
+
+    def granted(self, revision: int, now: float) -> None:
+        """Record that the key of the hold was created at this revision."""
+        self.revision = revision
+        self.since = now
+
+    def wrote(self, operation: int, lease: Lease) -> None:
+        """Record that the hold's key contains this operation, and is tied to this lease."""
+        self.maybe_lease = lease
+        self.written_operation = max(self.written_operation, operation)
 
 
 def claim_state_of(target: Claim | Hold) -> EtcdClaimState:
-    """Return the ticket of a claim, or of the claim of a hold."""
-    backend_state: EtcdClaimState = (
-        target.claim if isinstance(target, Hold) else target
-    ).backend_state
-    return backend_state
+    """Return the backend state of a claim, or of the claim of a hold."""
+    claim = target.claim if isinstance(target, Hold) else target
+    state: EtcdClaimState = claim.backend_state
+    return state
 
 
 class Places:
-    """Numbers for the keys of the places that a client takes in queues. They are used repeatedly.
+    """Hands out the numbers for the keys of a client's places in queues, and reuses them.
 
-    etcd's index keeps a deleted key until it is compacted, so a new key for each claim would make
-    every look at a queue slower. A number becomes available again only when all requests about it
-    were answered, so that no late packet meets the place of another claim.
+    etcd's index keeps a deleted key until the next compaction, so a new key for each claim would
+    make every read of a queue slower. A number is reused only after all requests about it got their
+    responses, so that no delayed request can affect the place of another claim.
+
+    Any thread may call the methods. :meth:`take` needs no mutex, because its steps are atomic.
     """
 
     def __init__(self) -> None:
@@ -102,22 +189,19 @@ class Places:
         except IndexError:
             return next(self._numbers)
 
-    def withdrawn(self, backend_state: EtcdClaimState) -> int:
-        """Record that a withdrawal begins, and return the number of the place that it deletes.
+    def withdrawn(self, state: EtcdClaimState) -> int:
+        """Record that a withdrawal begins. Return the number of the place that it deletes, or 0."""
+        with self._mutex:
+            state.withdrawals += 1
+            return state.place_number
 
-        The number is 0 if there is no place.
+    def give_back(self, state: EtcdClaimState, withdrawals: int) -> None:
+        """Make the claim's number available again, unless more withdrawals than these have begun.
+
+        The caller must know that the place is gone, and that no request about it is in flight.
         """
         with self._mutex:
-            backend_state.withdrawals += 1
-            return backend_state.number
-
-    def give_back(self, backend_state: EtcdClaimState, withdrawals: int) -> None:
-        """Make the number available again, unless more withdrawals than these have begun.
-
-        The caller knows that nothing of the place is left, and that no request about it is under
-        way.
-        """
-        with self._mutex:
-            if backend_state.number and backend_state.withdrawals == withdrawals:
-                number, backend_state.number = backend_state.number, 0
+            if state.place_number and state.withdrawals == withdrawals:
+                number = state.place_number
+                state.place_number = 0
                 self._free.append(number)

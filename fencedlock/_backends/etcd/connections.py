@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from fencedlock._backends.etcd.grpc_process import (
     Gate,
@@ -24,12 +24,17 @@ from fencedlock._backends.etcd.grpc_process import (
     load_grpc,
     make_interruptible,
 )
+from fencedlock._backends.etcd.message_types import (
+    Message,
+    RangeResponse,
+    TimeToLiveResponse,
+)
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
-from fencedlock._platform.interrupts import is_owned, make_mutex, raised_by_handler
+from fencedlock._platform.interrupts import Mutex, is_owned, make_mutex, raised_by_handler
 from fencedlock._platform.process import CopiedProcessError, initialized
 
 _CHANNEL_OPTIONS: Final = (
@@ -74,8 +79,11 @@ RETIREMENT_SECONDS = 10.0
 """How long a replaced channel stays open, because calls of other threads may be under way on it."""
 
 MAX_RETIRED = 8
+"""How many replaced channels stay open. The oldest channels beyond this number are closed."""
 
 STREAM_OPENING_SECONDS = 5.0
+"""The timeout of the login that may be needed before a stream is opened."""
+
 FORK_SECONDS = 5.0
 """The longest time that a fork waits until the calls that it ended have returned."""
 
@@ -138,8 +146,36 @@ class LeaseGoneError(BackendError):
 
 _Result = TypeVar("_Result")
 
+_Channel: TypeAlias = Any
+_Stream: TypeAlias = Any
+_RpcError: TypeAlias = Any
+"""Objects of gRPC, which is an optional dependency and is imported with the first client."""
 
-def alone(mutex: Any, timeout_seconds: float, other: str, action: Callable[[], _Result]) -> _Result:
+
+class Counted(NamedTuple, Generic[_Result]):
+    """A response, and how often its request was sent."""
+
+    response: _Result
+    sent: int
+
+
+class RangeWithLeases(NamedTuple):
+    """The keys of a range, and the state of their leases."""
+
+    response: RangeResponse
+    leases: dict[int, TimeToLiveResponse]
+
+
+class _Retired(NamedTuple):
+    """A channel that was replaced at the local time ``since``."""
+
+    since: float
+    channel: _Channel
+
+
+def call_under(
+    mutex: Mutex, timeout_seconds: float, other: str, action: Callable[[], _Result]
+) -> _Result:
     """Run an action, which may make a call, while holding a reentrant mutex; return its result.
 
     Raises BackendUnavailableError if another thread, whose work ``other`` names, keeps the mutex
@@ -163,9 +199,9 @@ class Connections:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._mutex = make_mutex()
-        self._channels: dict[int, Any] = {}
-        self._calls: dict[tuple[int, Method], Any] = {}
-        self._retired: list[tuple[float, Any]] = []
+        self._channels: dict[int, _Channel] = {}
+        self._calls: dict[tuple[int, Method], Callable[..., Any]] = {}
+        self._retired: list[_Retired] = []
         """Channels that were replaced, each with the local time of its replacement."""
         self._opened_at: dict[int, float] = {}
         self._used_at: dict[int, float] = {}
@@ -176,9 +212,10 @@ class Connections:
         self._auth_token: str | None = None
         self._closed = False
         self._gate = Gate()
-        self._streams: dict[Any, int] = {}
+        self._streams: dict[_Stream, int] = {}
         """Maps each open stream to its endpoint."""
         self._proxies: set[int] = set()
+        """The endpoints that have turned out to be a ``grpc-proxy``."""
         self._forks = 0
         self._has_failed = False
         core.register(self)
@@ -205,25 +242,25 @@ class Connections:
 
     # --- calls
 
-    def call(self, method: Method, request: Any, timeout_seconds: float) -> Any:
+    def call(self, method: Method, request: Message, timeout_seconds: float) -> Message:
         """Return the answer to one request.
 
         Raises BackendUnavailableError if no endpoint answers in time, and BackendError if the
         cluster refuses.
         """
-        return self.call_counted(method, request, timeout_seconds)[0]
+        return self.call_counted(method, request, timeout_seconds).response
 
     def call_counted(
-        self, method: Method, request: Any, timeout_seconds: float, *, attempts: int = 1
-    ) -> tuple[Any, int]:
+        self, method: Method, request: Message, timeout_seconds: float, *, attempts: int = 1
+    ) -> Counted[Message]:
         """Return the answer to one request, and how many times the request was sent.
 
         The cluster may have executed it that many times. All requests of this library are made so
         that this does no harm. Raises the same errors as :meth:`call`.
         """
 
-        def attempt(index: int, seconds: float) -> Any:
-            return self._answer(index, method, request, seconds)
+        def attempt(index: int, seconds: float) -> Message:
+            return self._call_endpoint(index, method, request, seconds)
 
         return self._try_all(attempt, timeout_seconds, attempts)
 
@@ -240,25 +277,24 @@ class Connections:
         """
         probe = messages().RangeRequest(key=read_key, count_only=True)
         request = messages().LeaseKeepAliveRequest(ID=lease_id)
-        question = messages().LeaseTimeToLiveRequest(ID=lease_id, keys=True)
+        ttl_request = messages().LeaseTimeToLiveRequest(ID=lease_id, keys=True)
 
         def attempt(index: int, seconds: float) -> Renewal:
             asked_at = now_seconds()
             give_up_at = asked_at + seconds
-            before = self._answer(index, RANGE, probe, seconds)
+            before = self._call_endpoint(index, RANGE, probe, seconds)
             lasts = self._renewed_seconds(index, request, give_up_at)
             found = None
             if lasts:
                 try:
-                    found = self._leases(index, probe, before, [question], give_up_at)
+                    found = self._leases(index, probe, before, [ttl_request], give_up_at)
                 except self._grpc.RpcError:
                     pass  # the renewal is valid all the same
             return Renewal(asked_at, lasts, None if found is None else found[lease_id].keys)
 
-        renewal: Renewal = self._try_all(attempt, timeout_seconds, 1)[0]
-        return renewal
+        return self._try_all(attempt, timeout_seconds, 1).response
 
-    def _renewed_seconds(self, index: int, request: Any, give_up_at: float) -> int:
+    def _renewed_seconds(self, index: int, request: Message, give_up_at: float) -> int:
         """Send a LeaseKeepAliveRequest, and return the new term. Raises gRPC's errors.
 
         The method takes a stream. It is called like any other if possible, because gRPC starts a
@@ -266,7 +302,9 @@ class Connections:
         """
         if index not in self._proxies:
             try:
-                return int(self._answer(index, LEASE_KEEP_ALIVE, request, _rest(give_up_at)).TTL)
+                return int(
+                    self._call_endpoint(index, LEASE_KEEP_ALIVE, request, _rest(give_up_at)).TTL
+                )
             except self._grpc.RpcError as error:
                 if error.details() != "context canceled":
                     raise
@@ -276,36 +314,45 @@ class Connections:
         with self._mutex:
             call = self._channel(index).stream_stream(LEASE_KEEP_ALIVE.path)
         try:
-            replies = call(iter(requests.get, None), _rest(give_up_at), self._metadata())
-            return int(LEASE_KEEP_ALIVE.response.FromString(next(replies, b"")).TTL)
+            bodies = call(iter(requests.get, None), _rest(give_up_at), self._metadata())
+            return int(LEASE_KEEP_ALIVE.response.FromString(next(bodies, b"")).TTL)
         finally:
             requests.put(None)
 
     def read_with_leases(
-        self, look: Any, leases_of: Callable[[Any], Iterable[int]], timeout_seconds: float
-    ) -> tuple[Any, dict[int, Any]]:
+        self,
+        request: Message,
+        leases_of: Callable[[RangeResponse], Iterable[int]],
+        timeout_seconds: float,
+    ) -> RangeWithLeases:
         """Return the answer to a RangeRequest, and what the leader knows of the leases it names.
 
         Raises the same errors as :meth:`call`.
         """
-        known = messages()
-        probe = known.RangeRequest(key=look.key, count_only=True)
+        classes = messages()
+        probe = classes.RangeRequest(key=request.key, count_only=True)
 
-        def attempt(index: int, seconds: float) -> tuple[Any, dict[int, Any]]:
+        def attempt(index: int, seconds: float) -> RangeWithLeases:
             give_up_at = now_seconds() + seconds
             while True:
-                answer = self._answer(index, RANGE, look, _rest(give_up_at))
-                questions = [known.LeaseTimeToLiveRequest(ID=each) for each in leases_of(answer)]
-                found = self._leases(index, probe, answer, questions, give_up_at)
+                response = self._call_endpoint(index, RANGE, request, _rest(give_up_at))
+                ttl_requests = [
+                    classes.LeaseTimeToLiveRequest(ID=each) for each in leases_of(response)
+                ]
+                found = self._leases(index, probe, response, ttl_requests, give_up_at)
                 if found is not None:
-                    return answer, found
+                    return RangeWithLeases(response, found)
 
-        answered: tuple[Any, dict[int, Any]] = self._try_all(attempt, timeout_seconds, 1)[0]
-        return answered
+        return self._try_all(attempt, timeout_seconds, 1).response
 
     def _leases(
-        self, index: int, probe: Any, before: Any, questions: Iterable[Any], give_up_at: float
-    ) -> dict[int, Any] | None:
+        self,
+        index: int,
+        probe: Message,
+        before: RangeResponse,
+        ttl_requests: Iterable[Message],
+        give_up_at: float,
+    ) -> dict[int, TimeToLiveResponse] | None:
         """Return the answers to several LeaseTimeToLiveRequests. Raises gRPC's errors.
 
         A leader answers them by itself. One that was frozen, and does not know yet that it was
@@ -314,17 +361,19 @@ class Connections:
         Returns None if there was an election meanwhile.
         """
         found = {
-            question.ID: self._answer(index, LEASE_TIME_TO_LIVE, question, _rest(give_up_at))
-            for question in questions
+            ttl_request.ID: self._call_endpoint(
+                index, LEASE_TIME_TO_LIVE, ttl_request, _rest(give_up_at)
+            )
+            for ttl_request in ttl_requests
         }
         if found:
-            after = self._answer(index, RANGE, probe, _rest(give_up_at))
+            after = self._call_endpoint(index, RANGE, probe, _rest(give_up_at))
             if after.header.raft_term != before.header.raft_term:
                 return None
         return found
 
     @contextmanager
-    def stream(self, method: Method, requests: Iterator[Any]) -> Iterator[Any]:
+    def stream(self, method: Method, requests: Iterator[Message]) -> Iterator[ResponseStream]:
         """Open an endless stream to a member that has a leader, and yield its responses.
 
         The calling thread is there for this stream alone. Raises the same errors as :meth:`call`,
@@ -344,7 +393,7 @@ class Connections:
             try:
                 if index != self._index:
                     raise BackendUnavailableError("another endpoint of etcd is in use by now")
-                yield _Responses(stream, method)
+                yield ResponseStream(stream, method)
             finally:
                 del self._streams[stream]
                 stream.cancel()
@@ -374,8 +423,8 @@ class Connections:
             stream.cancel()
 
     def _try_all(
-        self, attempt: Callable[[int, float], Any], timeout_seconds: float, attempts: int
-    ) -> tuple[Any, int]:
+        self, attempt: Callable[[int, float], _Result], timeout_seconds: float, attempts: int
+    ) -> Counted[_Result]:
         """Return the result of the first try that succeeds, and how many requests were sent.
 
         Starts with the endpoint in use and goes on to the next one after each failure. Makes as
@@ -389,7 +438,9 @@ class Connections:
         sent = 0
         gate = self._gate
         while True:
-            index, auth_token, forks = self._index, self._auth_token, self._forks
+            index = self._index
+            auth_token = self._auth_token
+            forks = self._forks
             visit = object()
             is_probe = False
             try:
@@ -399,12 +450,13 @@ class Connections:
                 now = now_seconds()
                 seconds = max(MIN_TRY_SECONDS, (give_up_at - now) / tries)
                 if seconds > PROBE_SECONDS and now - self._used_at.get(index, now) > STALE_SECONDS:
-                    seconds, is_probe = PROBE_SECONDS, True
+                    seconds = PROBE_SECONDS
+                    is_probe = True
                 auth_token = self._authenticated(index, seconds)
                 sent += 1
-                answer = attempt(index, seconds)
+                response = attempt(index, seconds)
                 self._used_at[index] = now
-                return answer, sent
+                return Counted(response, sent)
             except self._grpc.RpcError as error:
                 if is_probe and error.code() is self._grpc.StatusCode.DEADLINE_EXCEEDED:
                     self._renew_channel(index)
@@ -420,7 +472,7 @@ class Connections:
             finally:
                 gate.leave(visit, None)
 
-    def _has_changed(self, error: Any, auth_token: str | None, forks: int) -> bool:
+    def _has_changed(self, error: _RpcError, auth_token: str | None, forks: int) -> bool:
         """Return True if an expired token or a fork made the call fail.
 
         Such a call deserves another try that counts as the first.
@@ -431,7 +483,7 @@ class Connections:
         return forks != self._forks
 
     def _raise_if_last(
-        self, error: Any, index: int, give_up_at: float, began_at: float, sent: int
+        self, error: _RpcError, index: int, give_up_at: float, began_at: float, sent: int
     ) -> None:
         """Switch to the next endpoint after this error, or raise it if that is no use.
 
@@ -444,7 +496,7 @@ class Connections:
                 self._next_endpoint(index)
                 if give_up_at - now_seconds() >= MIN_TRY_SECONDS:
                     return
-                ours.sent, ours.asked_at = sent > 0, began_at
+                ours.record_attempt(sent=sent > 0, asked_at=began_at)
             raise ours from error
         finally:
             # An error refers to the frames that it has passed. A variable of such a frame that
@@ -467,12 +519,14 @@ class Connections:
                 request = messages().AuthenticateRequest(
                     name=self._settings.user, password=self._settings.password
                 )
-                self._auth_token = self._answer(
+                self._auth_token = self._call_endpoint(
                     index, AUTHENTICATE, request, _rest(give_up_at), metadata=()
                 ).token
             return self._auth_token
 
-        return alone(self._authenticating, timeout_seconds, "another thread that logs in", log_in)
+        return call_under(
+            self._authenticating, timeout_seconds, "another thread that logs in", log_in
+        )
 
     def _forget_token(self, expired: str | None) -> None:
         with self._mutex:
@@ -480,7 +534,7 @@ class Connections:
                 self._auth_token = None
 
     @staticmethod
-    def _token_expired(error: Any) -> bool:
+    def _token_expired(error: _RpcError) -> bool:
         details = error.details() or ""
         return bool(
             re.search("invalid auth token|revision (of auth store|in header) is old", details)
@@ -488,9 +542,11 @@ class Connections:
 
     # --- errors
 
-    def _error_for(self, error: Any, index: int) -> BackendError:
+    def _error_for(self, error: _RpcError, index: int) -> BackendError:
         """Return the error of this library that an error of gRPC stands for."""
-        codes, code, details = self._grpc.StatusCode, error.code(), error.details() or ""
+        codes = self._grpc.StatusCode
+        code = error.code()
+        details = error.details() or ""
         endpoint = self._settings.endpoints[index]
         if code in (
             codes.UNAVAILABLE,
@@ -514,14 +570,14 @@ class Connections:
 
     # --- channels
 
-    def _answer(
+    def _call_endpoint(
         self,
         index: int,
         method: Method,
-        request: Any,
+        request: Message,
         timeout_seconds: float,
         metadata: tuple[tuple[str, str], ...] | None = None,
-    ) -> Any:
+    ) -> Message:
         """Return the answer of one endpoint to one request. Raises gRPC's errors.
 
         Messages are serialized and parsed here and not by gRPC, because gRPC would mistake an
@@ -529,7 +585,7 @@ class Connections:
         """
         call = self._callable(index, method)
         try:
-            reply = call(
+            body = call(
                 request.SerializeToString(),
                 timeout=timeout_seconds,
                 metadata=self._metadata() if metadata is None else metadata,
@@ -541,24 +597,24 @@ class Connections:
             if not isinstance(error, ValueError) or raised_by_handler(error) is not None:
                 core.record_interrupted_call()
             raise
-        return method.response.FromString(reply)
+        return method.response.FromString(body)
 
-    def _callable(self, index: int, method: Method) -> Any:
+    def _callable(self, index: int, method: Method) -> Callable[..., Any]:
         found = self._calls.get((index, method))
         if found is None:
             with self._mutex:
-                make = getattr(
-                    self._channel(index), "stream_stream" if method is WATCH else "unary_unary"
-                )
+                channel = self._channel(index)
+                make = channel.stream_stream if method is WATCH else channel.unary_unary
                 found = self._calls[index, method] = make(method.path)
         return found
 
-    def _channel(self, index: int) -> Any:
+    def _channel(self, index: int) -> _Channel:
         self._raise_if_closed()
         channel = self._channels.get(index)
         if channel is None:
             core.use()
-            endpoint, settings = self._settings.endpoints[index], self._settings
+            settings = self._settings
+            endpoint = settings.endpoints[index]
             # The files are read again for each channel, because certificates are renewed on disk.
             if settings.tls:
                 files = [
@@ -589,7 +645,7 @@ class Connections:
                 or now - self._opened_at.get(index, now) < RENEWAL_SECONDS
             ):
                 return
-            self._retired.append((now, self._channels.pop(index)))
+            self._retired.append(_Retired(now, self._channels.pop(index)))
             self._calls = {key: call for key, call in self._calls.items() if key[0] != index}
             self._used_at.pop(index, None)
             streams = [
@@ -610,7 +666,7 @@ class Connections:
             channel = self._channel_in_use()
             return has_failed or channel is None or is_disconnected(channel)
 
-    def _channel_in_use(self) -> Any:
+    def _channel_in_use(self) -> _Channel:
         return self._channels.get(self._index)
 
     def maintain(self, now: float) -> float | None:
@@ -621,7 +677,7 @@ class Connections:
         with self._mutex:
             old = [channel for since, channel in self._retired if now >= since + RETIREMENT_SECONDS]
             del self._retired[: len(old)]
-            next_at = self._retired[0][0] + RETIREMENT_SECONDS if self._retired else None
+            next_at = self._retired[0].since + RETIREMENT_SECONDS if self._retired else None
         for channel in old:
             core.close_channel(channel)
         return next_at
@@ -639,7 +695,9 @@ class Connections:
         """Close all channels. Return True if there were any."""
         with self._mutex:
             channels = [*self._channels.values(), *(channel for _, channel in self._retired)]
-            self._channels, self._calls, self._retired = {}, {}, []
+            self._channels = {}
+            self._calls = {}
+            self._retired = []
         for channel in channels:
             core.close_channel(channel)
         return bool(channels)
@@ -665,23 +723,26 @@ class Connections:
     def forget(self) -> None:
         """In a forked child, drop the channels of the parent and start without any."""
         core.keep_inherited([*self._channels.values(), *(channel for _, channel in self._retired)])
-        self._channels, self._calls, self._streams, self._retired = {}, {}, {}, []
+        self._channels = {}
+        self._calls = {}
+        self._streams = {}
+        self._retired = []
         self._mutex = make_mutex()
         self._authenticating = make_mutex()
         self._gate = Gate()
 
 
-class _Responses:
+class ResponseStream:
     """An iterator over the responses of a stream."""
 
-    def __init__(self, stream: Any, method: Method) -> None:
+    def __init__(self, stream: _Stream, method: Method) -> None:
         self._stream = stream
         self._method = method
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[Message]:
         return self
 
-    def __next__(self) -> Any:
+    def __next__(self) -> Message:
         return self._method.response.FromString(next(self._stream))
 
     def cancel(self) -> None:
@@ -689,7 +750,7 @@ class _Responses:
         self._stream.cancel()
 
 
-def is_ready_client(target: Any) -> bool:
+def is_ready_client(target: object) -> bool:
     """Return True for a client of the package etcd3. This imports nothing."""
     return any(
         cls.__module__.partition(".")[0] == "etcd3" for cls in type(target).__mro__
@@ -714,28 +775,28 @@ class ReadyConnections(Connections):
         super().__init__(Settings((_endpoint_of(client),)))
         self._client = client
         self._pid = pid
-        self._known_channel: Any = None
+        self._known_channel: _Channel = None
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         return tuple(self._client.metadata or ())
 
     def _try_all(
-        self, attempt: Callable[[int, float], Any], timeout_seconds: float, attempts: int
-    ) -> tuple[Any, int]:
+        self, attempt: Callable[[int, float], _Result], timeout_seconds: float, attempts: int
+    ) -> Counted[_Result]:
         longest = math.inf if self._client.timeout is None else self._client.timeout
         return super()._try_all(attempt, min(timeout_seconds, longest), attempts)
 
-    def _callable(self, index: int, method: Any) -> Any:
+    def _callable(self, index: int, method: Method) -> Callable[..., Any]:
         if self._client.channel is not self._known_channel:
             self._known_channel = self._client.channel
             make_interruptible(self._known_channel)
             self._calls.clear()
         return super()._callable(index, method)
 
-    def _channel_in_use(self) -> Any:
+    def _channel_in_use(self) -> _Channel:
         return self._known_channel
 
-    def _channel(self, index: int) -> Any:  # noqa: ARG002 - there is only one channel
+    def _channel(self, index: int) -> _Channel:  # noqa: ARG002 - there is only one channel
         if os.getpid() != self._pid:
             raise BackendMisconfiguredError(
                 "this process was forked from the one that made the etcd3 client, and gRPC does "

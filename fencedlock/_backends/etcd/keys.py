@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import unquote
 
+from fencedlock._backends.etcd.message_types import (
+    KeyValue,
+)
 from fencedlock._core.checks import checked_name, encoded
 from fencedlock._errors import BackendError
 
@@ -111,7 +115,7 @@ def after(prefix: bytes) -> bytes:
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
-class Holder(NamedTuple):
+class HolderValue(NamedTuple):
     """The parts of the value of the holder's key."""
 
     operation: int
@@ -133,12 +137,12 @@ def holder_value(operation: int, owner: str, depth: int, holder: str, since_ms: 
     return f"{operation:010d} {owner} {depth} {holder} {since_ms}".encode()
 
 
-def read_holder(value: bytes) -> Holder:
+def read_holder(value: bytes) -> HolderValue:
     """Return the parts of the value of a holder's key. Raises BackendError if it is not one."""
     try:
         operation, owner, depth, rest = value.decode().split(" ", 3)
         holder, _, since_ms = rest.rpartition(" ")
-        return Holder(int(operation), owner, int(depth), holder, int(since_ms))
+        return HolderValue(int(operation), owner, int(depth), holder, int(since_ms))
     except ValueError as error:
         raise BackendError(
             f"the value of the lock's key is not that of a holder: {value!r:.200}"
@@ -151,26 +155,50 @@ def claim_of_holder(value: bytes) -> str:
     return words[1].decode(errors="replace") if len(words) == 3 else ""
 
 
+class PlaceValue(NamedTuple):
+    """The parts of the value of a place in the queue."""
+
+    claim_id: str
+    holder: str
+    """The host, process and native thread id of the waiter."""
+
+
 def place_value(claim_id: str, holder: str) -> bytes:
     """Return the value of the key of a place in the queue."""
     return f"{claim_id} {holder}".encode()
 
 
-def read_place(value: bytes) -> tuple[str, str]:
+def read_place(value: bytes) -> PlaceValue:
     """Return the id of the claim in a place's value, and its host, process and native thread id.
 
     A malformed value raises no error. It is read as far as possible.
     """
     claim_id, _, holder = value.decode(errors="replace").partition(" ")
-    return claim_id, holder
+    return PlaceValue(claim_id, holder)
 
 
-def first_values_of(claim_id: str) -> tuple[bytes, bytes]:
+class ValueBounds(NamedTuple):
+    """Two values that compare as lower and as greater than every value in a range."""
+
+    below: bytes
+    above: bytes
+
+
+def first_values_of(claim_id: str) -> ValueBounds:
     """Return two values that enclose all values of this claim's first operation.
 
     They compare as lower and as greater than each of these.
     """
-    return b"%010d %b " % (0, claim_id.encode()), b"%010d %b!" % (0, claim_id.encode())
+    start = b"%010d %b" % (0, claim_id.encode())
+    return ValueBounds(start + b" ", start + b"!")
+
+
+class FloorStep(NamedTuple):
+    """One raise of a lock's floor."""
+
+    since: int
+    """The revision of the raise. The addition applies to later grants."""
+    addition: int
 
 
 class FloorHistory:
@@ -185,25 +213,25 @@ class FloorHistory:
 
     __slots__ = ("_steps", "since")
 
-    def __init__(self, since: int, steps: list[tuple[int, int]]) -> None:
+    def __init__(self, since: int, steps: list[FloorStep]) -> None:
         self.since: int = since
         """The revision at which the floor was last raised; 0 if it never was."""
         self._steps = steps
 
     @classmethod
-    def read(cls, kv: Any) -> FloorHistory:
+    def read(cls, kv: KeyValue | None) -> FloorHistory:
         """Return the floors that the floor's key contains. ``kv`` is None if there is no such key.
 
         Raises BackendError if the key's value is not that of a floor.
         """
         if kv is None:
-            return _NONE
+            return _NEVER_RAISED
         try:
             present, *earlier = kv.value.split()
-            steps = [(kv.mod_revision, int(present))]
+            steps = [FloorStep(kv.mod_revision, int(present))]
             for step in earlier:
                 since, addition = step.split(b":")
-                steps.append((int(since), int(addition)))
+                steps.append(FloorStep(int(since), int(addition)))
         except ValueError as error:
             raise BackendError(
                 f"the value of {kv.key!r} is not a floor: {kv.value!r:.200}"
@@ -212,7 +240,7 @@ class FloorHistory:
 
     def raised_by(self, addition: int) -> bytes:
         """Return the value of the floor's key that adds this much, and never less than before."""
-        addition = max([addition, *(step[1] for step in self._steps)])
+        addition = max([addition, *(step.addition for step in self._steps)])
         earlier = [b"%d:%d" % step for step in self._steps]
         return b" ".join([b"%d" % addition, *earlier])
 
@@ -232,7 +260,7 @@ class FloorHistory:
         return token
 
 
-_NONE = FloorHistory(0, [])
+_NEVER_RAISED = FloorHistory(0, [])
 
 
 class LockState:
@@ -240,8 +268,16 @@ class LockState:
 
     __slots__ = ("floors", "grant", "holder")
 
-    def __init__(self, kvs: Any, keys: LockKeys) -> None:
+    def __init__(self, kvs: Iterable[KeyValue], keys: LockKeys) -> None:
         found = {kv.key: kv for kv in kvs}
-        self.grant: Any = found.get(keys.grant)
-        self.holder: Any = found.get(keys.holder)
+        self.grant: KeyValue | None = found.get(keys.grant)
+        self.holder: KeyValue | None = found.get(keys.holder)
         self.floors: FloorHistory = FloorHistory.read(found.get(keys.floor))
+
+    @property
+    def follows_abandoned_hold(self) -> bool:
+        """True if the hold before the current hold ended without a release.
+
+        The mark of that hold was not deleted, so the current grant has written a later version.
+        """
+        return self.grant is not None and self.grant.version > 1

@@ -12,15 +12,18 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import NamedTuple, TypeVar
 
 from fencedlock._backends.etcd.connections import (
     LEASE_GRANT,
     LEASE_REVOKE,
     Connections,
-    alone,
+    call_under,
 )
 from fencedlock._backends.etcd.keys import locks_prefix
+from fencedlock._backends.etcd.message_types import (
+    LeaseGrantResponse,
+)
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._errors import BackendError, BackendUnavailableError
@@ -74,6 +77,14 @@ class Lease:
         return not self.gone and now < self.deadline - self.seconds * MIN_FRACTION
 
 
+class _SharedLease(NamedTuple):
+    """The lease that all clients of a namespace use during one period."""
+
+    id: int
+    until: float
+    """The local time at which the period ends."""
+
+
 class Leases:
     """The leases that one client uses.
 
@@ -90,13 +101,14 @@ class Leases:
         """How much longer leases last on the server than this client counts on them."""
         self._mutexes: dict[int, Mutex] = {}
         self._by_length: dict[int, Lease] = {}
-        self._shared: dict[int, tuple[int, float]] = {}
+        self._shared: dict[int, _SharedLease] = {}
         """Maps the length of a period in seconds to the id of its present shared lease, and to the
         local time until which that is the present one.
         """
         self._unended: list[Lease] = []
         """The leases that are over by our clock and not yet known to be over on the server."""
         self._end_at = 0.0
+        """The local time of the next attempt to revoke those leases."""
         self._closed = False
 
     @staticmethod
@@ -123,7 +135,7 @@ class Leases:
                 lease = self._by_length[length] = self._grant(length, give_up_at - now_seconds())
             return lease
 
-        return self._alone(length, timeout_seconds, make_good)
+        return self._under_mutex(length, timeout_seconds, make_good)
 
     def renew(self, lease: Lease, timeout_seconds: float) -> None:
         """Renew this lease, and read which keys depend on it.
@@ -136,7 +148,7 @@ class Leases:
             if lease.asked_at < asked_at:
                 self._renew(lease, asked_at + timeout_seconds - now_seconds())
 
-        self._alone(lease.length, timeout_seconds, renew)
+        self._under_mutex(lease.length, timeout_seconds, renew)
 
     def maintain(self, now: float) -> float | None:
         """End the leases on the server that are over here. Return the local time of the next call.
@@ -168,7 +180,7 @@ class Leases:
         Return False if that is still to come, or if a renewal is under way.
         """
         with suppress(BackendUnavailableError):
-            self._alone(lease.length, 0.0, partial(self._give_up_if_over, lease))
+            self._under_mutex(lease.length, 0.0, partial(self._give_up_if_over, lease))
         return lease.gone
 
     def _give_up_if_over(self, lease: Lease) -> None:
@@ -183,9 +195,9 @@ class Leases:
         A key that is tied to it now is kept for at least one period and at most two. Raises
         BackendError.
         """
-        lease_id, until = self._shared.get(period_seconds, (0, 0.0))
-        if now_seconds() < until:
-            return lease_id
+        known = self._shared.get(period_seconds)
+        if known is not None and now_seconds() < known.until:
+            return known.id
         # The wall clock tells which period this is. It decides only which lease is used.
         period, into_seconds = divmod(int(time.time()), period_seconds)
         shared = hashlib.sha256(f"{self._namespace} {period_seconds}".encode()).digest()
@@ -201,7 +213,8 @@ class Leases:
         except BackendError as error:
             if "lease already exists" not in str(error):
                 raise
-        self._shared[period_seconds] = lease_id, now_seconds() + period_seconds - into_seconds
+        until = now_seconds() + period_seconds - into_seconds
+        self._shared[period_seconds] = _SharedLease(lease_id, until)
         return lease_id
 
     def separate(self, seconds: float, timeout_seconds: float) -> Lease:
@@ -236,7 +249,8 @@ class Leases:
         """
         self._closed = True
         leases = [*self._unended, *(lease for lease in self._by_length.values() if not lease.gone)]
-        self._unended, self._by_length = [], {}
+        self._unended = []
+        self._by_length = {}
         for lease in leases:
             lease.gone = True
         if self.delay_seconds:
@@ -258,22 +272,26 @@ class Leases:
         except BackendError:
             pass  # it has ended already
 
-    def _alone(self, length: int, timeout_seconds: float, action: Callable[[], _Result]) -> _Result:
+    def _under_mutex(
+        self, length: int, timeout_seconds: float, action: Callable[[], _Result]
+    ) -> _Result:
         mutex = self._mutexes.setdefault(length, make_mutex())
-        return alone(mutex, timeout_seconds, "the renewal of a lease that others wait for", action)
+        return call_under(
+            mutex, timeout_seconds, "the renewal of a lease that others wait for", action
+        )
 
     def _grant(self, length: int, timeout_seconds: float) -> Lease:
         asked_at = now_seconds()
-        answer = self._grant_exactly(length + self.delay_seconds, timeout_seconds)
-        return Lease(answer.ID, length, answer.TTL - self.delay_seconds, asked_at)
+        response = self._grant_exactly(length + self.delay_seconds, timeout_seconds)
+        return Lease(response.ID, length, response.TTL - self.delay_seconds, asked_at)
 
-    def _grant_exactly(self, seconds: int, timeout_seconds: float) -> Any:
-        answer = self._connections.call(
+    def _grant_exactly(self, seconds: int, timeout_seconds: float) -> LeaseGrantResponse:
+        response: LeaseGrantResponse = self._connections.call(
             LEASE_GRANT, messages().LeaseGrantRequest(TTL=seconds), timeout_seconds
         )
         if self._closed:  # the new lease ends by itself
             raise BackendUnavailableError("the connection to etcd is closed")
-        return answer
+        return response
 
     def _renew(self, lease: Lease, timeout_seconds: float) -> None:
         # Past its local deadline the lease is over, even if the server still has it. If it were
@@ -291,7 +309,8 @@ class Leases:
         lease.asked_at = asked_at
         lease.deadline = max(lease.deadline, asked_at + seconds * TRUSTED_FRACTION)
         if keys is not None:  # otherwise the next renewal reads them again
-            lease.keys, lease.checked_at = frozenset(keys), asked_at
+            lease.keys = frozenset(keys)
+            lease.checked_at = asked_at
 
 
 MARK_SECONDS = 90 * 24 * 3600

@@ -14,6 +14,12 @@ import re
 from types import SimpleNamespace
 from typing import Any, Final
 
+from fencedlock._backends.etcd.message_types import (
+    Compare,
+    KeyValue,
+    Operation,
+)
+
 _PACKAGE = "fencedlock.etcd"
 
 # Each field is written name:type=number. A star before the name means that the field is repeated. A
@@ -125,7 +131,8 @@ def _file(descriptor_pb2: Any) -> Any:
             field = message.field.add(name=field_name, number=int(number))
             field.label = field_type.LABEL_REPEATED if star else field_type.LABEL_OPTIONAL
             if kind in _MESSAGES:
-                field.type, field.type_name = field_type.TYPE_MESSAGE, f".{_PACKAGE}.{kind}"
+                field.type = field_type.TYPE_MESSAGE
+                field.type_name = f".{_PACKAGE}.{kind}"
             else:
                 field.type = getattr(field_type, f"TYPE_{kind.upper()}")
             if oneof:
@@ -140,40 +147,40 @@ MAX_REWRITTEN = 64
 """How many places one transaction rewrites. etcd allows 128 operations."""
 
 
-def put(key: bytes, value: bytes = b"", lease_id: int = 0) -> Any:
+def put(key: bytes, value: bytes = b"", lease_id: int = 0) -> Operation:
     """Return the operation that writes a key, and ties it to this lease."""
-    known = messages()
-    return known.RequestOp(request_put=known.PutRequest(key=key, value=value, lease=lease_id))
+    classes = messages()
+    return classes.RequestOp(request_put=classes.PutRequest(key=key, value=value, lease=lease_id))
 
 
-def rewrite(kv: Any, value: bytes) -> Any:
+def rewrite(kv: KeyValue, value: bytes) -> Operation:
     """Return the operation that writes a key that was read, unless it has changed or is gone."""
-    known = messages()
-    request = known.TxnRequest(
+    classes = messages()
+    request = classes.TxnRequest(
         compare=[modified_at(kv.mod_revision, kv.key)], success=[put(kv.key, value, kv.lease)]
     )
-    return known.RequestOp(request_txn=request)
+    return classes.RequestOp(request_txn=request)
 
 
-def get(key: bytes, range_end: bytes = b"") -> Any:
+def get(key: bytes, range_end: bytes = b"") -> Operation:
     """Return the operation that reads a key, or a range of keys."""
-    known = messages()
-    return known.RequestOp(request_range=known.RangeRequest(key=key, range_end=range_end))
+    classes = messages()
+    return classes.RequestOp(request_range=classes.RangeRequest(key=key, range_end=range_end))
 
 
-def delete(key: bytes, range_end: bytes = b"") -> Any:
+def delete(key: bytes, range_end: bytes = b"") -> Operation:
     """Return the operation that deletes a key, or a range of keys."""
     request = messages().DeleteRangeRequest(key=key, range_end=range_end)
     return messages().RequestOp(request_delete_range=request)
 
 
-def created_at(revision: int, key: bytes, range_end: bytes = b"") -> Any:
+def created_at(revision: int, key: bytes, range_end: bytes = b"") -> Compare:
     """Return the condition that a key was made at this revision. With 0, it must not exist."""
     return messages().Compare(
         result=EQUAL, target=CREATE, key=key, range_end=range_end, create_revision=revision
     )
 
 
-def modified_at(revision: int, key: bytes) -> Any:
+def modified_at(revision: int, key: bytes) -> Compare:
     """Return the condition that a key was last written at this revision."""
     return messages().Compare(result=EQUAL, target=MOD, key=key, mod_revision=revision)

@@ -5,9 +5,12 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Iterable
-from typing import Any
+from typing import NamedTuple
 
 from fencedlock._backends.etcd.keys import LockKeys
+from fencedlock._backends.etcd.message_types import (
+    KeyValue,
+)
 from fencedlock._backends.etcd.turns import GRACE_SECONDS, SUSPICION_SECONDS, Turns
 from fencedlock._backends.etcd.view import View
 from fencedlock._core.claims import Claim, client_id_of
@@ -15,8 +18,36 @@ from fencedlock._core.info import Waiter
 from fencedlock._core.shared_locks import fits, kind_of
 from fencedlock._platform.clock import now_seconds
 
-_MAX_LOGGED = 64
+_MAX_DEPARTURES = 64
 """The number of events that are remembered, because answers may be older than the last events."""
+
+
+class NextStep(NamedTuple):
+    """What a client should do next about one queue."""
+
+    claim_id: str | None
+    """The claim that should send a request now, if any."""
+    due: float | None
+    """The local time at which to decide again. None if only an event can change the decision."""
+
+
+_NOTHING = NextStep(None, None)
+
+
+class _Departure(NamedTuple):
+    """A claim has left the queue at this revision."""
+
+    revision: int
+    claim_id: str
+
+
+class _Placement(NamedTuple):
+    """The arguments of a call of :meth:`LockQueue.placed`."""
+
+    claim_id: str
+    revision: int
+    ahead: Iterable[str]
+    are_all: bool
 
 
 class LockQueue:
@@ -41,9 +72,9 @@ class LockQueue:
         """The revision at which the places were read. Since then, places were only removed."""
         self._are_all = True
         """False if more claims than the known ones are before our claims."""
-        self._early: tuple[str, int, Iterable[str], bool] | None = None
+        self._early: _Placement | None = None
         """The arguments of the latest call of :meth:`placed` while nothing was known."""
-        self._log: deque[tuple[int, str]] = deque(maxlen=_MAX_LOGGED)
+        self._departures: deque[_Departure] = deque(maxlen=_MAX_DEPARTURES)
         """The claims that have left the queue, each after the revision at which it left."""
         self._suspects: dict[str, float] = {}
         """The claims that have let a turn pass, each with the local time until which nobody waits
@@ -52,30 +83,37 @@ class LockQueue:
         self._silent: dict[str, float] = {}
         """The same for other clients that have shown no life since one of their claims did so."""
         self._heard_of: set[str] = set()
+        """The claims in the last call of :meth:`were_passed_over`."""
         self._now = 0.0
         """The local time of the last call that told it."""
         self._ours: set[str] = set()
+        """The claims of this client that wait."""
         self._free_since: float | None = None
-        self._called = ""
+        """The local time at which the current turn began, or None while the lock is held."""
+        self._woken = ""
         """The claim that was told to ask for the free lock. It is told again if nothing has
         happened for a while.
         """
-        self._called_at = 0.0
+        self._woken_at = 0.0
 
     # --- what the server says
 
     def read(self, revision: int, *, held: bool, claim_ids: Iterable[str], now: float) -> None:
         """Take over the holder and the queue, in its order, as read at this revision."""
         self.revision = revision
-        self._log.clear()
-        self._stand(revision, claim_ids)
-        self._called = ""
+        self._departures.clear()
+        self._set_places(revision, claim_ids)
+        self._woken = ""
         # The time that a claim has to take the lock counts only from when we see that it is free.
         self._free_since = None if held else now
         if self._early is not None:
-            claim_id, later, ahead, are_all = self._early
+            early = self._early
             self._early = None
-            self.placed(claim_id, later, ahead, are_all=are_all)
+            self.placed(early.claim_id, early.revision, early.ahead, are_all=early.are_all)
+
+    def applied_up_to(self, revision: int) -> None:
+        """Record that all events up to this revision have been applied."""
+        self.revision = max(self.revision, revision)
 
     def placed(self, claim_id: str, revision: int, ahead: Iterable[str], *, are_all: bool) -> bool:
         """Record that a claim of this client was behind the claims ``ahead`` at this revision.
@@ -87,21 +125,25 @@ class LockQueue:
         everything again.
         """
         if not self.revision:
-            if self._early is None or revision > self._early[1]:
-                self._early = claim_id, revision, ahead, are_all
+            if self._early is None or revision > self._early.revision:
+                self._early = _Placement(claim_id, revision, ahead, are_all)
         elif revision > self._places_at:
-            if len(self._log) == _MAX_LOGGED and self._log[0][0] > revision:
+            if len(self._departures) == _MAX_DEPARTURES and self._departures[0].revision > revision:
                 return False
             places = dict.fromkeys(ahead)
             if not are_all:
                 places.update(dict.fromkeys(other for other in self._places if other in self._ours))
             places.setdefault(claim_id)
-            gone = {other for at, other in self._log if at > revision}
-            self._stand(revision, (other for other in places if other not in gone), are_all=are_all)
+            gone = {each.claim_id for each in self._departures if each.revision > revision}
+            self._set_places(
+                revision, (other for other in places if other not in gone), are_all=are_all
+            )
         return True
 
-    def _stand(self, revision: int, claim_ids: Iterable[str], *, are_all: bool = True) -> None:
-        self._places, self._places_at, self._are_all = dict.fromkeys(claim_ids), revision, are_all
+    def _set_places(self, revision: int, claim_ids: Iterable[str], *, are_all: bool = True) -> None:
+        self._places = dict.fromkeys(claim_ids)
+        self._places_at = revision
+        self._are_all = are_all
         self._suspects = {
             claim_id: until
             for claim_id, until in self._suspects.items()
@@ -151,14 +193,17 @@ class LockQueue:
 
     def held_by(self, claim_id: str, revision: int) -> None:
         """Record a grant to this claim. The claims before it in the queue were passed over."""
-        self._free_since, self._called = None, ""
+        self._free_since = None
+        self._woken = ""
         if claim_id in self._places:
             self._suspect(itertools.takewhile(lambda ahead: ahead != claim_id, self._places))
         self.left(claim_id, revision)
 
     def freed(self, now: float) -> None:
         """Record that the hold has ended."""
-        self._free_since, self._called, self._now = now, "", now
+        self._free_since = now
+        self._woken = ""
+        self._now = now
         for claim_id in [each for each, until in self._suspects.items() if until <= now]:
             del self._suspects[claim_id]  # it may have been slow once, and is waited for again
         if self._silent:
@@ -166,12 +211,12 @@ class LockQueue:
 
     def left(self, claim_id: str, revision: int) -> None:
         """Record that a claim has no place any more."""
-        self._log.append((revision, claim_id))
+        self._departures.append(_Departure(revision, claim_id))
         self._places.pop(claim_id, None)
         self._suspects.pop(claim_id, None)
         self._silent.pop(client_id_of(claim_id), None)
-        if self._called == claim_id:
-            self._called = ""
+        if self._woken == claim_id:
+            self._woken = ""
 
     # --- our own waiters
 
@@ -189,7 +234,7 @@ class LockQueue:
         """Return True unless these holders keep all of our claims waiting."""
         return holders.kind != "lock"
 
-    def has_changed_its_demand(self, claim: Claim) -> bool:  # noqa: ARG002 - only in a pool
+    def has_changed_its_request(self, claim: Claim) -> bool:  # noqa: ARG002 - for the subclass
         """Return True if the claim asks for something else than its place says."""
         return False
 
@@ -217,7 +262,7 @@ class LockQueue:
                 return False
         return False
 
-    def next(self, now: float) -> tuple[str | None, float | None]:
+    def next(self, now: float) -> NextStep:
         """Return which of our claims should ask for the lock now, and when to call this again.
 
         The claim is None if none should ask. The time is None if only an event can change anything.
@@ -225,44 +270,43 @@ class LockQueue:
         """
         self._now = now
         if self._free_since is None or not self.revision or not self._ours:
-            return None, None
+            return _NOTHING
         passed: list[str] = []
+        # The clients whose turn it may be. All claims of a dead client together cost one wait.
         clients: set[str] = set()
-        """The clients whose turn it may be. One that has died has lost all of its claims."""
         for claim_id in self._places:
             if claim_id in self._ours:
                 if len(clients) > 2:
                     return self._give_up_on_first(passed, claim_id, now)
                 due = self._free_since + GRACE_SECONDS * len(clients)
                 if now < due:
-                    return None, due
+                    return NextStep(None, due)
                 if not all(map(self._is_suspect, passed)):
                     self._suspect(passed)
                     self._free_since = now  # the turn of those behind them begins now
-                if self._called == claim_id and now < self._called_at + GRACE_SECONDS:
-                    return None, self._called_at + GRACE_SECONDS
-                self._called, self._called_at = claim_id, now
-                return claim_id, now + GRACE_SECONDS
+                if self._woken == claim_id and now < self._woken_at + GRACE_SECONDS:
+                    return NextStep(None, self._woken_at + GRACE_SECONDS)
+                self._woken = claim_id
+                self._woken_at = now
+                return NextStep(claim_id, now + GRACE_SECONDS)
             passed.append(claim_id)
             if not self._is_suspect(claim_id):
                 clients.add(client_id_of(claim_id))
-        return None, None
+        return _NOTHING
 
-    def _give_up_on_first(
-        self, ahead: list[str], ours: str, now: float
-    ) -> tuple[str | None, float]:
+    def _give_up_on_first(self, ahead: list[str], ours: str, now: float) -> NextStep:
         """Suspect the clients ahead one at a time, and have our claim rewrite their places.
 
         One of them may be far back and alive, behind dead ones. It hears of its turn that way.
         """
         assert self._free_since is not None
         if now < self._free_since + GRACE_SECONDS:
-            return None, self._free_since + GRACE_SECONDS
+            return NextStep(None, self._free_since + GRACE_SECONDS)
         waited_for = [each for each in ahead if not self._is_suspect(each)]
         first = client_id_of(waited_for[0])
         self._suspect([each for each in waited_for if client_id_of(each) == first])
         self._free_since = now
-        return ours, now + GRACE_SECONDS
+        return NextStep(ours, now + GRACE_SECONDS)
 
 
 class SharedLockQueue(LockQueue):
@@ -270,75 +314,83 @@ class SharedLockQueue(LockQueue):
 
     def __init__(self, keys: LockKeys, turns: Turns) -> None:
         super().__init__()
-        self.kvs: dict[bytes, Any] = {}
-        self._keys, self._turns = keys, turns
-        self._calls: dict[str, float] = {}
+        self._kvs: dict[bytes, KeyValue] = {}
+        self._keys = keys
+        self._turns = turns
+        self._wake_again_at: dict[str, float] = {}
         """The claims that were told to ask, with the local time at which they are told again."""
-        self._demands: dict[str, Waiter] = {}
+        self._our_waiters: dict[str, Waiter] = {}
         """What the places of our claims say."""
 
     def note_permit_request(self, claim_id: str, view: View) -> None:
         """Remember what one of our claims asks for, by its place in this view."""
         for place in view.places:
             if place.waiter.owner == claim_id:
-                self._demands[claim_id] = place.waiter
+                self._our_waiters[claim_id] = place.waiter
 
     def has_room_beside(self, holders: View) -> bool:
         held = [each.permits for each in holders.holders]
-        for waiter in self._demands.values():
+        for waiter in self._our_waiters.values():
             # A claim of another kind has to ask, to be refused.
             if holders.kind != kind_of(waiter.permits) or fits(waiter.permits, held, waiter.limit):
                 return True
         return False
 
-    def has_changed_its_demand(self, claim: Claim) -> bool:
-        placed = self._demands.get(claim.id)
+    def has_changed_its_request(self, claim: Claim) -> bool:
+        placed = self._our_waiters.get(claim.id)
         return (
             placed is None
             or claim.permit_request is None
             or placed.limit != claim.permit_request.limit.value
         )
 
-    def changed(self, kv: Any, *, is_deleted: bool) -> None:
+    def replace_keys(self, kvs: Iterable[KeyValue]) -> None:
+        """Replace all known keys with the result of a read."""
+        self._kvs = {kv.key: kv for kv in kvs}
+
+    def changed(self, kv: KeyValue, *, is_deleted: bool) -> None:
         """Apply an event."""
         if is_deleted:
-            self.kvs.pop(kv.key, None)
+            self._kvs.pop(kv.key, None)
         else:
-            self.kvs[kv.key] = kv
+            self._kvs[kv.key] = kv
 
     def view(self) -> View:
         """Return the state of the pool, as far as events have told it."""
-        return View(self._keys, self.kvs.values(), self.revision)
+        return View(self._keys, self._kvs.values(), self.revision)
 
     def wait(self, claim_id: str) -> None:
         super().wait(claim_id)
-        if claim_id in self._calls:  # it has asked in vain, so the events are behind the server
-            self._calls[claim_id] = now_seconds() + GRACE_SECONDS / 10
+        if (
+            claim_id in self._wake_again_at
+        ):  # it has asked in vain, so the events are behind the server
+            self._wake_again_at[claim_id] = now_seconds() + GRACE_SECONDS / 10
 
     def give_up(self, claim_id: str) -> None:
         super().give_up(claim_id)
-        self._calls.pop(claim_id, None)
-        self._demands.pop(claim_id, None)
+        self._wake_again_at.pop(claim_id, None)
+        self._our_waiters.pop(claim_id, None)
 
-    def next(self, now: float) -> tuple[str | None, float | None]:
+    def next(self, now: float) -> NextStep:
         if not (self.revision and self._ours):
-            return None, None
-        view, again_at = self.view(), None
+            return _NOTHING
+        view = self.view()
+        again_at = None
         blocked_limit = -1
         for place in view.places:
             waiter = place.waiter
             if waiter.owner in self._ours and (place.is_passed or waiter.limit > blocked_limit):
-                may_go, is_pending = self._turns.may_go(view, waiter)
+                turn = self._turns.turn_of(view, waiter)
                 # A claim that was passed over asks too, to show that it is alive.
-                should_ask = may_go or place.is_passed
-                if should_ask or is_pending:
+                should_wake = turn.may_go or place.is_passed
+                if should_wake or turn.is_pending:
                     again_at = now + GRACE_SECONDS / 4
-                if not should_ask and place.kind == view.kind:  # another kind has to be refused
+                if not should_wake and place.kind == view.kind:  # another kind has to be refused
                     blocked_limit = waiter.limit
                     continue
-                if self._calls.get(waiter.owner, 0.0) <= now:
-                    self._calls[waiter.owner] = now + 4 * GRACE_SECONDS
-                    return waiter.owner, again_at
-                if self._calls[waiter.owner] - now > 3 * GRACE_SECONDS:
+                if self._wake_again_at.get(waiter.owner, 0.0) <= now:
+                    self._wake_again_at[waiter.owner] = now + 4 * GRACE_SECONDS
+                    return NextStep(waiter.owner, again_at)
+                if self._wake_again_at[waiter.owner] - now > 3 * GRACE_SECONDS:
                     break  # it asks just now. Later, its event loop may be blocked.
-        return None, again_at
+        return NextStep(None, again_at)

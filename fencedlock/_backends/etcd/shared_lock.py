@@ -1,8 +1,12 @@
-"""A pool on etcd: a claim reads who holds and who waits, and takes its share if that is still so.
+"""Semaphores and read-write locks on etcd.
+
+A claim reads the holders and the waiters, and then takes its allocation in a transaction that
+checks that what the claim has read is still true.
 
 Each holder has a key under ``permits/``, whose ``create_revision`` is the number of its grant.
-Places, leases and tombstones are those of a lock. A lock is granted only while there is no such
-key, and a share only while there is no key ``holder``. The last release leaves no key behind.
+Places, leases and tombstones work as for an exclusive lock. An exclusive lock is granted only while
+there is no key under ``permits/``, and a shared lock only while there is no key ``holder``. The
+last release leaves no key behind.
 """
 
 from __future__ import annotations
@@ -10,10 +14,11 @@ from __future__ import annotations
 import itertools
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import NamedTuple
 
 from fencedlock._backends.etcd.claim_state import claim_state_of
-from fencedlock._backends.etcd.connections import RANGE, TXN, alone
+from fencedlock._backends.etcd.claiming import Claiming
+from fencedlock._backends.etcd.connections import RANGE, TXN, call_under
 from fencedlock._backends.etcd.keys import (
     LockKeys,
     after,
@@ -24,6 +29,7 @@ from fencedlock._backends.etcd.keys import (
     read_place,
 )
 from fencedlock._backends.etcd.leases import MARK_SECONDS
+from fencedlock._backends.etcd.message_types import Compare, KeyValue, Operation
 from fencedlock._backends.etcd.messages import (
     CREATE,
     EQUAL,
@@ -39,13 +45,8 @@ from fencedlock._backends.etcd.messages import (
     put,
     rewrite,
 )
-from fencedlock._backends.etcd.turns import (
-    GRACE_SECONDS,
-)
-from fencedlock._backends.etcd.view import (
-    PASSED_OVER,
-    View,
-)
+from fencedlock._backends.etcd.turns import GRACE_SECONDS
+from fencedlock._backends.etcd.view import PASSED_OVER, View
 from fencedlock._core.claims import Claim, client_id_of
 from fencedlock._core.info import Holder, Waiter
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant
@@ -58,192 +59,293 @@ from fencedlock._core.shared_locks import (
     refusal,
 )
 from fencedlock._platform.clock import now_seconds
-
-if TYPE_CHECKING:
-    from fencedlock._backends.etcd.lock import EtcdLock
-
+from fencedlock._platform.interrupts import make_mutex
 
 MAX_CHOICES = 24
 """How many slots one transaction tries in turn. etcd allows 128 operations on all levels."""
 
 MAX_CONFLICTS = 3
-"""After so many conflicts, a claim on one permit takes a place, so that others defer to it."""
+"""After this many conflicts, a claim on one permit joins the queue, so that others defer to it."""
 
-_OF_RWLOCK = b"rwlock/"
-"""Begins the keys of readers and writers among the permits, so that one compare finds them."""
+_RWLOCK_PREFIX = b"rwlock/"
+"""The prefix of readers and writers under ``permits/``, so that one condition can find them all."""
 
-_GROUP = 32
+_GROUP_SIZE = 32
 """How many operations go into one nested transaction. etcd allows 128 on all levels together."""
 
 
-def acquire(lock: EtcdLock, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse | None:
-    """Ask for a share of the pool. Return None if the claim waits."""
-    lock._state_with_lease(claim, give_up_at)
-    patience_until = min((now_seconds() + give_up_at) / 2, now_seconds() + 2 * GRACE_SECONDS)
-    ask = partial(_ask, lock, claim, join, give_up_at)
-    while True:
-        # The claims of one client would only spoil each other's compares.
-        answer = alone(lock.asking, give_up_at - now_seconds(), "an earlier question", ask)
-        if not isinstance(answer, View):
-            return answer
-        if join:
-            lock.cluster.watcher.wait_in_pool(lock.keys, claim.id, answer)
-            return None
-        if claim.blocking or now_seconds() >= patience_until:
-            return Busy(claim.holder_id)
-        time.sleep(GRACE_SECONDS / 10)  # those before a try take their shares, or are dead
+class _Plan(NamedTuple):
+    """The conditions of a transaction, and the operations that it runs if they hold."""
+
+    conditions: list[Compare]
+    writes: list[Operation]
 
 
-def _ask(lock: EtcdLock, claim: Claim, join: bool, give_up_at: float) -> ClaimResponse | View:
-    """Take a share or a place. Return the view if there is a place, or a try should look again."""
-    assert claim.permit_request is not None
-    keys = lock.keys
-    backend_state = claim_state_of(claim)
-    conflicts = 0
-    was_called = now_seconds() < claim.recheck_at
-    # The first guess is that the pool is idle. If that is wrong, the answer has the truth.
-    view = (
-        View(keys, [], 0) if lock.was_alone and not backend_state.place else read(lock, give_up_at)
-    )
-    while True:
-        place = _choose_keys(lock, claim, view)
-        if backend_state.permit in view.kvs:
-            return _grant_of(lock, claim, view, give_up_at)
-        _meet_holders(lock, claim, view)
-        placed = view.kvs.get(place)
-        waiter = claim.permit_request.waiter(claim.id, claim.owner.holder, 0.0)
-        value = place_value(claim.id, f"{claim.permit_request} {waiter.holder}")
-        is_placed = placed is not None and (placed.lease, placed.value) == (
-            backend_state.lease.id,
-            value,
-        )
-        may_go, is_pending = lock.cluster.watcher.turns.may_go(view, waiter)
-        # With a place, others defer to it, and for longer.
-        needs_place = claim.blocking and conflicts >= (MAX_CONFLICTS if waiter.permits == 1 else 1)
-        if is_sponsored(claim.permit_request, view.holders):
-            compare, writes = _taking(lock, claim, waiter, view, give_up_at)
-        elif may_go and not needs_place:
-            _pass_over_the_dead(lock, waiter, view, give_up_at)
-            if _may_choose(waiter, view):
-                allocations = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
-                compare, writes = _taking_one_of(allocations, lock, claim, view, give_up_at)
-            else:
-                compare, writes = _taking(lock, claim, waiter, view, give_up_at)
-            compare += [_nothing_new(keys.queue, view)] * (placed is None)
-            was_called = view.revision > 0
-            conflicts += 1 if was_called else 0  # a wrong first guess is no conflict
-        elif not join:
-            return view if is_pending else Busy(claim.holder_id)
-        elif is_placed and not was_called:
-            backend_state.place = view.kvs[place].create_revision
-            backend_state.since = now_seconds()
-            return view
-        else:  # a claim that has missed its turn writes its place again, to show that it lives
-            compare = []
-            writes = [put(place, value, backend_state.lease.id)]
-            conflicts = 0
-            was_called = False
-        tombstone = keys.tombstone_of(claim.id)
-        compare += [created_at(0, key) for key in (keys.holder, backend_state.permit, tombstone)]
-        compare.append(_same(place, view))
-        looks = [get(tombstone), get(keys.floor, keys.queue_end)]
-        request = messages().TxnRequest(compare=compare, success=writes + looks, failure=looks)
-        answer = lock._ask_for(claim, request, give_up_at)
-        if answer.responses[-2].response_range.kvs:
-            return Gone()
-        view = View(keys, answer.responses[-1].response_range.kvs, answer.header.revision)
+class EtcdSharedLock:
+    """Acquires the semaphore or read-write lock with one name.
 
-
-def _pass_over_the_dead(lock: EtcdLock, waiter: Waiter, view: View, give_up_at: float) -> None:
-    """Mark the places of dead clients, so that the clients further back do not wait for them."""
-    places = lock.cluster.watcher.turns.places_of_the_dead(view, waiter)[:MAX_REWRITTEN]
-    if places:
-        request = messages().TxnRequest(
-            compare=[created_at(0, lock.keys.holder)],
-            success=[rewrite(kv, kv.value + PASSED_OVER) for kv in places],
-        )
-        lock.cluster.connections.call(TXN, request, give_up_at - now_seconds())
-
-
-def _choose_keys(lock: EtcdLock, claim: Claim, view: View) -> bytes:
-    """Give the claim keys that no other claim has, and return the key of its place.
-
-    Processes that were restored from one snapshot choose the same keys. Only the whole id of the
-    claim, which is in the value, tells whose a key is.
+    Holds are renewed and released by ``EtcdLock``, in almost the same way for all kinds of lock.
     """
-    keys = lock.keys
-    backend_state = claim_state_of(claim)
-    assert claim.permit_request is not None
-    prefix = keys.permits + (_OF_RWLOCK if claim.permit_request.kind == "rwlock" else b"")
-    while True:
-        backend_state.number = backend_state.number or lock.cluster.places.take()
-        place = keys.place_of(claim.id, backend_state.number)
-        backend_state.permit = prefix + place.removeprefix(keys.queue)
-        placed = view.kvs.get(place)
-        held = view.kvs.get(backend_state.permit)
-        is_place_ours = placed is None or read_place(placed.value)[0] == claim.id
-        if is_place_ours and (held is None or claim_of_holder(held.value) == claim.id):
-            return place
-        backend_state.number = 0
+
+    __slots__ = ("_claiming", "_keys", "_name", "_requesting", "_session", "_was_alone")
+
+    def __init__(self, name: str, claiming: Claiming) -> None:
+        self._name = name
+        self._claiming = claiming
+        self._keys = claiming.keys
+        self._session = claiming.session
+        self._requesting = make_mutex()
+        """Held while a claim sends its requests. Concurrent claims of one client would only make
+        each other's transactions fail.
+        """
+        self._was_alone = False
+        """True if the last grant met no other holder or waiter. Guarded by ``_requesting``."""
+
+    def acquire(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse | None:
+        """Request the claim's permits. Return None if the claim now waits in the queue."""
+        self._claiming.state_with_lease(claim, give_up_at)
+        retry_until = min((now_seconds() + give_up_at) / 2, now_seconds() + 2 * GRACE_SECONDS)
+        request = partial(self._take_or_join, claim, join=join, give_up_at=give_up_at)
+        while True:
+            outcome = call_under(
+                self._requesting, give_up_at - now_seconds(), "an earlier request", request
+            )
+            if not isinstance(outcome, View):
+                return outcome
+            if join:
+                self._session.watcher.wait_for_shared_lock(self._keys, claim.id, outcome)
+                return None
+            if claim.blocking or now_seconds() >= retry_until:
+                return Busy(claim.holder_id)
+            # The waiters ahead either take their permits soon, or turn out to be dead.
+            time.sleep(GRACE_SECONDS / 10)
+
+    def read(self, give_up_at: float) -> View:
+        """Read the current holders and waiters."""
+        keys = self._keys
+        request = messages().RangeRequest(key=keys.floor, range_end=keys.queue_end)
+        response = self._session.connections.call(RANGE, request, give_up_at - now_seconds())
+        return View(keys, response.kvs, response.header.revision)
+
+    def _take_or_join(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse | View:
+        """Take the permits or a place in the queue, and retry after conflicts with other clients.
+
+        Return the latest view if the claim has a place, or if a claim that does not join the queue
+        should try again soon.
+        """
+        permit_request = claim.permit_request
+        assert permit_request is not None
+        state = claim_state_of(claim)
+        conflicts = 0
+        had_turn = now_seconds() < claim.recheck_at  # the watcher has woken the claim early
+        view = self._first_view(claim, give_up_at)
+        while True:
+            place_key = self._choose_keys(claim, view)
+            if state.permit_key in view.kvs:
+                return self._grant_of(claim, view, give_up_at)
+            self._report_holders(claim, view)
+            place = view.kvs.get(place_key)
+            waiter = permit_request.waiter(claim.id, claim.owner.holder, 0.0)
+            value = place_value(claim.id, f"{permit_request} {waiter.holder}")
+            turn = self._session.watcher.turns.turn_of(view, waiter)
+            # Other claims defer to a claim that has a place, and they do so for longer.
+            max_conflicts = MAX_CONFLICTS if waiter.permits == 1 else 1
+            needs_place = claim.blocking and conflicts >= max_conflicts
+            if is_sponsored(permit_request, view.holders):
+                plan = self._plan_grant(claim, waiter, view, give_up_at)
+            elif turn.may_go and not needs_place:
+                self._pass_over_dead_clients(waiter, view, give_up_at)
+                plan = self._plan_turn(claim, waiter, view, conflicts, give_up_at)
+                if place is None:
+                    plan.conditions.append(_nothing_new(self._keys.queue, view))
+                had_turn = view.revision > 0
+                if had_turn:  # a wrong first guess does not count as a conflict
+                    conflicts += 1
+            elif not join:
+                return view if turn.is_pending else Busy(claim.holder_id)
+            elif place is not None and _is_current(place, value, state.lease.id) and not had_turn:
+                state.placed(place.create_revision, now_seconds())
+                return view
+            else:
+                # A claim that has missed its turn writes its place again, to show that it is alive.
+                plan = _Plan([], [put(place_key, value, state.lease.id)])
+                conflicts = 0
+                had_turn = False
+            next_view = self._send(claim, plan, place_key, view, give_up_at)
+            if next_view is None:
+                return Gone()
+            view = next_view
+
+    def _first_view(self, claim: Claim, give_up_at: float) -> View:
+        """Read the state of the lock, or guess that the lock is idle if it was idle last time.
+
+        If the guess is wrong, the transaction fails, and its response contains the real state.
+        """
+        if self._was_alone and not claim_state_of(claim).place_revision:
+            return View(self._keys, [], 0)
+        return self.read(give_up_at)
+
+    def _send(
+        self, claim: Claim, plan: _Plan, place_key: bytes, view: View, give_up_at: float
+    ) -> View | None:
+        """Send the plan, and return the state after it. Return None if the claim was withdrawn."""
+        keys = self._keys
+        tombstone = keys.tombstone_of(claim.id)
+        must_not_exist = (keys.holder, claim_state_of(claim).permit_key, tombstone)
+        conditions = [
+            *plan.conditions,
+            *[created_at(0, key) for key in must_not_exist],
+            _unchanged(place_key, view),
+        ]
+        reads = [get(tombstone), get(keys.floor, keys.queue_end)]
+        request = messages().TxnRequest(
+            compare=conditions, success=plan.writes + reads, failure=reads
+        )
+        response = self._claiming.send(claim, request, give_up_at)
+        if response.responses[-2].response_range.kvs:
+            return None
+        return View(keys, response.responses[-1].response_range.kvs, response.header.revision)
+
+    def _pass_over_dead_clients(self, waiter: Waiter, view: View, give_up_at: float) -> None:
+        """Mark the places of dead clients, so that clients further back do not wait for them."""
+        places = self._session.watcher.turns.places_of_the_dead(view, waiter)[:MAX_REWRITTEN]
+        if places:
+            request = messages().TxnRequest(
+                compare=[created_at(0, self._keys.holder)],
+                success=[rewrite(kv, kv.value + PASSED_OVER) for kv in places],
+            )
+            self._session.connections.call(TXN, request, give_up_at - now_seconds())
+
+    def _choose_keys(self, claim: Claim, view: View) -> bytes:
+        """Give the claim keys that no other claim uses, and return the key of its place.
+
+        Processes that were restored from the same snapshot choose the same keys. Only the full id
+        of the claim, which is stored in the value, shows whose key it is.
+        """
+        keys = self._keys
+        state = claim_state_of(claim)
+        assert claim.permit_request is not None
+        prefix = keys.permits + (_RWLOCK_PREFIX if claim.permit_request.kind == "rwlock" else b"")
+        while True:
+            state.reserve_place_number(self._session.places)
+            place_key = keys.place_of(claim.id, state.place_number)
+            state.use_permit_key(prefix + place_key.removeprefix(keys.queue))
+            place = view.kvs.get(place_key)
+            held = view.kvs.get(state.permit_key)
+            is_place_ours = place is None or read_place(place.value).claim_id == claim.id
+            if is_place_ours and (held is None or claim_of_holder(held.value) == claim.id):
+                return place_key
+            state.abandon_place_number()
+
+    def _report_holders(self, claim: Claim, view: View) -> None:
+        """Report the holders to the claim. Raises KindConflictError for another kind of lock."""
+        assert claim.permit_request is not None
+        if view.kind is not None and view.kind != claim.permit_request.kind:
+            raise refusal(self._name, claim.permit_request, view.kind)
+        claim.saw_holder(",".join(sorted({client_id_of(each.owner) for each in view.holders})))
+        if view.holders:
+            claim.saw_limit(view.holders[-1].limit)
+
+    def _plan_turn(
+        self, claim: Claim, waiter: Waiter, view: View, conflicts: int, give_up_at: float
+    ) -> _Plan:
+        """Plan the grant of a claim whose turn it is. After a conflict, try several slots."""
+        if not _may_choose(waiter, view):
+            return self._plan_grant(claim, waiter, view, give_up_at)
+        allocations = _choices(waiter, view, MAX_CHOICES if conflicts else 1)
+        return self._plan_one_of(allocations, claim, view, give_up_at)
+
+    def _plan_grant(self, claim: Claim, waiter: Waiter, view: View, give_up_at: float) -> _Plan:
+        """Plan a grant that succeeds only if no conflicting holder has come since the view."""
+        keys = self._keys
+        reader = _reader_to_join(claim, view)
+        if reader is None:
+            conditions = [_nothing_new(keys.permits, view)]
+        else:
+            # While that reader holds the lock, no writer has come, and other readers do not matter.
+            key, revision = view.key_of(reader.grant)
+            conditions = [created_at(revision, key), _unchanged(keys.floor, view)]
+        joined_token = 0 if reader is None else reader.token
+        slots = free_slots(waiter.permits, view.holders)
+        allocation = Allocation(joined_token, waiter.limit, slots)
+        claim_state_of(claim).may_write_marks(_marks(keys, waiter.permits, allocation))
+        return _Plan(conditions, self._writes(claim, allocation, give_up_at))
+
+    def _plan_one_of(
+        self, allocations: list[Allocation], claim: Claim, view: View, give_up_at: float
+    ) -> _Plan:
+        """Plan a grant of the first of these slots that is still free.
+
+        Each grant writes the mark of its slot, and only the end of the hold deletes the mark. A
+        slot that was free in the view is therefore still free if its mark is unchanged, and claims
+        on different slots do not conflict.
+        """
+        keys = self._keys
+        classes = messages()
+        marks = [keys.mark_of(allocation.slots[0]) for allocation in allocations]
+        claim_state_of(claim).may_write_marks(marks)
+        otherwise: list[Operation] = []
+        for allocation, mark in zip(reversed(allocations), reversed(marks), strict=True):
+            writes = self._writes(claim, allocation, give_up_at)
+            choice = classes.TxnRequest(
+                compare=[_unchanged(mark, view)], success=writes, failure=otherwise
+            )
+            otherwise = [classes.RequestOp(request_txn=choice)]
+        rwlock_keys = keys.permits + _RWLOCK_PREFIX
+        return _Plan([created_at(0, rwlock_keys, after(rwlock_keys))], otherwise)
+
+    def _writes(self, claim: Claim, allocation: Allocation, give_up_at: float) -> list[Operation]:
+        """Return the operations that grant this allocation to the claim."""
+        assert claim.permit_request is not None
+        state = claim_state_of(claim)
+        permits = claim.permit_request.permits
+        holder = f"{allocation} {claim.owner.holder}"
+        value = holder_value(0, claim.id, permits, holder, state.stamp())
+        writes = [
+            put(state.permit_key, value, state.lease.id),
+            *self._claiming.leave_queue(claim, state.place_number),
+        ]
+        if marks := _marks(self._keys, permits, allocation):
+            lease_id = self._session.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
+            writes += _grouped([put(mark, claim.id.encode(), lease_id) for mark in marks])
+        return writes
+
+    def _grant_of(self, claim: Claim, view: View, give_up_at: float) -> Grant:
+        """Return the grant of a claim whose key exists in the view."""
+        state = claim_state_of(claim)
+        floors = view.state.floors
+        ours = view.kvs[state.permit_key]
+        self._claiming.tie_hold(ours, state.lease, give_up_at)
+        stored = read_holder(ours.value)
+        allocation = Allocation.read(stored.holder.partition(" ")[0])
+        claim.allot(floors.token_of(ours.create_revision), allocation)
+        state.may_write_marks(_marks(self._keys, stored.depth, allocation))
+        self._was_alone = len(view.holders) == 1 and not view.places
+        # A mark that was written more often than the current holders explain was never deleted.
+        if allocation.slots:
+            abandoned = any(view.version_of(mark) > 1 for mark in state.marks)
+        else:
+            writers = [each.permits for each in view.holders].count(WRITE)
+            abandoned = view.version_of(self._keys.grant) > writers
+        return self._claiming.granted(claim, ours.create_revision, floors, abandoned=abandoned)
 
 
-def _meet_holders(lock: EtcdLock, claim: Claim, view: View) -> None:
-    """Tell the claim who holds. Raises ConfigurationError if the name has another kind."""
-    assert claim.permit_request is not None
-    if view.kind is not None and view.kind != claim.permit_request.kind:
-        raise refusal(lock.name, claim.permit_request, view.kind)
-    claim.saw_holder(",".join(sorted({client_id_of(each.owner) for each in view.holders})))
-    if view.holders:
-        claim.saw_limit(view.holders[-1].limit)
-
-
-def _taking(
-    lock: EtcdLock, claim: Claim, waiter: Waiter, view: View, give_up_at: float
-) -> tuple[list[Any], list[Any]]:
-    """Return the conditions and the writes of a grant."""
-    keys = lock.keys
-    backend_state = claim_state_of(claim)
-    reader = _reader_to_join(claim, view)
-    if reader is None:
-        compare = [_nothing_new(keys.permits, view)]
-    else:  # while that reader holds, no writer has come, and other readers do not matter
-        key, revision = view.key_of(reader.grant)
-        compare = [created_at(revision, key), _same(keys.floor, view)]
-    joined = 0 if reader is None else reader.token
-    share = Allocation(joined, waiter.limit, free_slots(waiter.permits, view.holders))
-    backend_state.marks = _marks(keys, waiter.permits, share)
-    return compare, _writes(lock, claim, share, give_up_at)
-
-
-def _writes(lock: EtcdLock, claim: Claim, share: Allocation, give_up_at: float) -> list[Any]:
-    """Return the operations that grant this share."""
-    assert claim.permit_request is not None
-    backend_state, permits = claim_state_of(claim), claim.permit_request.permits
-    backend_state.asked_ms = time.time_ns() // 1_000_000
-    value = holder_value(
-        0, claim.id, permits, f"{share} {claim.owner.holder}", backend_state.asked_ms
-    )
-    writes = [
-        put(backend_state.permit, value, backend_state.lease.id),
-        *lock._leave(claim, backend_state.number),
-    ]
-    if marks := _marks(lock.keys, permits, share):
-        lease_id = lock.cluster.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
-        writes += _grouped([put(mark, claim.id.encode(), lease_id) for mark in marks])
-    return writes
+def _is_current(place: KeyValue, value: bytes, lease_id: int) -> bool:
+    """Return True if a stored place is what its claim would write now."""
+    return place.lease == lease_id and place.value == value
 
 
 def _may_choose(waiter: Waiter, view: View) -> bool:
-    """Return True if any free slot below its limit will do for a claim, whatever others take.
+    """Return True if the claim may take any free slot below its limit, whatever others take.
 
-    There are only so many of these slots, so the limit holds without a count of the holders.
+    The number of these slots is the limit, so the limit is kept without counting the holders.
     """
     highest = max([slot for each in view.holders for slot in each.slots], default=0)
     return waiter.permits == 1 and view.revision > 0 and highest < waiter.limit
 
 
 def _choices(waiter: Waiter, view: View, most: int) -> list[Allocation]:
-    """Return the lowest free slots, but not those that the waiters before this one need."""
+    """Return the lowest free slots, leaving enough slots for the waiters ahead of this waiter."""
     ahead = itertools.takewhile(lambda place: place.waiter.owner != waiter.owner, view.places)
     needed = sum(max(0, place.waiter.permits) for place in ahead)
     room = waiter.limit - sum(each.permits for each in view.holders) - needed
@@ -251,28 +353,8 @@ def _choices(waiter: Waiter, view: View, most: int) -> list[Allocation]:
     return [Allocation(0, waiter.limit, (slot,)) for slot in slots]
 
 
-def _taking_one_of(
-    allocations: list[Allocation], lock: EtcdLock, claim: Claim, view: View, give_up_at: float
-) -> tuple[list[Any], list[Any]]:
-    """Return the conditions and the writes that grant the first of these slots that is still free.
-
-    Each grant writes the mark of its slot, and only its end deletes the mark. So nobody has a slot
-    that was free in the view and whose mark is unchanged. Claims on other slots do not conflict.
-    """
-    keys, known = lock.keys, messages()
-    marks = [keys.mark_of(share.slots[0]) for share in allocations]
-    claim_state_of(claim).marks = marks
-    otherwise: list[Any] = []
-    for share, mark in zip(reversed(allocations), reversed(marks), strict=True):
-        writes = _writes(lock, claim, share, give_up_at)
-        choice = known.TxnRequest(compare=[_same(mark, view)], success=writes, failure=otherwise)
-        otherwise = [known.RequestOp(request_txn=choice)]
-    others = keys.permits + _OF_RWLOCK
-    return [created_at(0, others, after(others))], otherwise
-
-
 def _reader_to_join(claim: Claim, view: View) -> Holder | None:
-    """Return a reader whose token the claim shares, and which is likely to stay for a moment."""
+    """Return a reader whose token the claim can share, and which is likely to stay for a moment."""
     assert claim.permit_request is not None
     floors = view.state.floors
     floor = floors.token_of(floors.since)
@@ -281,69 +363,46 @@ def _reader_to_join(claim: Claim, view: View) -> Holder | None:
     return (sponsors or readers)[-1] if readers else None
 
 
-def _grant_of(lock: EtcdLock, claim: Claim, view: View, give_up_at: float) -> Grant:
-    """Return the grant of a claim whose key exists."""
-    backend_state = claim_state_of(claim)
-    floors = view.state.floors
-    ours = view.kvs[backend_state.permit]
-    lock._tie(ours, backend_state.lease, give_up_at)
-    found = read_holder(ours.value)
-    share = Allocation.read(found.holder.partition(" ")[0])
-    claim.allot(floors.token_of(ours.create_revision), share)
-    backend_state.marks = _marks(lock.keys, found.depth, share)
-    lock.was_alone = len(view.holders) == 1 and not view.places
-    if share.slots:
-        abandoned = any(
-            getattr(view.kvs.get(mark), "version", 0) > 1 for mark in backend_state.marks
-        )
-    else:
-        writers = [each.permits for each in view.holders].count(WRITE)
-        abandoned = getattr(view.state.grant, "version", 0) > writers
-    return lock._granted(claim, backend_state, ours.create_revision, floors, abandoned=abandoned)
+def _marks(keys: LockKeys, permits: int, allocation: Allocation) -> list[bytes]:
+    """Return the keys from which the next holder learns that this hold was not released."""
+    return [keys.grant] if permits == WRITE else [keys.mark_of(slot) for slot in allocation.slots]
 
 
-def _marks(keys: LockKeys, permits: int, share: Allocation) -> list[bytes]:
-    """Return the keys by which the next holder learns that this hold was not released."""
-    return [keys.grant] if permits == WRITE else [keys.mark_of(slot) for slot in share.slots]
-
-
-def unmark(claim: Claim, marks: list[bytes], *, is_unused: bool = False) -> list[Any]:
+def unmark(claim: Claim, marks: list[bytes], *, is_unused: bool = False) -> list[Operation]:
     """Return the operations that delete these marks, unless another claim has written them since.
 
-    A grant that ``is_unused`` has repaired nothing, so the marks of earlier holds stay.
+    The owner of a grant that ``is_unused`` has not repaired what an abandoned hold left behind, so
+    the marks of earlier holds stay.
     """
-    known = messages()
+    classes = messages()
     operations = []
     for mark in marks:
-        compare = [known.Compare(result=EQUAL, target=VALUE, key=mark, value=claim.id.encode())]
+        compare = [classes.Compare(result=EQUAL, target=VALUE, key=mark, value=claim.id.encode())]
         if is_unused:
-            compare.append(known.Compare(result=EQUAL, target=VERSION, key=mark, version=1))
-        request = known.TxnRequest(compare=compare, success=[delete(mark)])
-        operations.append(known.RequestOp(request_txn=request))
+            compare.append(classes.Compare(result=EQUAL, target=VERSION, key=mark, version=1))
+        request = classes.TxnRequest(compare=compare, success=[delete(mark)])
+        operations.append(classes.RequestOp(request_txn=request))
     return _grouped(operations)
 
 
-def _grouped(operations: list[Any]) -> list[Any]:
-    """Return the operations, in nested transactions if one transaction can't have so many."""
-    if len(operations) <= _GROUP:
+def _grouped(operations: list[Operation]) -> list[Operation]:
+    """Return the operations, in nested transactions if they are too many for one transaction."""
+    if len(operations) <= _GROUP_SIZE:
         return operations
-    known = messages()
-    groups = [operations[first : first + _GROUP] for first in range(0, len(operations), _GROUP)]
-    return [known.RequestOp(request_txn=known.TxnRequest(success=group)) for group in groups]
+    classes = messages()
+    starts = range(0, len(operations), _GROUP_SIZE)
+    groups = [operations[start : start + _GROUP_SIZE] for start in starts]
+    return [classes.RequestOp(request_txn=classes.TxnRequest(success=group)) for group in groups]
 
 
-def read(lock: EtcdLock, give_up_at: float) -> View:
-    """Return what the pool is like now."""
-    look = messages().RangeRequest(key=lock.keys.floor, range_end=lock.keys.queue_end)
-    answer = lock.cluster.connections.call(RANGE, look, give_up_at - now_seconds())
-    return View(lock.keys, answer.kvs, answer.header.revision)
+def _unchanged(key: bytes, view: View) -> Compare:
+    """Return the condition that the key is as in the view, or is still missing."""
+    kv = view.kvs.get(key)
+    return modified_at(0 if kv is None else kv.mod_revision, key)
 
 
-def _same(key: bytes, view: View) -> Any:
-    return modified_at(getattr(view.kvs.get(key), "mod_revision", 0), key)
-
-
-def _nothing_new(prefix: bytes, view: View) -> Any:
+def _nothing_new(prefix: bytes, view: View) -> Compare:
+    """Return the condition that no key with this prefix was created after the view."""
     return messages().Compare(
         result=LESS,
         target=CREATE,

@@ -17,7 +17,7 @@ from fencedlock._backends.etcd.messages import (
     put,
 )
 
-MAX_IN_LINE = 1000
+MAX_PLACES_READ = 1000
 """The most claims before it that a claim is told of when it takes a place.
 
 It is told of further ones when these have left.
@@ -48,10 +48,10 @@ class LockTransactions(NamedTuple):
     @staticmethod
     @functools.lru_cache(1024)  # a lock that is only looked at has new ones each time
     def of(keys: LockKeys) -> LockTransactions:
-        known = messages()
-        look = get(keys.floor, keys.holder_end)
-        missing = known.Compare(result=EQUAL, target=VERSION, version=0)
-        attempt = known.TxnRequest(
+        classes = messages()
+        read_state = get(keys.floor, keys.holder_end)
+        missing = classes.Compare(result=EQUAL, target=VERSION, version=0)
+        attempt = classes.TxnRequest(
             # The second one is for the tombstone.
             compare=[
                 created_at(0, keys.holder),
@@ -59,18 +59,21 @@ class LockTransactions(NamedTuple):
                 created_at(0, keys.queue, keys.queue_end),
                 created_at(0, keys.permits, after(keys.permits)),
             ],
-            success=[look, put(keys.holder), put(keys.grant)],
+            success=[read_state, put(keys.holder), put(keys.grant)],
             failure=[get(keys.floor, keys.queue)],
         )
         # Of each pair, the first one is for the place, and the second one for the tombstone.
-        join = known.TxnRequest(compare=[missing] * 2, success=[put(b"")], failure=[get(b"")] * 2)
-        line = known.RangeRequest(
-            key=keys.queue, range_end=keys.queue_end, limit=MAX_IN_LINE, **OLDEST_FIRST
+        join = classes.TxnRequest(compare=[missing] * 2, success=[put(b"")], failure=[get(b"")] * 2)
+        read_queue = classes.RangeRequest(
+            key=keys.queue, range_end=keys.queue_end, limit=MAX_PLACES_READ, **OLDEST_FIRST
         )
-        queue = known.TxnRequest(
-            failure=[known.RequestOp(request_range=line), known.RequestOp(request_txn=join)]
+        queue = classes.TxnRequest(
+            failure=[
+                classes.RequestOp(request_range=read_queue),
+                classes.RequestOp(request_txn=join),
+            ]
         )
-        release = known.TxnRequest(
+        release = classes.TxnRequest(
             compare=[created_at(0, keys.holder)],
             success=[delete(keys.grant, keys.holder_end)],
             failure=[get(keys.grant)],

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from fencedlock._backends.etcd.message_types import (
+    KeyValue,
+)
 from fencedlock._backends.etcd.view import (
     Place,
     View,
@@ -37,6 +40,7 @@ keeps it from getting its slots.
 
 
 MAX_GRACES = 8
+"""A waiter gets one more grace period each time that it writes its place, up to this number."""
 
 
 class _Noted(NamedTuple):
@@ -49,24 +53,40 @@ class _Noted(NamedTuple):
 _NEVER = _Noted(-SUSPICION_SECONDS, 0)
 
 
+class _PlaceVersion(NamedTuple):
+    """Identifies one write of a place. A claim that writes its place again gets a new turn."""
+
+    claim_id: str
+    version: int
+
+
+class Turn(NamedTuple):
+    """Whether a claim may take its permits."""
+
+    may_go: bool
+    """True if there is room for the claim and for the waiters ahead that it must leave room for."""
+    is_pending: bool
+    """True if the result may change with time alone, without any event."""
+
+
 class Turns:
     """Remembers since when waiters could have taken their shares, to pass over dead ones."""
 
     def __init__(self) -> None:
-        self._since: dict[tuple[str, int], _Noted] = {}
+        self._since: dict[_PlaceVersion, _Noted] = {}
 
-    def may_go(self, view: View, claim: Waiter) -> tuple[bool, bool]:
+    def turn_of(self, view: View, claim: Waiter) -> Turn:
         """Return whether there is room for a claim and all before it, and whether time may help."""
         now = now_seconds()
         held = [each.permits for each in view.holders]
         is_pending = False
         dead: set[str] = set()
         for place in view.places:
-            waiter, kind, arrival, version, _, is_passed = place
+            waiter = place.waiter
             if waiter.owner == claim.owner:
                 break
             client = client_id_of(waiter.owner)
-            if is_passed or client in dead or kind != view.kind:
+            if place.is_passed or client in dead or place.kind != view.kind:
                 continue
             if self._has_missed_turn(place, now):
                 if self._seems_dead(view, place, claim):
@@ -74,22 +94,22 @@ class Turns:
                 continue
             age = now - self._noted(place).at
             if not fits(waiter.permits, held, waiter.limit):
-                if may_overtake(waiter, view.permits_older_than(arrival), claim.limit):
+                if may_overtake(waiter, view.permits_older_than(place.arrival), claim.limit):
                     continue
-                return False, is_pending or waiter.limit < claim.limit
+                return Turn(False, is_pending or waiter.limit < claim.limit)
             if age >= SUSPICION_SECONDS:
-                self._note((waiter.owner, version), _Noted(now, view.revision))
-            may_be_disturbed = waiter.permits not in (READ, 1) or version > 1
+                self._note(_PlaceVersion(waiter.owner, place.version), _Noted(now, view.revision))
+            may_be_disturbed = waiter.permits not in (READ, 1) or place.version > 1
             is_deferred_to = may_be_disturbed and DEFER_SECONDS <= age < SUSPICION_SECONDS
             could_lose_room = waiter.limit < claim.limit  # by our grant
             if is_deferred_to or could_lose_room:
-                return False, True
+                return Turn(may_go=False, is_pending=True)
             held.append(waiter.permits)
             is_pending = True
-        return fits(claim.permits, held, claim.limit), is_pending
+        return Turn(fits(claim.permits, held, claim.limit), is_pending)
 
     def _noted(self, place: Place) -> _Noted:
-        return self._since.get((place.waiter.owner, place.version), _NEVER)
+        return self._since.get(_PlaceVersion(place.waiter.owner, place.version), _NEVER)
 
     def _has_missed_turn(self, place: Place, now: float) -> bool:
         age = now - self._noted(place).at
@@ -101,7 +121,7 @@ class Turns:
         is_ours = client == client_id_of(claim.owner)
         return not is_ours and view.last_write_of(client) <= self._noted(place).revision
 
-    def places_of_the_dead(self, view: View, claim: Waiter) -> list[Any]:
+    def places_of_the_dead(self, view: View, claim: Waiter) -> list[KeyValue]:
         """Return the places of the clients that seem dead, except those already passed over."""
         now = now_seconds()
         places = [each for each in view.places if not each.is_passed]
@@ -112,7 +132,7 @@ class Turns:
         }
         return [view.kvs[each.key] for each in places if client_id_of(each.waiter.owner) in dead]
 
-    def places_that_block(self, view: View, claim_ids: Iterable[str]) -> list[Any]:
+    def places_that_block(self, view: View, claim_ids: Iterable[str]) -> list[KeyValue]:
         """Return the places ahead of our claims that none of our claims may overtake.
 
         Clients that were seen to have room and are still waiting are left out: they may be dead.
@@ -136,7 +156,7 @@ class Turns:
             and client_id_of(each.waiter.owner) not in suspects
         ]
 
-    def _note(self, place: tuple[str, int], noted: _Noted) -> None:
+    def _note(self, place: _PlaceVersion, noted: _Noted) -> None:
         self._since[place] = noted
         if len(self._since) % 1000 == 0:
             self._since = {

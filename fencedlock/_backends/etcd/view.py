@@ -6,13 +6,16 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from fencedlock._backends.etcd.keys import (
     LockKeys,
     LockState,
     read_holder,
     read_place,
+)
+from fencedlock._backends.etcd.message_types import (
+    KeyValue,
 )
 from fencedlock._core.info import Holder, LockInfo, Waiter
 from fencedlock._core.shared_locks import (
@@ -29,7 +32,7 @@ If the client lives, it writes its place anew.
 """
 
 
-_DEMAND = re.compile(r"(-?\d+,\d+,\S*) (.*)")
+_PERMIT_REQUEST = re.compile(r"(-?\d+,\d+,\S*) (.*)")
 
 
 class Place(NamedTuple):
@@ -46,14 +49,30 @@ class Place(NamedTuple):
     """True if another client has passed it over."""
 
 
+class HoldKey(NamedTuple):
+    """The key of one hold. The revision distinguishes the hold from others with the same key."""
+
+    key: bytes
+    create_revision: int
+
+
+class _StoredWaiter(NamedTuple):
+    waiter: Waiter
+    kind: str
+
+
 class View:
     """The keys of a name at one revision. ``left`` maps leases to their remaining seconds."""
 
     def __init__(
-        self, keys: LockKeys, kvs: Iterable[Any], revision: int, left: Mapping[int, float] = {}
+        self,
+        keys: LockKeys,
+        kvs: Iterable[KeyValue],
+        revision: int,
+        remaining: Mapping[int, float] = {},
     ) -> None:
         self._keys = keys
-        self.kvs: dict[bytes, Any] = {kv.key: kv for kv in kvs}
+        self.kvs: dict[bytes, KeyValue] = {kv.key: kv for kv in kvs}
         self.revision: int = revision
         self.state: LockState = LockState(self.kvs.values(), keys)
         self.holders: list[Holder] = []
@@ -61,16 +80,16 @@ class View:
         self.places: list[Place] = []
         for kv in sorted(self.kvs.values(), key=lambda kv: kv.create_revision):
             if kv.key.startswith(keys.permits):
-                self.holders.append(self._holder(kv, left.get(kv.lease, 0.0)))
+                self.holders.append(self._holder(kv, remaining.get(kv.lease, 0.0)))
             elif kv.key.startswith(keys.queue):
-                self.places.append(self._place(kv, left.get(kv.lease, 0.0)))
+                self.places.append(self._place(kv, remaining.get(kv.lease, 0.0)))
         self.kind: str | None = self._kind()
         """The kind of the holders, or else of the first waiter. None if the name is idle."""
 
-    def _holder(self, kv: Any, remaining: float) -> Holder:
-        return _read_share(kv.value, self.state.floors.token_of(kv.create_revision), remaining)
+    def _holder(self, kv: KeyValue, remaining: float) -> Holder:
+        return _read_holder(kv.value, self.state.floors.token_of(kv.create_revision), remaining)
 
-    def _place(self, kv: Any, remaining: float) -> Place:
+    def _place(self, kv: KeyValue, remaining: float) -> Place:
         waiter, kind = _read_waiter(kv.value.removesuffix(PASSED_OVER), remaining)
         arrival = self.state.floors.token_of(kv.create_revision)
         return Place(waiter, kind, arrival, kv.version, kv.key, kv.value.endswith(PASSED_OVER))
@@ -81,6 +100,11 @@ class View:
         if self.holders:
             return kind_of(self.holders[0].permits)
         return self.places[0].kind if self.places else None
+
+    def version_of(self, key: bytes) -> int:
+        """Return how often the key was written since its creation, or 0 if it does not exist."""
+        kv = self.kvs.get(key)
+        return 0 if kv is None else kv.version
 
     def last_write_of(self, client: str) -> int:
         """Return the last revision at which a client has written a key that still exists."""
@@ -99,7 +123,7 @@ class View:
             if each.grant < arrival or each.held_since < long_ago
         ]
 
-    def key_of(self, grant: int) -> tuple[bytes, int]:
+    def key_of(self, grant: int) -> HoldKey:
         """Return the key that the grant with this number has made, and its ``create_revision``.
 
         If there is no such hold, the revision is 1, at which no key is made.
@@ -108,8 +132,8 @@ class View:
         for key, kv in self.kvs.items():
             is_hold = key == self._keys.holder or key.startswith(self._keys.permits)
             if is_hold and kv.create_revision == revision:
-                return key, revision
-        return self._keys.holder, 1
+                return HoldKey(key, revision)
+        return HoldKey(self._keys.holder, 1)
 
     def info(self, name: str) -> LockInfo:
         """Return the state of a pool for users."""
@@ -118,11 +142,11 @@ class View:
 
 
 @lru_cache(4096)
-def _read_share(value: bytes, grant: int, remaining: float) -> Holder:
+def _read_holder(value: bytes, grant: int, remaining: float) -> Holder:
     """Return the holder whose key has this value."""
     found = read_holder(value)
-    share, _, who = found.holder.partition(" ")
-    return Allocation.read(share).holder(
+    allocation, _, who = found.holder.partition(" ")
+    return Allocation.read(allocation).holder(
         found.owner,
         who,
         grant=grant,
@@ -133,11 +157,11 @@ def _read_share(value: bytes, grant: int, remaining: float) -> Holder:
 
 
 @lru_cache(4096)  # each event makes a new view of a queue that has hardly changed
-def _read_waiter(value: bytes, remaining: float) -> tuple[Waiter, str]:
+def _read_waiter(value: bytes, remaining: float) -> _StoredWaiter:
     """Return the waiter whose place has this value, and its kind."""
     owner, text = read_place(value)
-    parts = _DEMAND.fullmatch(text)
+    parts = _PERMIT_REQUEST.fullmatch(text)
     if parts is None:
-        return Waiter(owner, text, remaining), "lock"
+        return _StoredWaiter(Waiter(owner, text, remaining), "lock")
     permit_request = PermitRequest.read(parts[1])
-    return permit_request.waiter(owner, parts[2], remaining), permit_request.kind
+    return _StoredWaiter(permit_request.waiter(owner, parts[2], remaining), permit_request.kind)

@@ -6,12 +6,17 @@ import itertools
 import logging
 from collections.abc import Iterable
 from queue import SimpleQueue
-from typing import Any
 
-from fencedlock._backends.etcd.connections import RANGE, WATCH, Connections
+from fencedlock._backends.etcd.connections import RANGE, WATCH, Connections, ResponseStream
 from fencedlock._backends.etcd.keys import LockKeys, claim_of_holder, read_place
+from fencedlock._backends.etcd.message_types import (
+    KeyValue,
+    Message,
+    RangeResponse,
+    WatchResponse,
+)
 from fencedlock._backends.etcd.messages import DELETE, MAX_REWRITTEN, OLDEST_FIRST, messages
-from fencedlock._backends.etcd.queues import LockQueue, SharedLockQueue
+from fencedlock._backends.etcd.queues import LockQueue, NextStep, SharedLockQueue
 from fencedlock._backends.etcd.turns import Turns
 from fencedlock._backends.etcd.view import View
 from fencedlock._core.backend import Listener
@@ -34,7 +39,11 @@ FAR_CLIENTS = 5
 """With so many other clients before it, a client watches some of their places, not the holder."""
 
 POLL_SECONDS = 0.75
+"""The shortest interval at which such a client polls the holders, in case its markers are dead."""
+
 POLL_SECONDS_PER_CLIENT = 0.05
+"""How much each client ahead contributes to that interval."""
+
 MAX_POLL_SECONDS = 5.0
 """The interval at which such a client reads the holders, because those it watches may be dead."""
 
@@ -85,7 +94,7 @@ class _Watch:
         self.queue: LockQueue = queue
         self.is_served: bool = False
         """True once the present stream has brought something for this lock."""
-        self.places: dict[str, Any] = {}
+        self.places: dict[str, KeyValue] = {}
         """The places that were read last, by their claims."""
         self.markers: list[_Marker] = []
         """They stay after they have changed, because clients that take turns keep their order."""
@@ -93,6 +102,7 @@ class _Watch:
         self.poller: str = ""
         """The claim that was told to read the holders, and has not begun to do so."""
         self.idle_events: int = 0
+        """How many events have arrived since the last claim of this client stopped waiting."""
 
     @property
     def is_far(self) -> bool:
@@ -100,9 +110,9 @@ class _Watch:
         return self.id is None and self.queue.is_awaited
 
 
-def _last_places(places: Iterable[Any]) -> list[Any]:
+def _last_places(places: Iterable[KeyValue]) -> list[KeyValue]:
     """Return the last place of each client, in the order of the queue."""
-    last_of: dict[bytes, Any] = {}
+    last_of: dict[bytes, KeyValue] = {}
     for kv in places:
         client = kv.value.partition(b"/")[0]
         last_of.pop(client, None)
@@ -110,16 +120,18 @@ def _last_places(places: Iterable[Any]) -> list[Any]:
     return list(last_of.values())
 
 
-def _passed_over(places: dict[str, Any]) -> list[str]:
+def _passed_over(places: dict[str, KeyValue]) -> list[str]:
+    """Return the claims whose places another client has rewritten, after they missed a turn."""
     return [claim_id for claim_id, kv in places.items() if kv.version > 1]
 
 
-def _to_rewrite(places: Iterable[Any]) -> list[Any]:
+def _to_rewrite(places: Iterable[KeyValue | None]) -> list[KeyValue]:
+    """Return the last of the places that nobody has rewritten, as many as fit in a request."""
     return [kv for kv in places if kv is not None and kv.version == 1][-MAX_REWRITTEN:]
 
 
-def _by_claim(kvs: Iterable[Any], keys: LockKeys) -> dict[str, Any]:
-    return {read_place(kv.value)[0]: kv for kv in kvs if kv.key.startswith(keys.queue)}
+def _by_claim(kvs: Iterable[KeyValue], keys: LockKeys) -> dict[str, KeyValue]:
+    return {read_place(kv.value).claim_id: kv for kv in kvs if kv.key.startswith(keys.queue)}
 
 
 class Watcher:
@@ -147,9 +159,10 @@ class Watcher:
         self._by_id: dict[int, _Watch] = {}
         self._ids = itertools.count()
         self._due: dict[bytes, float] = {}
-        self._requests: SimpleQueue[Any] | None = None
+        """When :meth:`maintain` must next attend to each queue, by the prefix of the queue."""
+        self._requests: SimpleQueue[Message] | None = None
         """The requests that the open stream sends; None while no stream is open."""
-        self._responses: Any = None
+        self._responses: ResponseStream | None = None
         self._listener: Listener | None = None
         self._worker = Worker(self._run, "fencedlock-inbox")
         self._closed = Event()
@@ -170,7 +183,7 @@ class Watcher:
         keys: LockKeys,
         claim_id: str,
         revision: int,
-        line: Iterable[Any],
+        first_places: Iterable[KeyValue],
         *,
         are_all: bool,
         held_since: int,
@@ -179,11 +192,11 @@ class Watcher:
 
         ``line`` has the first places of the queue at this revision. See :meth:`LockQueue.placed`.
         """
-        places = _by_claim(line, keys)
+        places = _by_claim(first_places, keys)
         client_id = client_id_of(claim_id)
         ahead = itertools.takewhile(lambda each: client_id_of(each) != client_id, places)
         with self._mutex:
-            watch = self._watch(keys, of_pool=False)
+            watch = self._watch(keys, is_shared=False)
             watch.places.update(places)
             before = [places[each] for each in ahead]
             if not watch.queue.is_awaited:
@@ -200,14 +213,14 @@ class Watcher:
                 self._responses.cancel()  # the next stream begins with a read of everything
             watch.queue.were_passed_over(_passed_over(places), now_seconds())
             self._forget_places(watch, places)
-            next_id, due = self._next(watch)
-        self._tell(next_id, due)
+            step = self._next(watch)
+        self._notify(step)
 
-    def wait_in_pool(self, keys: LockKeys, claim_id: str, view: View) -> None:
+    def wait_for_shared_lock(self, keys: LockKeys, claim_id: str, view: View) -> None:
         """Follow all keys of a pool for a claim that has its place in this view."""
         before = self.turns.places_that_block(view, [claim_id])
         with self._mutex:
-            watch = self._watch(keys, of_pool=True)
+            watch = self._watch(keys, is_shared=True)
             assert isinstance(watch.queue, SharedLockQueue)
             watch.queue.note_permit_request(claim_id, view)
             if not watch.queue.is_awaited:
@@ -216,8 +229,8 @@ class Watcher:
                 self._check_markers(watch, before)
             watch.idle_events = 0
             watch.queue.wait(claim_id)
-            next_id, due = self._next(watch)
-        self._tell(next_id, due)
+            step = self._next(watch)
+        self._notify(step)
 
     def begin_poll(self, keys: LockKeys, claim: Claim) -> bool:
         """Return True, once, if the claim was woken only to read the holders."""
@@ -226,7 +239,7 @@ class Watcher:
             if watch is None or watch.poller != claim.id:
                 return False
             watch.poller = ""
-            return not watch.queue.has_changed_its_demand(claim)
+            return not watch.queue.has_changed_its_request(claim)
 
     def polled(self, keys: LockKeys, holders: View) -> None:
         """Follow the holder if a poll has found room that those ahead have not taken."""
@@ -243,13 +256,14 @@ class Watcher:
                 return
             watch.queue.give_up(claim_id)
             if watch.queue.is_awaited:
-                next_id, due = self._next(watch)
+                step = self._next(watch)
             else:
                 if watch.markers:  # its next claim will probably be far back again
                     self._leave_holder(watch)
-                next_id, due = None, now_seconds() + LINGER_SECONDS
+                due = now_seconds() + LINGER_SECONDS
                 self._due[keys.queue] = due
-        self._tell(next_id, due)
+                step = NextStep(None, due)
+        self._notify(step)
 
     def follows(self, keys: LockKeys) -> bool:
         """Return True while events of this lock arrive."""
@@ -257,7 +271,7 @@ class Watcher:
             watch = self._watches.get(keys.queue)
             return watch is not None and watch.is_served
 
-    def places_to_pass(self, keys: LockKeys, claim_id: str) -> list[Any] | None:
+    def places_to_pass(self, keys: LockKeys, claim_id: str) -> list[KeyValue] | None:
         """Return None unless there are claims before this one, and each has let a turn pass.
 
         Otherwise return those of their places that others may be watching as markers.
@@ -269,7 +283,7 @@ class Watcher:
             places = [watch.places.get(each) for each in watch.queue.ahead_of({claim_id})]
         return _to_rewrite(places)
 
-    def suspected_places(self, keys: LockKeys, claim_id: str) -> list[Any]:
+    def suspected_places(self, keys: LockKeys, claim_id: str) -> list[KeyValue]:
         """Return the places before this claim that have let a turn pass, and do not show it yet."""
         with self._mutex:
             watch = self._watches.get(keys.queue)
@@ -297,10 +311,10 @@ class Watcher:
                 else:
                     # If the last poll has not begun, its claim may be blocked while others are not.
                     self._follow_holder(watch)
-                    claim_ids.append(self._next(watch)[0])
+                    claim_ids.append(self._next(watch).claim_id)
             next_at = min(self._due.values(), default=None)
         for claim_id in claim_ids:
-            self._tell(claim_id, None)
+            self._notify(NextStep(claim_id, None))
         return next_at
 
     def close(self, timeout_seconds: float) -> None:
@@ -310,36 +324,36 @@ class Watcher:
             self._responses.cancel()
         self._worker.wait(timeout_seconds)
 
-    def _tell(self, claim_id: str | None, due: float | None) -> None:
+    def _notify(self, step: NextStep) -> None:
         """Have a claim ask for its lock now, and :meth:`maintain` called at the local time ``due``.
 
         The caller does not hold the mutex. The client has a mutex of its own, and a signal handler
         may have interrupted the thread that holds that one, and need ours.
         """
         if self._listener is not None:
-            if claim_id is not None:
-                self._listener.request_poll(claim_id)
-            if due is not None:
-                self._listener.maintain_by(due)
+            if step.claim_id is not None:
+                self._listener.request_poll(step.claim_id)
+            if step.due is not None:
+                self._listener.maintain_by(step.due)
 
     # --- called with the mutex held
 
-    def _watch(self, keys: LockKeys, *, of_pool: bool) -> _Watch:
+    def _watch(self, keys: LockKeys, *, is_shared: bool) -> _Watch:
         watch = self._watches.get(keys.queue)
-        if watch is None or isinstance(watch.queue, SharedLockQueue) != of_pool:
+        if watch is None or isinstance(watch.queue, SharedLockQueue) != is_shared:
             if watch is not None:  # the name has another kind now
                 self._end(watch)
-            queue = SharedLockQueue(keys, self.turns) if of_pool else LockQueue()
+            queue = SharedLockQueue(keys, self.turns) if is_shared else LockQueue()
             watch = self._watches[keys.queue] = _Watch(keys, queue)
         return watch
 
-    def _begin(self, watch: _Watch, before: list[Any]) -> None:
+    def _begin(self, watch: _Watch, before: list[KeyValue]) -> None:
         """Choose what to watch for the client's first claim, which is behind these places."""
         if not self._step_back(watch, before):
             self._set_markers(watch, [])
             self._follow_holder(watch)
 
-    def _step_back(self, watch: _Watch, before: list[Any]) -> bool:
+    def _step_back(self, watch: _Watch, before: list[KeyValue]) -> bool:
         """Watch markers instead of the holder, if many clients have these places before ours.
 
         For a lock, the marker is the last place of the second client ahead. If that client is dead,
@@ -362,14 +376,14 @@ class Watcher:
         self._due[watch.keys.queue] = now_seconds() + watch.poll_seconds
         return True
 
-    def _check_markers(self, watch: _Watch, before: list[Any]) -> None:
+    def _check_markers(self, watch: _Watch, before: list[KeyValue]) -> None:
         """Follow the holder unless the markers are still among the places before our first one."""
         if watch.is_far:
             revisions = {kv.key: kv.mod_revision for kv in before}
             if [each for each in watch.markers if revisions.get(each.key) != each.seen_at]:
                 self._follow_holder(watch)
 
-    def _set_markers(self, watch: _Watch, places: list[Any]) -> None:
+    def _set_markers(self, watch: _Watch, places: list[KeyValue]) -> None:
         revisions = {kv.key: kv.mod_revision for kv in places}
         known = {marker.key: marker for marker in watch.markers}
         watch.markers = [known.get(key) or _Marker(key) for key in revisions]
@@ -392,23 +406,24 @@ class Watcher:
         watch.poller = ""
         watch.queue.forget()
         if watch.id is not None:
-            watch_id, watch.id = watch.id, None
+            watch_id = watch.id
+            watch.id = None
             self._cancel(watch_id)
 
-    def _forget_places(self, watch: _Watch, latest: dict[str, Any]) -> None:
+    def _forget_places(self, watch: _Watch, latest: dict[str, KeyValue]) -> None:
         """Keep the places that the queue knows, and those that it is about to learn of."""
         if len(watch.places) > 2 * len(latest):
             known = {*latest, *watch.queue.ahead_of(set())}
             watch.places = {each: kv for each, kv in watch.places.items() if each in known}
 
-    def _next(self, watch: _Watch) -> tuple[str | None, float | None]:
-        """Return what to :meth:`_tell` the client about this queue."""
+    def _next(self, watch: _Watch) -> NextStep:
+        """Return what to :meth:`_notify` the client about this queue."""
         if watch.is_far:
-            return None, self._due.get(watch.keys.queue)
-        claim_id, due = watch.queue.next(now_seconds())
-        if due is not None:
-            self._due[watch.keys.queue] = due
-        return claim_id, due
+            return NextStep(None, self._due.get(watch.keys.queue))
+        step = watch.queue.next(now_seconds())
+        if step.due is not None:
+            self._due[watch.keys.queue] = step.due
+        return step
 
     def _end(self, watch: _Watch) -> None:
         del self._watches[watch.keys.queue]
@@ -430,7 +445,7 @@ class Watcher:
             cancel = messages().WatchCancelRequest(watch_id=watch_id)
             self._send(messages().WatchRequest(cancel_request=cancel))
 
-    def _send(self, request: Any) -> None:
+    def _send(self, request: Message) -> None:
         if self._requests is not None:
             self._requests.put(request)
 
@@ -443,7 +458,7 @@ class Watcher:
             try:
                 self._read_until_cut()
             except BackendUnavailableError as error:
-                logger.debug("the inbox was cut: %s", error)
+                logger.debug("the watch stream was cut: %s", error)
             except BackendError as error:
                 if not self._warned:
                     self._warned = True
@@ -453,17 +468,17 @@ class Watcher:
                         error,
                     )
             except Exception:
-                logger.exception("unexpected error in the inbox, which goes on")
-            pause = (
-                0.01
-                if now_seconds() - began_at > MAX_PAUSE_SECONDS
-                else min(MAX_PAUSE_SECONDS, 2 * pause + 0.01)
-            )
+                logger.exception("unexpected error in the watcher, which goes on")
+            if now_seconds() - began_at > MAX_PAUSE_SECONDS:
+                pause = 0.01
+            else:
+                pause = min(MAX_PAUSE_SECONDS, 2 * pause + 0.01)
 
     def _read_until_cut(self) -> None:
-        requests: SimpleQueue[Any] = SimpleQueue()
+        requests: SimpleQueue[Message] = SimpleQueue()
         with self._mutex:
-            self._by_id, self._ids = {}, itertools.count()
+            self._ids = itertools.count()
+            self._by_id = {}
             self._requests = requests
             for watch in self._watches.values():
                 for marker in watch.markers:
@@ -488,7 +503,7 @@ class Watcher:
                     watch.is_served = False
             requests.put(None)
 
-    def _take(self, response: Any) -> None:
+    def _take(self, response: WatchResponse) -> None:
         if response.canceled and "permission" in response.cancel_reason:
             raise BackendError(f"etcd says: {response.cancel_reason}")
         if response.canceled and response.watch_id < 0:
@@ -512,12 +527,12 @@ class Watcher:
         elif response.events:
             self._follow(watch, response)
 
-    def _hear_of_marker(self, watch: _Watch, marker: _Marker, response: Any) -> None:
+    def _hear_of_marker(self, watch: _Watch, marker: _Marker, response: WatchResponse) -> None:
         revisions = [event.kv.mod_revision for event in response.events]
         if response.created:
             request = messages().RangeRequest(key=marker.key)
-            answer = self._connections.call(RANGE, request, self._timeout_seconds)
-            revisions.append(answer.kvs[0].mod_revision if answer.kvs else answer.header.revision)
+            found: RangeResponse = self._connections.call(RANGE, request, self._timeout_seconds)
+            revisions.append(found.kvs[0].mod_revision if found.kvs else found.header.revision)
         with self._mutex:
             if self._by_id.get(response.watch_id) is not watch:
                 return
@@ -531,37 +546,38 @@ class Watcher:
         request = messages().RangeRequest(
             key=watch.keys.holder, range_end=watch.keys.queue_end, **OLDEST_FIRST
         )
-        answer = self._connections.call(RANGE, request, self._timeout_seconds)
-        places = _by_claim(answer.kvs, watch.keys)
-        held = any(kv.key == watch.keys.holder for kv in answer.kvs)
+        found: RangeResponse = self._connections.call(RANGE, request, self._timeout_seconds)
+        places = _by_claim(found.kvs, watch.keys)
+        held = any(kv.key == watch.keys.holder for kv in found.kvs)
         with self._mutex:
             if self._by_id.get(watch_id) is not watch:
                 return
             watch.is_served = True
             watch.places = places
             if isinstance(watch.queue, SharedLockQueue):
-                watch.queue.kvs = {kv.key: kv for kv in answer.kvs}
+                watch.queue.replace_keys(found.kvs)
             watch.queue.read(
-                answer.header.revision, held=held, claim_ids=list(places), now=now_seconds()
+                found.header.revision, held=held, claim_ids=list(places), now=now_seconds()
             )
             watch.queue.were_passed_over(_passed_over(places), now_seconds())
-            claim_id, due = self._next(watch)
-        self._tell(claim_id, due)
+            step = self._next(watch)
+        self._notify(step)
 
-    def _follow(self, watch: _Watch, response: Any) -> None:
-        queue, holder = watch.queue, watch.keys.holder
+    def _follow(self, watch: _Watch, response: WatchResponse) -> None:
+        queue = watch.queue
         has_new_holder = False
         with self._mutex:
             if self._by_id.get(response.watch_id) is not watch:
                 return
             for event in response.events:
-                kv, ended = event.kv, event.type == DELETE
+                kv = event.kv
+                ended = event.type == DELETE
                 if kv.mod_revision <= queue.revision:
                     continue
                 if isinstance(queue, SharedLockQueue):
                     queue.changed(kv, is_deleted=ended)
                     has_new_holder |= kv.version == 1 and kv.key.startswith(watch.keys.permits)
-                elif kv.key == holder:
+                elif kv.key == watch.keys.holder:
                     if ended:
                         queue.freed(now_seconds())
                     elif kv.version == 1:
@@ -571,14 +587,14 @@ class Watcher:
                     queue.left(kv.value.decode(errors="replace"), kv.mod_revision)
             # The header's revision would be wrong here: it is the server's newest, and events up to
             # it may still be under way.
-            queue.revision = max(queue.revision, response.events[-1].kv.mod_revision)
+            queue.applied_up_to(response.events[-1].kv.mod_revision)
             if has_new_holder and queue.is_awaited:
                 self._step_back(watch, self._living_ahead(watch))
             self._end_if_idle(watch, len(response.events))
-            claim_id, due = self._next(watch)
-        self._tell(claim_id, due)
+            step = self._next(watch)
+        self._notify(step)
 
-    def _living_ahead(self, watch: _Watch) -> list[Any]:
+    def _living_ahead(self, watch: _Watch) -> list[KeyValue]:
         """Return the places before our first one that have not let a turn pass."""
         if isinstance(watch.queue, SharedLockQueue):
             return self.turns.places_that_block(watch.queue.view(), watch.queue.ours)

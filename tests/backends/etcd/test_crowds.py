@@ -198,7 +198,7 @@ def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
     bound: EtcdLock, etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
     def places() -> list[Place]:
-        return shared_lock.read(bound, now_seconds() + 60).places
+        return bound.shared.read(now_seconds() + 60).places
 
     def write() -> None:
         with connect(etcd_server.url).RWLock(name).write:
@@ -207,9 +207,9 @@ def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
     with ThreadPoolExecutor() as threads, connect(etcd_server.url).RWLock(name).read:
         threads.submit(write)
         (place,) = eventually(places)
-        kv = shared_lock.read(bound, now_seconds() + 60).kvs[place.key]
+        kv = bound.shared.read(now_seconds() + 60).kvs[place.key]
         request = messages().TxnRequest(success=[rewrite(kv, kv.value + PASSED_OVER)])
-        bound.cluster.connections.call(TXN, request, 60)
+        bound.session.connections.call(TXN, request, 60)
         eventually(lambda: not places()[0].is_passed)
         assert places()[0].version > place.version
         reader = connect(etcd_server.url).RWLock(name).read

@@ -37,7 +37,7 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 def revoke_leases_of(client: fencedlock.Client, backend: EtcdServer) -> None:
     """Revoke the client's leases on the server, without telling the client."""
-    for lease in client._state.backend.leases._by_length.values():  # type: ignore[attr-defined]
+    for lease in client._state.backend.session.leases._by_length.values():  # type: ignore[attr-defined]
         backend.ctl("lease", "revoke", f"{lease.id:x}")
 
 
@@ -181,7 +181,7 @@ def test_a_watch_that_the_server_cancels_is_opened_anew(
 ) -> None:
     """The server cancels a watch, for example, if a compaction overtakes a slow watcher."""
     waiter = contender("thread", client)
-    watcher = client._state.backend.watcher  # type: ignore[attr-defined]
+    watcher = client._state.backend.session.watcher  # type: ignore[attr-defined]
     with client.FairLock(name):
         waiter.tell("acquire", name)
         bound = client._state.entry(name).bound
@@ -207,7 +207,7 @@ def test_others_hear_who_leaves_the_queue_and_who_stood_before_them(
     Claims that leave it are watched. Otherwise the others would wait for their turns.
     """
     holder, other = connect(backend.url, ttl=10), connect(backend.url, ttl=10)
-    bound, watcher = client._state.entry(name).bound, client._state.backend.watcher  # type: ignore[attr-defined]
+    bound, watcher = client._state.entry(name).bound, client._state.backend.session.watcher  # type: ignore[attr-defined]
     assert isinstance(bound, EtcdLock)
 
     def line() -> list[str]:
@@ -413,7 +413,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
     assert connections_to(backend.port) == 0
     leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
-    watcher = crowd._state.backend.watcher  # type: ignore[attr-defined]
+    watcher = crowd._state.backend.session.watcher  # type: ignore[attr-defined]
     before = threading.active_count()
     old_limit = threading.stack_size(256 * 1024)
     waiters = [threading.Thread(target=visit, args=(crowd.FairLock(each),)) for each in names]
@@ -522,7 +522,7 @@ def test_what_depends_on_a_lease_is_not_forgotten_while_a_renewal_may_still_succ
         return keep_alive(*arguments)
 
     monkeypatch.setattr(backend.connections, "keep_alive", late)
-    renewal = threading.Thread(target=lambda: backend.leases.renew(lease, 60))
+    renewal = threading.Thread(target=lambda: backend.session.leases.renew(lease, 60))
     renewal.start()
     assert asked.wait(60)
     lease.deadline = since
@@ -546,7 +546,10 @@ def test_nobody_is_passed_over_between_two_streams_of_events(
 ) -> None:
     """By what was known before, a lock may seem free, and its waiters dead."""
     waiting: Any = connect(backend.url, ttl=10)
-    watcher, keys = waiting._state.backend.watcher, waiting._state.backend.bind_lock(name).keys
+    watcher, keys = (
+        waiting._state.backend.session.watcher,
+        waiting._state.backend.bind_lock(name).keys,
+    )
     with client.RLock(name):
         waiter = threading.Thread(target=visit, args=(waiting.FairLock(name),))
         waiter.start()
@@ -590,7 +593,8 @@ def test_behind_a_grpc_proxy(
                     lock.renew()
                     queue_up(client, lock.name, other)
                     eventually(
-                        partial(backend.watcher.follows, backend.bind_lock(lock.name).keys), 20
+                        partial(backend.session.watcher.follows, backend.bind_lock(lock.name).keys),
+                        20,
                     )
                 assert other.answer(20)
                 other.ask("release", lock.name)

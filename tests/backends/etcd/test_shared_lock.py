@@ -1,4 +1,4 @@
-"""Claims on a pool whose transactions come late."""
+"""Claims on a shared lock whose transactions are delayed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fencedlock._backends.etcd.lock import EtcdLock
+from fencedlock._backends.etcd.claiming import Claiming
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
@@ -19,16 +19,17 @@ def test_a_reader_s_token_is_above_a_writer_that_came_and_went(
     etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = (connect(etcd_server.url).RWLock(name) for _ in "12")
-    ask, written = EtcdLock._ask_for, []
+    send = Claiming.send
+    written = []
 
     def late(*arguments: Any) -> Any:
         monkeypatch.undo()
         theirs.read.release()
         written.append(visit(theirs.write).value)
-        return ask(*arguments)
+        return send(*arguments)
 
     theirs.read.acquire()
-    monkeypatch.setattr(EtcdLock, "_ask_for", late)
+    monkeypatch.setattr(Claiming, "send", late)
     assert visit(ours.read).value > written[0]
 
 
@@ -40,18 +41,20 @@ def test_a_slow_client_does_not_starve(
     slow, fast = connect(etcd_server.url), connect(etcd_server.url)
     ours: Any = slow.Semaphore(name, 100) if kind == "semaphore" else slow.RWLock(name).write
     theirs: Any = fast.Semaphore(name, 100) if kind == "semaphore" else fast.RWLock(name).read
-    ask, done = EtcdLock._ask_for, threading.Event()
+    slow_backend: Any = slow._state.backend
+    send = Claiming.send
+    done = threading.Event()
 
-    def late(lock: EtcdLock, *arguments: Any) -> Any:
-        time.sleep(0.4 * (lock.cluster is slow._state.backend))
-        return ask(lock, *arguments)
+    def late(claiming: Claiming, *arguments: Any) -> Any:
+        time.sleep(0.4 * (claiming.session is slow_backend.session))
+        return send(claiming, *arguments)
 
     def hammer() -> None:
         while not done.is_set():
             with theirs:
                 time.sleep(0.02)
 
-    monkeypatch.setattr(EtcdLock, "_ask_for", late)
+    monkeypatch.setattr(Claiming, "send", late)
     with ThreadPoolExecutor() as threads:
         others = [threads.submit(hammer) for _ in range(4)]
         try:

@@ -1,0 +1,99 @@
+"""Static types for the protobuf messages that ``messages.py`` builds at run time.
+
+Each protocol lists only the fields that this library uses.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol, TypeAlias
+
+Message: TypeAlias = Any
+"""A message whose class depends on the gRPC method."""
+
+Compare: TypeAlias = Any
+"""One condition of a transaction."""
+
+Operation: TypeAlias = Any
+"""One operation of a transaction, which etcd calls a ``RequestOp``."""
+
+
+class KeyValue(Protocol):
+    """One key as etcd stores it."""
+
+    key: bytes
+    value: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    """How often the key was written since its creation, so 1 for a new key."""
+    lease: int
+
+
+class ResponseHeader(Protocol):
+    """The state of the cluster at the time of a response."""
+
+    revision: int
+    raft_term: int
+
+
+class RangeResponse(Protocol):
+    """The keys that a read has found."""
+
+    header: ResponseHeader
+    kvs: list[KeyValue]
+    more: bool
+    """True if the limit of the request has cut off further keys."""
+
+
+class TxnRequest(Protocol):
+    """A transaction, which runs ``success`` if all conditions hold, and otherwise ``failure``."""
+
+    compare: list[Compare]
+    success: list[Operation]
+    failure: list[Operation]
+
+
+class OperationResponse(Protocol):
+    """The result of one operation. Only the field for the kind of the operation is set."""
+
+    response_range: RangeResponse
+    response_txn: TxnResponse
+
+
+class TxnResponse(Protocol):
+    """The result of a transaction, with one entry for each operation that was run."""
+
+    header: ResponseHeader
+    succeeded: bool
+    responses: list[OperationResponse]
+
+
+class TimeToLiveResponse(Protocol):
+    """The remaining seconds of a lease, and the keys that are tied to the lease."""
+
+    TTL: int
+    keys: list[bytes]
+
+
+class LeaseGrantResponse(Protocol):
+    """A new lease."""
+
+    ID: int
+    TTL: int
+
+
+class WatchEvent(Protocol):
+    """A key was written or deleted."""
+
+    type: int
+    kv: KeyValue
+
+
+class WatchResponse(Protocol):
+    """One message of a watch stream: a confirmation, a cancellation, or events."""
+
+    watch_id: int
+    created: bool
+    canceled: bool
+    cancel_reason: str
+    events: list[WatchEvent]

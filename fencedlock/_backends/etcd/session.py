@@ -1,0 +1,86 @@
+"""The state that all locks of one etcd client share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fencedlock._backends.etcd.claim_state import Places
+from fencedlock._backends.etcd.connections import Connections
+from fencedlock._backends.etcd.leases import Leases
+from fencedlock._backends.etcd.watcher import Watcher
+from fencedlock._errors import BackendMisconfiguredError
+from fencedlock._platform.clock import now_seconds
+
+CLOSING_SECONDS = 1.0
+"""The longest wait for the revocation of a lease on closing. Afterwards the lease expires."""
+
+
+class EtcdSession:
+    """The connections, leases, queue places and watcher of one client.
+
+    Any thread may update :attr:`highest_revision` and :attr:`disconnected_at`, without a mutex. If
+    two threads race, the older value may win, which at worst makes a later check less strict.
+    """
+
+    def __init__(
+        self,
+        connections: Connections,
+        namespace: str,
+        request_timeout_seconds: float,
+        lock_delay_seconds: float,
+    ) -> None:
+        self.request_timeout_seconds: Final[float] = request_timeout_seconds
+        self.connections: Final[Connections] = connections
+        self.leases: Final[Leases] = Leases(connections, namespace, lock_delay_seconds)
+        self.places: Final[Places] = Places()
+        self.watcher: Final[Watcher] = Watcher(connections, request_timeout_seconds)
+        self.disconnected_at: float = 0.0
+        """The local time at which a broken connection was last noticed. A lease that was renewed
+        before that time may be gone.
+        """
+        self.highest_revision: int = 0
+        """The highest revision of the cluster that this client has seen, or 0 before the first."""
+
+    def saw_revision(self, revision: int, at_least: int) -> None:
+        """Record the revision at which the cluster has executed a transaction.
+
+        ``at_least`` is the highest revision that was known before the transaction was sent. Raises
+        BackendMisconfiguredError if ``revision`` is lower, because tokens would go back too.
+        """
+        if revision < at_least:
+            raise BackendMisconfiguredError(
+                f"etcd's revision has gone back from {at_least} to {revision}, and fencing tokens "
+                "with it: it was restored from a backup, or replaced. Restore it with "
+                "--bump-revision, or raise the floor of each lock that has a fence; then connect "
+                "anew"
+            )
+        self.highest_revision = max(self.highest_revision, revision)
+
+    def inherit(self, parent: EtcdSession) -> None:
+        """In a forked child, remember the highest revision that the parent process has seen."""
+        self.highest_revision = parent.highest_revision
+
+    def was_disconnected(self) -> bool:
+        """Return True if the connection has broken since the last check, and record the time."""
+        if not self.connections.was_disconnected():
+            return False
+        self.disconnected_at = now_seconds()
+        return True
+
+    def maintain(self, now: float) -> float | None:
+        """Do the periodic work that is due. Return the local time of the next call, or None."""
+        due_times = (
+            self.watcher.maintain(now),
+            self.leases.maintain(now),
+            self.connections.maintain(now),
+        )
+        return min([due for due in due_times if due is not None], default=None)
+
+    def close(self, timeout_seconds: float) -> None:
+        """Revoke the leases if there is time, close the connections, and stop the watcher."""
+        if timeout_seconds > 0:
+            self.leases.revoke_all(
+                min(self.request_timeout_seconds, CLOSING_SECONDS, timeout_seconds)
+            )
+        self.connections.close()
+        self.watcher.close(timeout_seconds)
