@@ -1,1 +1,1 @@
-"""The backend for etcd. It uses keys with leases, transactions and watches, over gRPC."""
+"""The etcd backend, which uses leases, transactions and watches over gRPC."""

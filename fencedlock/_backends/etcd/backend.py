@@ -1,4 +1,4 @@
-"""The operations on many locks of one etcd cluster, and the beats that keep them."""
+"""The etcd backend: the operations that concern many locks, including renewals and keepalives."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _Response = TypeVar("_Response")
 
 
 class EtcdBackend(Backend):
-    """The connections, leases, places in queues, inbox and highest known revision of a client."""
+    """Implements :class:`Backend` for one etcd cluster. Its mutable state is in the session."""
 
     capabilities: Capabilities = Capabilities(
         server="etcd", features=frozenset(Feature) - {Feature.BATCHES}
@@ -104,7 +104,7 @@ class EtcdBackend(Backend):
         requests = [_lock_of(claim).try_request(claim, give_up_at) for claim in claims]
         for claim in claims:
             claim_state_of(claim).begin_request()
-        if True in [claim.closed for claim in claims]:  # in this order, as in Claiming.send
+        if True in [claim.closed for claim in claims]:  # the same order as in Claiming.send
             return [Gone() for _ in claims]
         at_least = self.session.highest_revision
         response, sent = self._together(requests, give_up_at - now_seconds())
@@ -136,7 +136,7 @@ class EtcdBackend(Backend):
         ]
 
     def _together(self, requests: list[TxnRequest], timeout_seconds: float) -> Counted[TxnResponse]:
-        """Send transactions about different locks as one. Return its answer and how often."""
+        """Send transactions about different locks as a single transaction."""
         classes = messages()
         request = classes.TxnRequest(
             success=[classes.RequestOp(request_txn=each) for each in requests]
@@ -164,9 +164,10 @@ class EtcdBackend(Backend):
         if lease is None:
             return since + target.lease_seconds
         if self.lock_delay_seconds and isinstance(target, Hold):
-            return float("inf")  # nobody revokes its lease, and a restart of etcd begins it anew
+            # The client does not revoke the lease, and a restart of etcd gives it a new term.
+            return float("inf")
         if not lease.gone and now_seconds() >= lease.deadline:
-            # A renewal that is under way may still succeed, and keep the target for ever.
+            # A renewal in progress may still succeed, and keep the target alive indefinitely.
             return since if self.session.leases.give_up_if_over(lease) else float("inf")
         return since if lease.gone else lease.deadline
 
@@ -187,7 +188,7 @@ class EtcdBackend(Backend):
             f"etcd raised an alarm, so it may refuse new locks: {error}" for error in status.errors
         ]
 
-    # gRPC's own asyncio interface would be a second set of connections.
+    # gRPC's own asyncio interface is not used, because it would need a second set of connections.
     def calls_of_loop(
         self,
         loop: AbstractEventLoop,  # noqa: ARG002
@@ -200,7 +201,7 @@ class EtcdBackend(Backend):
         assert isinstance(parent, EtcdBackend)
         self.session.inherit(parent.session)
 
-    # The inbox opens in the background, so the timeout is not used.
+    # The watcher opens its stream in the background, so the timeout is not used.
     def listen(self, listener: Listener, timeout_seconds: float) -> None:  # noqa: ARG002
         self.session.watcher.open(listener)
 
@@ -218,9 +219,9 @@ class EtcdBackend(Backend):
 
 
 class _Round:
-    """The beats that are sent together.
+    """The renewals or keepalives that are sent together. Only one thread uses a round.
 
-    Claims and holds that depend on the same lease share its renewal, or the error of the renewal.
+    Claims and holds that are tied to the same lease share one renewal of the lease, or its error.
     """
 
     def __init__(self, session: EtcdSession, timeout_seconds: float) -> None:
@@ -231,14 +232,14 @@ class _Round:
     def response_or_error(
         self, send: Callable[[_Target], _Response], target: _Target
     ) -> _Response | Exception:
-        """Return the answer to one beat, or its error."""
+        """Return the response to one renewal or keepalive, or its error."""
         try:
             return send(target)
         except FencedLockError as error:
             return error
 
     def keep_alive(self, claim: Claim) -> ClaimResponse:
-        """Keep the place of a waiting claim."""
+        """Keep the place of a waiting claim alive."""
         state = claim_state_of(claim)
         bound = _lock_of(claim)
         if state.maybe_lease is None:
@@ -250,18 +251,18 @@ class _Round:
         return bound.waiting(claim.recheck_at)
 
     def renew(self, hold: Hold) -> RenewResponse:
-        """Keep a hold, and write its last operation if the server has not confirmed it yet."""
+        """Renew a hold, and write its last operation if the server has not confirmed it yet."""
         leases = self._session.leases
         with _lock_of(hold).changing:
             lease = claim_state_of(hold).lease
-            # An earlier renewal, which asked for another length, was not answered.
+            # The lengths differ if an earlier change of the lease length got no response.
             if lease.length != leases.length(hold.lease_seconds):
                 lease = leases.good(hold.lease_seconds, self._seconds_left())
             self._refresh(lease)
             return self._renewed(hold, lease)
 
     def renew_exactly(self, hold: Hold) -> RenewResponse:
-        """Keep a hold for its whole length from now on."""
+        """Renew a hold for the full length of its lease, counted from now."""
         leases = self._session.leases
         with _lock_of(hold).changing:
             asked_at = now_seconds()
@@ -274,7 +275,7 @@ class _Round:
         state = claim_state_of(hold)
         bound = _lock_of(hold)
         if bound.is_superseded(hold):
-            return NotOurs()  # another thread of this client has it
+            return NotOurs()
         if hold.operation != state.written_operation or lease is not state.lease:
             ours = not lease.gone and bound.write(hold, lease, self._seconds_left())
         else:
@@ -294,14 +295,14 @@ class _Round:
             raise
 
     def _still_has(self, state: EtcdClaimState, key: bytes, revision: int) -> bool:
-        """Return True if the key still exists and was not made anew."""
+        """Return True if the key still exists, and was not deleted and created again."""
         lease = state.lease
         if lease.gone:
             return False
         if key in lease.keys or state.since >= lease.checked_at:
             return True
-        # The list of a lease's keys may be older than the last transaction. So if the key is not in
-        # it, the server is asked for the key.
+        # The list of a lease's keys may be older than the last transaction, so a key that is
+        # missing from the list has to be read from the server.
         response = self._session.connections.call(
             RANGE, messages().RangeRequest(key=key), self._seconds_left()
         )
@@ -321,7 +322,7 @@ def _in_transactions(
     targets: Sequence[_Target],
     timeout_seconds: float,
 ) -> list[_Response | Exception]:
-    """Call ``send`` with as many targets as fit. After an error, all others get that error."""
+    """Call ``send`` with batches of targets. After an error, the remaining targets get it too."""
     responses: list[_Response | Exception] = []
     try:
         for first in range(0, len(targets), _TOGETHER):

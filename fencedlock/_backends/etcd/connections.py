@@ -1,8 +1,8 @@
-"""Calls to an etcd cluster.
+"""The gRPC connections to an etcd cluster.
 
-Calls go to one endpoint at a time, through one channel for each, and to the next endpoint after a
-failure. gRPC's errors are raised as errors of this library. If the cluster asks for a user, calls
-carry the token of a login.
+There is one channel for each endpoint. Calls go to one endpoint at a time, and move on to the next
+endpoint after a failure. Errors of gRPC are translated into errors of this library. If the URL
+names a user, each call carries an authentication token.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ _CHANNEL_OPTIONS: Final = (
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # This is also how long an attempt to connect to a silent server lasts, by default 20 s. gRPC's
-    # threads go on until its end, also after the channel was closed, and a fork waits for them.
-    # TLS over a satellite takes less.
+    # This option also limits an attempt to connect to a server that does not respond, by default to
+    # 20 s. gRPC's threads keep running until the attempt ends, even after the channel was closed,
+    # and a fork has to wait for them. 2 s is enough for TLS over a satellite link.
     ("grpc.min_reconnect_backoff_ms", 2_000),
     ("grpc.enable_retries", 0),
-    # An HTTP proxy that the environment names is meant for web pages and does not lead to etcd.
+    # An HTTP proxy from the environment is meant for web traffic, and does not lead to etcd.
     ("grpc.enable_http_proxy", 0),
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
-    # The answer that lists the keys of a lease grows with the number of the client's holds.
+    # The response that lists the keys of a lease grows with the number of the client's holds.
     ("grpc.max_receive_message_length", -1),
 )
 
@@ -62,21 +62,21 @@ _BUSY: Final = re.compile(
 )
 
 MIN_TRY_SECONDS = 0.1
-"""The shortest timeout of one try. With less time left, a failed call is not tried again."""
+"""The shortest timeout of one attempt. With less time left, a failed call is not retried."""
 
 STALE_SECONDS = 1.0
 """The idle time after which a NAT or a load balancer may have silently dropped a connection."""
 
 PROBE_SECONDS = 0.5
-"""The longest time that the first call on such an idle connection waits for its answer. After that,
-the call is made again through a new connection.
+"""The timeout of the first call on such an idle connection. When it expires, the call is retried on
+a new connection.
 """
 
 RENEWAL_SECONDS = 0.5
-"""The least age in seconds at which a channel is replaced by a new one."""
+"""The minimum age of a channel before it may be replaced by a new channel."""
 
 RETIREMENT_SECONDS = 10.0
-"""How long a replaced channel stays open, because calls of other threads may be under way on it."""
+"""How long a replaced channel stays open, because other threads may still have calls on it."""
 
 MAX_RETIRED = 8
 """How many replaced channels stay open. The oldest channels beyond this number are closed."""
@@ -85,7 +85,7 @@ STREAM_OPENING_SECONDS = 5.0
 """The timeout of the login that may be needed before a stream is opened."""
 
 FORK_SECONDS = 5.0
-"""The longest time that a fork waits until the calls that it ended have returned."""
+"""The longest time that a fork waits for the calls that it has cancelled to return."""
 
 
 class Method(NamedTuple):
@@ -100,12 +100,12 @@ class Method(NamedTuple):
 
     @property
     def request(self) -> Any:
-        """The class of its requests."""
+        """The message class of the method's requests."""
         return getattr(messages(), f"{self.name}Request")
 
     @property
     def response(self) -> Any:
-        """The class of its responses."""
+        """The message class of the method's responses."""
         return getattr(messages(), f"{self.name}Response")
 
 
@@ -125,19 +125,19 @@ STATUS = Method("Maintenance", "Status")
 
 
 def _rest(give_up_at: float) -> float:
-    """Return the timeout in seconds of the next one of several calls that make up one try."""
+    """Return the timeout for the next of several calls that together make up one attempt."""
     return max(MIN_TRY_SECONDS, give_up_at - now_seconds())
 
 
 class Renewal(NamedTuple):
-    """What a renewal of a lease has brought."""
+    """The result of renewing a lease."""
 
     asked_at: float
     """The local time from which the new term counts."""
     seconds: int
     """The length of the new term. 0 if the lease is gone."""
     keys: Sequence[bytes] | None
-    """The keys that depend on the lease. None if they could not be read."""
+    """The keys that are tied to the lease, or None if they could not be read."""
 
 
 class LeaseGoneError(BackendError):
@@ -176,25 +176,31 @@ class _Retired(NamedTuple):
 def call_under(
     mutex: Mutex, timeout_seconds: float, other: str, action: Callable[[], _Result]
 ) -> _Result:
-    """Run an action, which may make a call, while holding a reentrant mutex; return its result.
+    """Call ``action`` while holding a reentrant mutex, and return its result.
 
-    Raises BackendUnavailableError if another thread, whose work ``other`` names, keeps the mutex
-    until the timeout.
+    The action may send requests. Raises BackendUnavailableError if another thread keeps the mutex
+    until the timeout. ``other`` describes the work of that thread for the error message.
 
-    This is not a context manager, because an interrupt at the entry of ``__exit__`` would leave the
-    mutex taken.
+    This function is not a context manager, because an interrupt at the start of ``__exit__`` would
+    leave the mutex locked.
     """
     try:
         if not mutex.acquire(timeout=max(0.0, timeout_seconds)):
             raise BackendUnavailableError(f"etcd gave no answer in time to {other}")
         return action()
     finally:
-        if is_owned(mutex):  # an interrupt may come just before the mutex is taken, or just after
+        if is_owned(mutex):  # an interrupt may come just before or just after the acquisition
             mutex.release()
 
 
 class Connections:
-    """The channels of one client: one to each endpoint in use, shared by all threads."""
+    """The channels of one client, one for each endpoint in use. All threads share them.
+
+    ``_mutex`` guards changes of the channels, the cached callables and the current endpoint. A call
+    reads these fields without the mutex, and retries or fails if its channel was closed meanwhile.
+    ``_authenticating`` lets only one thread log in at a time. The remaining fields are changed by
+    single assignments, from any thread.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -202,12 +208,12 @@ class Connections:
         self._channels: dict[int, _Channel] = {}
         self._calls: dict[tuple[int, Method], Callable[..., Any]] = {}
         self._retired: list[_Retired] = []
-        """Channels that were replaced, each with the local time of its replacement."""
+        """The channels that were replaced and are not closed yet, oldest first."""
         self._opened_at: dict[int, float] = {}
         self._used_at: dict[int, float] = {}
-        """Maps each endpoint to the local time at which its last answered call began."""
+        """Maps each endpoint to the local time at which its last successful call began."""
         self._index = 0
-        """The endpoint that answered last, or that is tried next."""
+        """The endpoint that responded last, or that is tried next."""
         self._authenticating = make_mutex()
         self._auth_token: str | None = None
         self._closed = False
@@ -243,20 +249,20 @@ class Connections:
     # --- calls
 
     def call(self, method: Method, request: Message, timeout_seconds: float) -> Message:
-        """Return the answer to one request.
+        """Send one request, and return the response.
 
-        Raises BackendUnavailableError if no endpoint answers in time, and BackendError if the
-        cluster refuses.
+        Raises BackendUnavailableError if no endpoint responds in time, and BackendError if the
+        cluster rejects the request.
         """
         return self.call_counted(method, request, timeout_seconds).response
 
     def call_counted(
         self, method: Method, request: Message, timeout_seconds: float, *, attempts: int = 1
     ) -> Counted[Message]:
-        """Return the answer to one request, and how many times the request was sent.
+        """Send one request, and return the response and how often the request was sent.
 
-        The cluster may have executed it that many times. All requests of this library are made so
-        that this does no harm. Raises the same errors as :meth:`call`.
+        The cluster may have executed the request that many times. All requests of this library are
+        designed so that this does no harm. Raises the same errors as :meth:`call`.
         """
 
         def attempt(index: int, seconds: float) -> Message:
@@ -267,11 +273,13 @@ class Connections:
     def keep_alive(self, lease_id: int, read_key: bytes, timeout_seconds: float) -> Renewal:
         """Renew a lease.
 
-        A leader that was frozen, and does not know yet that it was replaced, would answer a renewal
-        of which the other members never hear. Therefore a read that needs the majority is sent
-        first, to the same member. Its answer shows that the member's leader was still the leader
-        then. Any later leader gives every lease a whole term from the time at which it became
-        leader, which is later still. The term is counted from the time before the read.
+        A leader that was frozen, and does not know yet that it was replaced, would confirm a
+        renewal that the other members never hear of. Therefore a read that needs a majority is
+        first sent to the same member. The response shows that the member's leader was still the
+        leader at that time. Any later leader gives every lease a full term from the time of its
+        election, which is later still. So the new term can safely be counted from the time before
+        the read.
+
         ``read_key`` may be any key that the user has permission to read. Raises the same errors as
         :meth:`call`.
         """
@@ -289,7 +297,7 @@ class Connections:
                 try:
                     found = self._leases(index, probe, before, [ttl_request], give_up_at)
                 except self._grpc.RpcError:
-                    pass  # the renewal is valid all the same
+                    pass  # the renewal is valid even without the list of keys
             return Renewal(asked_at, lasts, None if found is None else found[lease_id].keys)
 
         return self._try_all(attempt, timeout_seconds, 1).response
@@ -297,8 +305,9 @@ class Connections:
     def _renewed_seconds(self, index: int, request: Message, give_up_at: float) -> int:
         """Send a LeaseKeepAliveRequest, and return the new term. Raises gRPC's errors.
 
-        The method takes a stream. It is called like any other if possible, because gRPC starts a
-        thread for a stream. But etcd's grpc-proxy cancels a stream whose requests have ended.
+        The gRPC method takes a stream of requests. It is called as a unary method if possible,
+        because gRPC starts a thread for each stream. That does not work through etcd's grpc-proxy,
+        which cancels a stream as soon as its requests have ended.
         """
         if index not in self._proxies:
             try:
@@ -325,7 +334,7 @@ class Connections:
         leases_of: Callable[[RangeResponse], Iterable[int]],
         timeout_seconds: float,
     ) -> RangeWithLeases:
-        """Return the answer to a RangeRequest, and what the leader knows of the leases it names.
+        """Send a RangeRequest, and look up the leases that ``leases_of`` selects from the response.
 
         Raises the same errors as :meth:`call`.
         """
@@ -353,12 +362,14 @@ class Connections:
         ttl_requests: Iterable[Message],
         give_up_at: float,
     ) -> dict[int, TimeToLiveResponse] | None:
-        """Return the answers to several LeaseTimeToLiveRequests. Raises gRPC's errors.
+        """Send several LeaseTimeToLiveRequests, and return the responses by the id of the lease.
 
-        A leader answers them by itself. One that was frozen, and does not know yet that it was
-        replaced, would tell what was true before. So the answers count only between two reads that
-        need the majority, ``before`` and the answer to ``probe``, in the term of the same leader.
-        Returns None if there was an election meanwhile.
+        The leader responds to these requests without consulting the other members. A leader that
+        was frozen, and does not know yet that it was replaced, would report outdated values. So the
+        responses count only if they come between two majority reads in the same Raft term:
+        ``before``, and the response to ``probe``.
+
+        Returns None if there was an election in between. Raises gRPC's errors.
         """
         found = {
             ttl_request.ID: self._call_endpoint(
@@ -376,7 +387,7 @@ class Connections:
     def stream(self, method: Method, requests: Iterator[Message]) -> Iterator[ResponseStream]:
         """Open an endless stream to a member that has a leader, and yield its responses.
 
-        The calling thread is there for this stream alone. Raises the same errors as :meth:`call`,
+        The calling thread must be dedicated to this stream. Raises the same errors as :meth:`call`,
         also while the responses are read.
         """
         index = self._index
@@ -409,10 +420,10 @@ class Connections:
             gate.leave(visit, None)
 
     def _next_endpoint(self, failed_index: int) -> None:
-        """Use the next endpoint from now on, unless another thread has already changed it.
+        """Switch to the next endpoint, unless another thread has already switched.
 
-        Also end the streams of the failed endpoint, because they might wait in vain for a long
-        time.
+        The streams of the failed endpoint are cancelled, because they might otherwise block for a
+        long time.
         """
         self._renew_channel(failed_index)
         with self._mutex:
@@ -425,12 +436,12 @@ class Connections:
     def _try_all(
         self, attempt: Callable[[int, float], _Result], timeout_seconds: float, attempts: int
     ) -> Counted[_Result]:
-        """Return the result of the first try that succeeds, and how many requests were sent.
+        """Return the result of the first attempt that succeeds, and how many requests were sent.
 
-        Starts with the endpoint in use and goes on to the next one after each failure. Makes as
-        many tries as there are endpoints, or ``attempts`` if that is more. A try does not count if
-        it failed because of an expired token, a fork or an idle connection. An exception of a
-        signal handler leaves this method unchanged.
+        The first attempt goes to the current endpoint, and each failure moves on to the next
+        endpoint. There are as many attempts as endpoints, or ``attempts`` if that is more. An
+        attempt does not count if it failed because of an expired token, a fork or an idle
+        connection. An exception from a signal handler propagates unchanged.
         """
         began_at = now_seconds()
         give_up_at = began_at + timeout_seconds * attempts
@@ -473,9 +484,9 @@ class Connections:
                 gate.leave(visit, None)
 
     def _has_changed(self, error: _RpcError, auth_token: str | None, forks: int) -> bool:
-        """Return True if an expired token or a fork made the call fail.
+        """Return True if the call failed because of an expired token or a fork.
 
-        Such a call deserves another try that counts as the first.
+        Such a call is retried, and the failed attempt does not count.
         """
         if auth_token is not None and self._token_expired(error):
             self._forget_token(auth_token)
@@ -485,9 +496,9 @@ class Connections:
     def _raise_if_last(
         self, error: _RpcError, index: int, give_up_at: float, began_at: float, sent: int
     ) -> None:
-        """Switch to the next endpoint after this error, or raise it if that is no use.
+        """Switch to the next endpoint after this error, or raise if a retry is pointless.
 
-        The error is raised, as an error of this library, if the cluster refused the request or if
+        The error is raised, as an error of this library, if the cluster rejected the request or if
         no time is left.
         """
         ours = self._error_for(error, index)
@@ -499,8 +510,8 @@ class Connections:
                 ours.record_attempt(sent=sent > 0, asked_at=began_at)
             raise ours from error
         finally:
-            # An error refers to the frames that it has passed. A variable of such a frame that
-            # refers to the error closes a cycle, which would keep all these frames alive.
+            # An exception refers to the frames in its traceback. A local variable that refers to
+            # the exception would form a reference cycle, and keep all those frames alive.
             del ours, error
 
     # --- authentication
@@ -509,7 +520,7 @@ class Connections:
         return () if self._auth_token is None else (("token", self._auth_token),)
 
     def _authenticated(self, index: int, timeout_seconds: float) -> str | None:
-        """Return the token of the user, after a login if there is none yet. None without a user."""
+        """Return the authentication token, and log in first if needed. None without a user."""
         if self._settings.user is None or self._auth_token is not None:
             return self._auth_token
         give_up_at = now_seconds() + timeout_seconds
@@ -543,7 +554,7 @@ class Connections:
     # --- errors
 
     def _error_for(self, error: _RpcError, index: int) -> BackendError:
-        """Return the error of this library that an error of gRPC stands for."""
+        """Translate an error of gRPC into an error of this library."""
         codes = self._grpc.StatusCode
         code = error.code()
         details = error.details() or ""
@@ -578,10 +589,10 @@ class Connections:
         timeout_seconds: float,
         metadata: tuple[tuple[str, str], ...] | None = None,
     ) -> Message:
-        """Return the answer of one endpoint to one request. Raises gRPC's errors.
+        """Send one request to one endpoint, and return the response. Raises gRPC's errors.
 
-        Messages are serialized and parsed here and not by gRPC, because gRPC would mistake an
-        exception that a signal handler raises meanwhile for a broken message.
+        Messages are serialized and parsed here instead of by gRPC, because gRPC would mistake an
+        exception from a signal handler for a malformed message.
         """
         call = self._callable(index, method)
         try:
@@ -628,12 +639,12 @@ class Connections:
             make_interruptible(channel)
             self._channels[index] = channel
             self._opened_at[index] = now_seconds()
-            if self._closed:  # by a signal handler in the middle of this
+            if self._closed:  # a signal handler has closed the client during this method
                 self._hang_up()
         return channel
 
     def _renew_channel(self, index: int) -> None:
-        """Use a new channel to this endpoint from now on, unless the present one is still young.
+        """Replace the channel to this endpoint, unless the current channel is still new.
 
         The new channel resolves the host name, reads the certificates and connects again.
         """
@@ -672,7 +683,7 @@ class Connections:
     def maintain(self, now: float) -> float | None:
         """Close the channels that were replaced a while ago.
 
-        Return the local time of the next call, or None if no replaced channels are left.
+        Return the local time at which to call this again, or None if no replaced channels are left.
         """
         with self._mutex:
             old = [channel for since, channel in self._retired if now >= since + RETIREMENT_SECONDS]
@@ -687,7 +698,7 @@ class Connections:
             raise BackendUnavailableError("the connection to etcd is closed")
 
     def close(self) -> None:
-        """End all calls and streams."""
+        """Cancel all calls and streams, and refuse further calls."""
         self._closed = True
         self._hang_up()
 
@@ -705,7 +716,7 @@ class Connections:
     # --- forks: gRPC survives a fork only while it does nothing
 
     def before_fork(self) -> bool:
-        """Let no call begin, and end those under way. They are made again after the fork.
+        """Hold back new calls, and cancel those in progress. They are retried after the fork.
 
         Return True if there were channels to close.
         """
@@ -717,7 +728,7 @@ class Connections:
         return self._hang_up() or had_channels
 
     def after_fork_in_parent(self) -> None:
-        """Let calls begin again."""
+        """Allow calls again."""
         self._gate.open()
 
     def forget(self) -> None:
@@ -751,7 +762,7 @@ class ResponseStream:
 
 
 def is_ready_client(target: object) -> bool:
-    """Return True for a client of the package etcd3. This imports nothing."""
+    """Return True for a client of the etcd3 package, without importing that package."""
     return any(
         cls.__module__.partition(".")[0] == "etcd3" for cls in type(target).__mro__
     ) and hasattr(target, "channel")
@@ -804,8 +815,9 @@ class ReadyConnections(Connections):
                 "etcd:// URL, which works on both sides of a fork"
             )
         self._raise_if_closed()
-        # Record that gRPC is used, although the channel is not ours. A copy of this process that is
-        # forked in C has only half of gRPC, and would be aborted if it connected by a URL.
+        # Record that gRPC is in use, although the channel belongs to etcd3. A child that C code
+        # forks from this process inherits a broken gRPC, and would abort if it connected with a
+        # URL.
         core.use()
         return self._client.channel
 

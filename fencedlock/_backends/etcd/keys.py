@@ -1,4 +1,8 @@
-"""The keys of a lock on etcd, and the format of their values."""
+"""The keys of a lock on etcd, and the format of their values.
+
+The keys of a lock are adjacent, so that one range request reads them all. Values are words that are
+separated by spaces.
+"""
 
 from __future__ import annotations
 
@@ -22,28 +26,28 @@ class LockKeys:
     """The keys of one lock, in the order in which the server sorts them."""
 
     floor: bytes
-    """Contains the numbers by which :meth:`Client.raise_floor` has raised the tokens."""
+    """Contains the amounts by which :meth:`Client.raise_floor` has raised the tokens."""
     grant: bytes
-    """Exists from a grant until its release. If the next grant finds it, the hold before was
-    abandoned.
+    """The mark of a grant, which exists from the grant until its release. If the next grant finds
+    the mark, the previous hold was abandoned.
     """
     holder: bytes
     """Exists while the lock is held. Its ``create_revision`` is the token, unless the floor was
     raised.
     """
     left: bytes
-    """Written by each claim that leaves the queue without the lock. Because of it, the places need
-    not be watched.
+    """Written by each claim that leaves the queue without the lock, so that waiters can watch this
+    key instead of all places.
     """
     permits: bytes
-    """The prefix of the keys of the holders of a pool: see ``pool.py``."""
+    """The prefix of the keys of the holders of a shared lock. See ``shared_lock.py``."""
     queue: bytes
-    """The prefix of the keys of the places. The value of such a key names the waiting claim. The
-    place with the lowest ``create_revision`` is the next.
+    """The prefix of the keys of the places. The value of each key names the waiting claim. The
+    place with the lowest ``create_revision`` is first in the queue.
     """
     withdrawn: bytes
-    """The prefix of the keys of the tombstones. A tombstone marks a claim that is over while one of
-    its packets may still be under way.
+    """The prefix of the keys of the tombstones. A tombstone marks a claim that has ended while one
+    of its requests may still be in flight.
     """
 
     @property
@@ -62,14 +66,14 @@ class LockKeys:
         return self.holder + b"\0"
 
     def place_of(self, claim_id: str, number: int) -> bytes:
-        """Return the key of the place in the queue that has this number among those of its client.
+        """Return the key of the place that has this number among the places of the claim's client.
 
-        :class:`fencedlock._backends.etcd.claim_state.Places` gives out the numbers.
+        :class:`fencedlock._backends.etcd.claim_state.Places` hands out the numbers.
         """
         return self.queue + f"{claim_id.partition('/')[0]}/{number}".encode()
 
     def mark_of(self, slot: int) -> bytes:
-        """Return the key that is to a slot of a semaphore what :attr:`grant` is to a lock."""
+        """Return the mark of a semaphore's slot, which has the role of :attr:`grant` for a lock."""
         return b"%b/%d" % (self.grant, slot)
 
     def tombstone_of(self, claim_id: str) -> bytes:
@@ -102,7 +106,7 @@ def locks_prefix(namespace: str, prefix: str) -> bytes:
 
 
 def name_of(namespace: str, key: bytes) -> str | None:
-    """Return the name of the lock whose holder or place this key is; None for its other keys."""
+    """Return the name of the lock if this is the key of a holder or a place, otherwise None."""
     name, _, kind = key[len(locks_prefix(namespace, "")) :].decode(errors="replace").partition("/")
     return unquote(name) if kind == "holder" or kind.startswith(("queue/", "permits/")) else None
 
@@ -131,14 +135,14 @@ class HolderValue(NamedTuple):
 def holder_value(operation: int, owner: str, depth: int, holder: str, since_ms: int) -> bytes:
     """Return the value of the holder's key.
 
-    It begins with the number of the operation in ten digits, so that the value of a later operation
-    compares as greater.
+    The value begins with the number of the operation in ten digits, so that the value of a later
+    operation compares as greater.
     """
     return f"{operation:010d} {owner} {depth} {holder} {since_ms}".encode()
 
 
 def read_holder(value: bytes) -> HolderValue:
-    """Return the parts of the value of a holder's key. Raises BackendError if it is not one."""
+    """Parse the value of a holder's key. Raises BackendError if the value is malformed."""
     try:
         operation, owner, depth, rest = value.decode().split(" ", 3)
         holder, _, since_ms = rest.rpartition(" ")
@@ -169,10 +173,7 @@ def place_value(claim_id: str, holder: str) -> bytes:
 
 
 def read_place(value: bytes) -> PlaceValue:
-    """Return the id of the claim in a place's value, and its host, process and native thread id.
-
-    A malformed value raises no error. It is read as far as possible.
-    """
+    """Parse the value of a place. A malformed value is read as far as possible."""
     claim_id, _, holder = value.decode(errors="replace").partition(" ")
     return PlaceValue(claim_id, holder)
 
@@ -185,10 +186,7 @@ class ValueBounds(NamedTuple):
 
 
 def first_values_of(claim_id: str) -> ValueBounds:
-    """Return two values that enclose all values of this claim's first operation.
-
-    They compare as lower and as greater than each of these.
-    """
+    """Return bounds that enclose every value that the grant of this claim can write."""
     start = b"%010d %b" % (0, claim_id.encode())
     return ValueBounds(start + b" ", start + b"!")
 
@@ -204,11 +202,11 @@ class FloorStep(NamedTuple):
 class FloorHistory:
     """Converts the revisions of one lock's grants to tokens, and back.
 
-    A token is the ``create_revision`` of its grant plus the addition that was in force then.
+    A token is the ``create_revision`` of its grant plus the addition that applied at that time.
 
-    The value of the floor's key begins with the present addition. It counts for grants after the
+    The value of the floor's key begins with the current addition, which applies to grants after the
     key's own ``mod_revision``. The earlier additions follow, each as ``since:addition``, so that
-    the token of an existing hold does not change. Revisions and additions only ever rise.
+    the token of an existing hold does not change. Revisions and additions never decrease.
     """
 
     __slots__ = ("_steps", "since")
@@ -220,9 +218,9 @@ class FloorHistory:
 
     @classmethod
     def read(cls, kv: KeyValue | None) -> FloorHistory:
-        """Return the floors that the floor's key contains. ``kv`` is None if there is no such key.
+        """Parse the floor's key. ``kv`` is None if the key does not exist.
 
-        Raises BackendError if the key's value is not that of a floor.
+        Raises BackendError if the value is malformed.
         """
         if kv is None:
             return _NEVER_RAISED
@@ -239,7 +237,7 @@ class FloorHistory:
         return cls(kv.mod_revision, steps)
 
     def raised_by(self, addition: int) -> bytes:
-        """Return the value of the floor's key that adds this much, and never less than before."""
+        """Return the new value of the floor's key for this addition. The addition never shrinks."""
         addition = max([addition, *(step.addition for step in self._steps)])
         earlier = [b"%d:%d" % step for step in self._steps]
         return b" ".join([b"%d" % addition, *earlier])
@@ -264,7 +262,7 @@ _NEVER_RAISED = FloorHistory(0, [])
 
 
 class LockState:
-    """The grant, the holder and the floors of a lock, from the keys that were read."""
+    """The mark of the grant, the holder and the floors of a lock, from the keys that were read."""
 
     __slots__ = ("floors", "grant", "holder")
 

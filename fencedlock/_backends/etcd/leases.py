@@ -1,7 +1,7 @@
-"""The leases of a client on the server.
+"""The etcd leases of a client.
 
-There is one for each length in use. The beats of the claims and holds that depend on a lease keep
-it alive.
+A client has one lease for each lease length in use, which all its claims and holds of that length
+share. Their keepalives and renewals keep the lease alive.
 """
 
 from __future__ import annotations
@@ -33,43 +33,47 @@ from fencedlock._platform.interrupts import Mutex, make_mutex
 _Result = TypeVar("_Result")
 
 MIN_FRACTION = 2 / 3
-"""The least share of its lease that a grant has before it."""
+"""The fraction of a lease that must remain for the lease to be used for a grant."""
 
 END_SECONDS = 0.25
-"""The interval at which the server is asked to end a lease that is over here, and the time that it
-has to answer.
+"""The interval between attempts to revoke a lease that has expired by the local clock, and also the
+timeout of each attempt.
 """
 
 FRESH_FRACTION = 1 / 6
-"""The share of the lease after a renewal in which further beats send nothing. They would renew the
-same lease, because all locks share it.
+"""The fraction of a lease after its renewal during which further renewals send no request. All
+locks share the lease, so they would only renew it again.
 """
 
 
 class Lease:
-    """One lease on the server."""
+    """One lease on the server.
+
+    Only :class:`Leases` changes the fields, under its mutex for the length of the lease. The
+    exception is closing the client, which sets :attr:`gone` without the mutex. Any thread may read
+    the fields.
+    """
 
     __slots__ = ("asked_at", "checked_at", "deadline", "gone", "id", "keys", "length", "seconds")
 
     def __init__(self, lease_id: int, length: int, seconds: int, asked_at: float) -> None:
         self.id: int = lease_id
         self.length: int = length
-        """The length in seconds that was asked for."""
+        """The requested length in seconds."""
         self.seconds: int = seconds
-        """The length that the server granted, which may be more than was asked for."""
+        """The length that the server granted, which may be more than the requested length."""
         self.asked_at: float = asked_at
-        """The local time from which the present term counts. On the server, it began then or later.
-        """
+        """The local time from which the current term counts. The server began it no earlier."""
         self.deadline: float = asked_at + seconds * TRUSTED_FRACTION
         """The local time at which the lease ends."""
         self.gone: bool = False
-        """True after the lease has ended, by our clock or on the server."""
+        """True after the lease has expired by the local clock, or has ended on the server."""
         self.keys: frozenset[bytes] = frozenset()
-        """The keys that depended on the lease at ``checked_at``, or a little earlier."""
+        """The keys that were tied to the lease at ``checked_at``, or a little earlier."""
         self.checked_at: float = 0.0
 
     def is_fresh(self, now: float) -> bool:
-        """Return True if the lease was renewed so recently that another beat is not needed."""
+        """Return True if the lease was renewed so recently that it needs no further renewal."""
         return not self.gone and now < self.asked_at + self.seconds * FRESH_FRACTION
 
     def is_good(self, now: float) -> bool:
@@ -88,8 +92,12 @@ class _SharedLease(NamedTuple):
 class Leases:
     """The leases that one client uses.
 
-    The client has a lease of its own for each length in use. In addition, all clients of a
-    namespace share leases for keys that have to outlive the clients.
+    The client has its own lease for each length in use. In addition, all clients of a namespace
+    share leases for keys that have to outlive the clients.
+
+    Any thread may call the methods. There is a mutex for each length, which is held while the lease
+    of that length is granted, renewed or given up, including the request to the server. The shared
+    leases need no mutex, because concurrent threads compute the same id.
     """
 
     def __init__(
@@ -98,22 +106,20 @@ class Leases:
         self._connections = connections
         self._namespace = namespace
         self.delay_seconds: int = math.ceil(lock_delay_seconds)
-        """How much longer leases last on the server than this client counts on them."""
+        """How much longer the leases last on the server than this client relies on them."""
         self._mutexes: dict[int, Mutex] = {}
         self._by_length: dict[int, Lease] = {}
         self._shared: dict[int, _SharedLease] = {}
-        """Maps the length of a period in seconds to the id of its present shared lease, and to the
-        local time until which that is the present one.
-        """
+        """The current shared lease for each length of a period, in seconds."""
         self._unended: list[Lease] = []
-        """The leases that are over by our clock and not yet known to be over on the server."""
+        """The leases that have expired by the local clock, but may still exist on the server."""
         self._end_at = 0.0
         """The local time of the next attempt to revoke those leases."""
         self._closed = False
 
     @staticmethod
     def length(lease_seconds: float) -> int:
-        """Return the number of whole seconds to ask the server for."""
+        """Return the length to request from the server, which counts in whole seconds."""
         return max(1, math.ceil(lease_seconds))
 
     def good(self, lease_seconds: float, timeout_seconds: float) -> Lease:
@@ -138,9 +144,10 @@ class Leases:
         return self._under_mutex(length, timeout_seconds, make_good)
 
     def renew(self, lease: Lease, timeout_seconds: float) -> None:
-        """Renew this lease, and read which keys depend on it.
+        """Renew this lease, and read which keys are tied to it.
 
-        Does nothing if another thread has renewed it since this call began. Raises BackendError.
+        Does nothing if another thread has renewed the lease since this call began. Raises
+        BackendError.
         """
         asked_at = now_seconds()
 
@@ -151,11 +158,11 @@ class Leases:
         self._under_mutex(lease.length, timeout_seconds, renew)
 
     def maintain(self, now: float) -> float | None:
-        """End the leases on the server that are over here. Return the local time of the next call.
+        """Revoke the leases that have expired locally. Return when to call this again, or None.
 
-        A lease may live longer on the server than its local deadline says, because a new leader,
-        also after a restart, gives it a whole term from the time at which it became leader. Until
-        the lease ends, everybody would wait for holds and places that this client has given up.
+        A lease may outlive its local deadline on the server, because a new leader, also after a
+        restart, gives every lease a full term from the time of its election. Until the lease ends,
+        other clients would wait for holds and places that this client has given up.
         """
         for lease in list(self._by_length.values()):
             if not lease.gone and now >= lease.deadline:
@@ -175,9 +182,9 @@ class Leases:
         return min([*due, self._end_at] if self._unended else due, default=None)
 
     def give_up_if_over(self, lease: Lease) -> bool:
-        """End a lease whose local deadline has passed.
+        """Give up a lease whose local deadline has passed.
 
-        Return False if that is still to come, or if a renewal is under way.
+        Return False if the deadline has not passed yet, or if a renewal is in progress.
         """
         with suppress(BackendUnavailableError):
             self._under_mutex(lease.length, 0.0, partial(self._give_up_if_over, lease))
@@ -186,19 +193,19 @@ class Leases:
     def _give_up_if_over(self, lease: Lease) -> None:
         if not lease.gone and now_seconds() >= lease.deadline:
             lease.gone = True
-            if not self.delay_seconds:  # otherwise its locks have to stay closed for a while
+            if not self.delay_seconds:  # with a lock delay, the locks must stay closed for a while
                 self._unended.append(lease)
 
     def shared_id(self, period_seconds: int, timeout_seconds: float) -> int:
         """Return the id of a lease that all clients of the namespace share.
 
-        A key that is tied to it now is kept for at least one period and at most two. Raises
-        BackendError.
+        A key that is tied to the lease now is kept for at least one period and at most two periods.
+        Raises BackendError.
         """
         known = self._shared.get(period_seconds)
         if known is not None and now_seconds() < known.until:
             return known.id
-        # The wall clock tells which period this is. It decides only which lease is used.
+        # The wall clock determines the current period. It only selects which lease is used.
         period, into_seconds = divmod(int(time.time()), period_seconds)
         shared = hashlib.sha256(f"{self._namespace} {period_seconds}".encode()).digest()
         lease_id = int.from_bytes(shared[:5], "big") << 20 | period & 0xFFFFF
@@ -218,34 +225,34 @@ class Leases:
         return lease_id
 
     def separate(self, seconds: float, timeout_seconds: float) -> Lease:
-        """Return a new lease of this length, rounded up to seconds, on which nothing else depends.
+        """Return a new lease of this length, rounded up to seconds, that no other claim uses.
 
-        It runs out unless :meth:`renew` is called for it. The server may make it longer, up to its
-        least length. Raises BackendError.
+        The lease expires unless :meth:`renew` is called for it. The server may extend it to the
+        server's minimum length. Raises BackendError.
         """
         return self._grant(self.length(seconds), timeout_seconds)
 
     def exact_id(self, seconds: float, timeout_seconds: float) -> int:
-        """Return the id of a new lease that lasts so long on the server, rounded up to seconds.
+        """Return the id of a new lease that lasts this long on the server, rounded up to seconds.
 
-        It is for a key that nobody holds any more. Raises BackendError.
+        The lease is meant for a key that nobody holds any more. Raises BackendError.
         """
         return int(self._grant_exactly(self.length(seconds), timeout_seconds).ID)
 
     def end(self, lease_id: int, timeout_seconds: float) -> None:
-        """End a lease on the server that no key depends on. If it does not answer, it runs out."""
+        """Revoke a lease that has no keys. If the server does not respond, the lease expires."""
         with suppress(BackendUnavailableError):
             self._revoke(lease_id, timeout_seconds)
 
     def forget_shared(self) -> None:
-        """Ask for the shared leases again before their next use, because they may be gone."""
+        """Create the shared leases again before their next use, because they may be gone."""
         self._shared.clear()
 
     def revoke_all(self, timeout_seconds: float) -> None:
-        """End the client's leases on the server, and all keys that still depend on them.
+        """Revoke the client's leases, which deletes all keys that are still tied to them.
 
-        If the server does not answer, they end there by themselves. So they do if locks have to
-        stay closed after leases that ended without a release.
+        If the server does not respond, the leases expire by themselves. With a lock delay they are
+        always left to expire, because a lock that was not released must stay closed for a while.
         """
         self._closed = True
         leases = [*self._unended, *(lease for lease in self._by_length.values() if not lease.gone)]
@@ -262,7 +269,7 @@ class Leases:
                 return
 
     def _revoke(self, lease_id: int, timeout_seconds: float) -> None:
-        """End a lease on the server, if it still exists. Raises BackendUnavailableError."""
+        """Revoke a lease, if it still exists. Raises BackendUnavailableError."""
         try:
             self._connections.call(
                 LEASE_REVOKE, messages().LeaseRevokeRequest(ID=lease_id), timeout_seconds
@@ -270,7 +277,7 @@ class Leases:
         except BackendUnavailableError:
             raise
         except BackendError:
-            pass  # it has ended already
+            pass  # the lease has already ended
 
     def _under_mutex(
         self, length: int, timeout_seconds: float, action: Callable[[], _Result]
@@ -289,13 +296,13 @@ class Leases:
         response: LeaseGrantResponse = self._connections.call(
             LEASE_GRANT, messages().LeaseGrantRequest(TTL=seconds), timeout_seconds
         )
-        if self._closed:  # the new lease ends by itself
+        if self._closed:  # the new lease is left to expire
             raise BackendUnavailableError("the connection to etcd is closed")
         return response
 
     def _renew(self, lease: Lease, timeout_seconds: float) -> None:
-        # Past its local deadline the lease is over, even if the server still has it. If it were
-        # renewed, it would keep locks that their holders have given up.
+        # After its local deadline the lease counts as gone, even if the server still has it.
+        # Renewing it would keep locks that their holders have given up.
         self._give_up_if_over(lease)
         if lease.gone:
             return
@@ -314,14 +321,14 @@ class Leases:
 
 
 MARK_SECONDS = 90 * 24 * 3600
-"""The least time, in seconds, for which the mark of a grant is kept, unless a release deletes it.
+"""The minimum time for which the mark of a grant is kept, unless a release deletes it.
 
-By this mark the next holder knows that the hold was abandoned.
+From this mark, the next holder learns that the hold was abandoned.
 """
 
 
 TOMBSTONE_SECONDS = 24 * 3600
-"""The least time, in seconds, for which a claim that is over is remembered.
+"""The minimum time for which the tombstone of a claim is kept.
 
-It is remembered if one of its packets may still be under way.
+A claim leaves a tombstone if it ends while one of its requests may still be in flight.
 """

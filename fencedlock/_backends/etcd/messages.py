@@ -1,10 +1,8 @@
-"""What is sent to etcd: the keys and values of a lock, the messages, and the transactions.
+"""etcd's protobuf messages, and functions that build the parts of a transaction.
 
-The keys of a lock are next to each other, so that one range reads them all. Values are words.
-
-The messages are built at run time in a descriptor pool of their own. A generated file would demand
-certain versions of protobuf, and would clash with the files of other packages. The numbers are
-those of etcd's ``rpc.proto`` and ``kv.proto`` (API v3, etcd 3.4 and newer).
+The message classes are built at run time in a private descriptor pool. A generated file would
+require certain versions of protobuf, and would clash with the generated files of other packages.
+The field numbers are those of etcd's ``rpc.proto`` and ``kv.proto`` (API v3, etcd 3.4 and newer).
 """
 
 from __future__ import annotations
@@ -93,14 +91,14 @@ _FIELD: Final = re.compile(r"(\*?)(\w+):(\w+)(?:\((\w+)\))?=(\d+)")
 
 
 _made: list[SimpleNamespace] = []
-"""The classes that threads have made at first use. Only the first entry is used."""
+"""The classes that each thread has built at first use. Only the first entry is used."""
 
 
 @functools.cache
 def messages() -> Any:
     """Return the classes of the messages, as attributes: ``messages().TxnRequest``."""
-    # Several threads may get here at first use. All need the same classes, because protobuf does
-    # not accept a message of another descriptor pool as a field.
+    # Several threads may get here at first use. They must all get the same classes, because
+    # protobuf does not accept a message from another descriptor pool as a field.
     _made.append(_make_classes())
     return _made[0]
 
@@ -175,7 +173,7 @@ def delete(key: bytes, range_end: bytes = b"") -> Operation:
 
 
 def created_at(revision: int, key: bytes, range_end: bytes = b"") -> Compare:
-    """Return the condition that a key was made at this revision. With 0, it must not exist."""
+    """Return the condition that a key was created at this revision. With 0, it must not exist."""
     return messages().Compare(
         result=EQUAL, target=CREATE, key=key, range_end=range_end, create_revision=revision
     )

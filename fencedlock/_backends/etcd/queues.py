@@ -19,7 +19,7 @@ from fencedlock._core.shared_locks import fits, kind_of
 from fencedlock._platform.clock import now_seconds
 
 _MAX_DEPARTURES = 64
-"""The number of events that are remembered, because answers may be older than the last events."""
+"""How many departures are remembered, because a response may be older than the latest events."""
 
 
 class NextStep(NamedTuple):
@@ -51,47 +51,48 @@ class _Placement(NamedTuple):
 
 
 class LockQueue:
-    """The holder and the queue of one lock at a revision.
+    """The holder and the queue of one exclusive lock at a revision.
 
-    The server decides who gets the lock. A LockQueue only says when it is worth asking.
+    The server decides who gets the lock. This class only decides when a request is worth sending.
 
-    No events tell who joins the queue, because each of them would wake all other waiters. Instead,
-    a claim that takes a place is told which claims are before it.
+    No event reports that a claim has joined the queue, because each such event would wake all other
+    waiters. Instead, a claim that takes a place reads which claims are ahead of it.
 
-    No event tells that a waiting process was killed, because its place lives as long as its lease.
-    Therefore a claim that lets its turn pass is suspected of being dead. It keeps its place, but
-    the others do not wait for it again for a while.
+    No event reports that a waiting process was killed either, because its place lives as long as
+    its lease. A claim that misses its turn is therefore suspected of being dead. It keeps its
+    place, but for a while the other claims do not wait for it again.
+
+    The class does no I/O and has no mutex. The watcher calls all methods under its own mutex.
     """
 
     def __init__(self) -> None:
         self.revision: int = 0
-        """The revision up to which all events have been applied; 0 while nothing is known."""
+        """The revision up to which all events have been applied, or 0 while nothing is known."""
         self._places: dict[str, None] = {}
-        """The ids of the claims in the queue, in its order. Used as an ordered set."""
+        """The ids of the claims, in the order of the queue. The dict is used as an ordered set."""
         self._places_at = 0
         """The revision at which the places were read. Since then, places were only removed."""
         self._are_all = True
-        """False if more claims than the known ones are before our claims."""
+        """False if further claims, besides the known claims, are ahead of our claims."""
         self._early: _Placement | None = None
-        """The arguments of the latest call of :meth:`placed` while nothing was known."""
+        """The latest call of :meth:`placed` that came while nothing was known."""
         self._departures: deque[_Departure] = deque(maxlen=_MAX_DEPARTURES)
-        """The claims that have left the queue, each after the revision at which it left."""
+        """The claims that have left the queue most recently."""
         self._suspects: dict[str, float] = {}
-        """The claims that have let a turn pass, each with the local time until which nobody waits
-        for it again.
-        """
+        """Maps each claim that has missed a turn to the local time until which it is skipped."""
         self._silent: dict[str, float] = {}
-        """The same for other clients that have shown no life since one of their claims did so."""
+        """The same for other clients that have shown no sign of life since a claim missed a turn.
+        """
         self._heard_of: set[str] = set()
         """The claims in the last call of :meth:`were_passed_over`."""
         self._now = 0.0
-        """The local time of the last call that told it."""
+        """The latest local time that a caller has passed in."""
         self._ours: set[str] = set()
         """The claims of this client that wait."""
         self._free_since: float | None = None
         """The local time at which the current turn began, or None while the lock is held."""
         self._woken = ""
-        """The claim that was told to ask for the free lock. It is told again if nothing has
+        """The claim that was woken to request the free lock. It is woken again if nothing has
         happened for a while.
         """
         self._woken_at = 0.0
@@ -99,12 +100,13 @@ class LockQueue:
     # --- what the server says
 
     def read(self, revision: int, *, held: bool, claim_ids: Iterable[str], now: float) -> None:
-        """Take over the holder and the queue, in its order, as read at this revision."""
+        """Replace the holder and the ordered queue with what was read at this revision."""
         self.revision = revision
         self._departures.clear()
         self._set_places(revision, claim_ids)
         self._woken = ""
-        # The time that a claim has to take the lock counts only from when we see that it is free.
+        # The time that a claim has for taking the lock counts only from when this client sees that
+        # the lock is free.
         self._free_since = None if held else now
         if self._early is not None:
             early = self._early
@@ -118,8 +120,8 @@ class LockQueue:
     def placed(self, claim_id: str, revision: int, ahead: Iterable[str], *, are_all: bool) -> bool:
         """Record that a claim of this client was behind the claims ``ahead`` at this revision.
 
-        ``are_all`` is False if there were other claims before it too. Other claims of this client
-        may be among those before it.
+        ``are_all`` is False if further claims were ahead of it too. The claims ahead may include
+        other claims of this client.
 
         Return False if too much has happened since that revision. The caller must then read
         everything again.
@@ -157,42 +159,45 @@ class LockQueue:
             self._suspects.setdefault(claim_id, self._now + SUSPICION_SECONDS)
 
     def were_passed_over(self, claim_ids: list[str], now: float) -> None:
-        """Suspect the claims that another client has passed over, each of them once."""
+        """Suspect the claims that another client has passed over, but each claim only once."""
         if self.revision:
             for claim_id in set(claim_ids) - self._heard_of - self._ours:
                 if self._free_since is not None and not self._is_suspect(claim_id):
-                    self._free_since = now  # the turn of the next one begins now
+                    self._free_since = now  # the turn of the next claim begins now
                 self._suspects.setdefault(claim_id, now + SUSPICION_SECONDS)
             self._heard_of = set(claim_ids)
 
     def _is_suspect(self, claim_id: str) -> bool:
-        """Return True also for the later claims of a dead client, so that it costs one wait."""
+        """Return True if the claim, or another claim of its client, has missed a turn.
+
+        A dead client therefore causes only one wait, however many claims it has.
+        """
         return claim_id in self._suspects or client_id_of(claim_id) in self._silent
 
     def ahead_of(self, claim_ids: set[str]) -> list[str]:
-        """Return the claims before the first of these, or all claims if none has a place."""
+        """Return the claims ahead of the first of these claims, or all if none has a place."""
         return list(itertools.takewhile(lambda each: each not in claim_ids, self._places))
 
     def suspects_ahead_of(self, claim_id: str) -> list[str]:
-        """Return the claims before this one that have let a turn pass, while the lock is free."""
+        """Return the claims ahead of this claim that have missed a turn, if the lock is free."""
         if not self.revision or self._free_since is None:
             return []
         return [each for each in self.ahead_of({claim_id}) if self._is_suspect(each)]
 
     def living_ahead(self) -> list[str]:
-        """Return the claims that are not suspected before our first one, if its place is known."""
+        """Return the unsuspected claims ahead of our first claim, if its place is known."""
         ahead = self.ahead_of(self._ours)
         if len(ahead) == len(self._places):
             return []
         return [each for each in ahead if not self._is_suspect(each)]
 
     def forget(self) -> None:
-        """Know nothing until the next :meth:`read`, because events may have been missed."""
+        """Distrust the state until the next :meth:`read`, because events may have been missed."""
         self.revision = 0
-        self._silent = {}  # they may show life meanwhile
+        self._silent = {}  # their signs of life may be among the missed events
 
     def held_by(self, claim_id: str, revision: int) -> None:
-        """Record a grant to this claim. The claims before it in the queue were passed over."""
+        """Record a grant to this claim. The claims ahead of it in the queue were passed over."""
         self._free_since = None
         self._woken = ""
         if claim_id in self._places:
@@ -205,7 +210,7 @@ class LockQueue:
         self._woken = ""
         self._now = now
         for claim_id in [each for each, until in self._suspects.items() if until <= now]:
-            del self._suspects[claim_id]  # it may have been slow once, and is waited for again
+            del self._suspects[claim_id]  # the claim may only have been slow, so wait for it again
         if self._silent:
             self._silent = {client: until for client, until in self._silent.items() if until > now}
 
@@ -235,7 +240,7 @@ class LockQueue:
         return holders.kind != "lock"
 
     def has_changed_its_request(self, claim: Claim) -> bool:  # noqa: ARG002 - for the subclass
-        """Return True if the claim asks for something else than its place says."""
+        """Return True if the claim now requests something other than what its place says."""
         return False
 
     def wait(self, claim_id: str) -> None:
@@ -243,7 +248,7 @@ class LockQueue:
         self._ours.add(claim_id)
 
     def heard_of_hold(self, revision: int) -> None:
-        """Record that the lock is held since this revision, whose event may not have come yet."""
+        """Record that a hold began at this revision, whose event may not have arrived yet."""
         if revision > self.revision:
             self._free_since = None
 
@@ -252,7 +257,7 @@ class LockQueue:
         self._ours.discard(claim_id)
 
     def may_pass_over(self, claim_id: str) -> bool:
-        """Return True if there are claims before this one, and all have let a turn pass."""
+        """Return True if there are claims ahead of this claim, and all have missed a turn."""
         if not self.revision or not self._are_all or claim_id not in self._places:
             return False
         for place, ahead in enumerate(self._places):
@@ -263,10 +268,9 @@ class LockQueue:
         return False
 
     def next(self, now: float) -> NextStep:
-        """Return which of our claims should ask for the lock now, and when to call this again.
+        """Return which of our claims should request the lock now, and when to decide again.
 
-        The claim is None if none should ask. The time is None if only an event can change anything.
-        If an event comes before that time, call this then.
+        The caller must also call this method after each event.
         """
         self._now = now
         if self._free_since is None or not self.revision or not self._ours:
@@ -283,7 +287,7 @@ class LockQueue:
                     return NextStep(None, due)
                 if not all(map(self._is_suspect, passed)):
                     self._suspect(passed)
-                    self._free_since = now  # the turn of those behind them begins now
+                    self._free_since = now  # the turn of the claims behind them begins now
                 if self._woken == claim_id and now < self._woken_at + GRACE_SECONDS:
                     return NextStep(None, self._woken_at + GRACE_SECONDS)
                 self._woken = claim_id
@@ -297,7 +301,8 @@ class LockQueue:
     def _give_up_on_first(self, ahead: list[str], ours: str, now: float) -> NextStep:
         """Suspect the clients ahead one at a time, and have our claim rewrite their places.
 
-        One of them may be far back and alive, behind dead ones. It hears of its turn that way.
+        One of those clients may be alive but watching only markers, behind dead clients. The
+        rewritten places notify it that its turn has come.
         """
         assert self._free_since is not None
         if now < self._free_since + GRACE_SECONDS:
@@ -310,7 +315,7 @@ class LockQueue:
 
 
 class SharedLockQueue(LockQueue):
-    """The same for a pool, all of whose keys are followed."""
+    """The queue of a shared lock. Unlike for an exclusive lock, all keys are followed."""
 
     def __init__(self, keys: LockKeys, turns: Turns) -> None:
         super().__init__()
@@ -318,12 +323,12 @@ class SharedLockQueue(LockQueue):
         self._keys = keys
         self._turns = turns
         self._wake_again_at: dict[str, float] = {}
-        """The claims that were told to ask, with the local time at which they are told again."""
+        """Maps each claim that was woken to the local time at which it may be woken again."""
         self._our_waiters: dict[str, Waiter] = {}
-        """What the places of our claims say."""
+        """What the places of our claims say, by the id of the claim."""
 
     def note_permit_request(self, claim_id: str, view: View) -> None:
-        """Remember what one of our claims asks for, by its place in this view."""
+        """Remember what one of our claims requests, according to its place in this view."""
         for place in view.places:
             if place.waiter.owner == claim_id:
                 self._our_waiters[claim_id] = place.waiter
@@ -331,7 +336,7 @@ class SharedLockQueue(LockQueue):
     def has_room_beside(self, holders: View) -> bool:
         held = [each.permits for each in holders.holders]
         for waiter in self._our_waiters.values():
-            # A claim of another kind has to ask, to be refused.
+            # A claim on another kind of lock has to send a request, in order to be refused.
             if holders.kind != kind_of(waiter.permits) or fits(waiter.permits, held, waiter.limit):
                 return True
         return False
@@ -356,14 +361,14 @@ class SharedLockQueue(LockQueue):
             self._kvs[kv.key] = kv
 
     def view(self) -> View:
-        """Return the state of the pool, as far as events have told it."""
+        """Return the state of the lock according to the events so far."""
         return View(self._keys, self._kvs.values(), self.revision)
 
     def wait(self, claim_id: str) -> None:
         super().wait(claim_id)
         if (
             claim_id in self._wake_again_at
-        ):  # it has asked in vain, so the events are behind the server
+        ):  # its request has failed, so the events lag behind the server
             self._wake_again_at[claim_id] = now_seconds() + GRACE_SECONDS / 10
 
     def give_up(self, claim_id: str) -> None:
@@ -381,16 +386,19 @@ class SharedLockQueue(LockQueue):
             waiter = place.waiter
             if waiter.owner in self._ours and (place.is_passed or waiter.limit > blocked_limit):
                 turn = self._turns.turn_of(view, waiter)
-                # A claim that was passed over asks too, to show that it is alive.
+                # A claim that was passed over sends a request too, to show that it is alive.
                 should_wake = turn.may_go or place.is_passed
                 if should_wake or turn.is_pending:
                     again_at = now + GRACE_SECONDS / 4
-                if not should_wake and place.kind == view.kind:  # another kind has to be refused
+                # A claim on another kind of lock is woken anyway, in order to be refused.
+                if not should_wake and place.kind == view.kind:
                     blocked_limit = waiter.limit
                     continue
                 if self._wake_again_at.get(waiter.owner, 0.0) <= now:
                     self._wake_again_at[waiter.owner] = now + 4 * GRACE_SECONDS
                     return NextStep(waiter.owner, again_at)
                 if self._wake_again_at[waiter.owner] - now > 3 * GRACE_SECONDS:
-                    break  # it asks just now. Later, its event loop may be blocked.
+                    # The claim was woken a moment ago. If it takes longer, its event loop may be
+                    # blocked, and the next claim is considered.
+                    break
         return NextStep(None, again_at)

@@ -18,41 +18,41 @@ from fencedlock._backends.etcd.messages import (
 )
 
 MAX_PLACES_READ = 1000
-"""The most claims before it that a claim is told of when it takes a place.
+"""The maximum number of places that a claim reads when it joins the queue.
 
-It is told of further ones when these have left.
+The claim learns of further places after these have left the queue.
 """
 
 
 class LockTransactions(NamedTuple):
     """The serialized transactions of one lock. Each claim fills in its own values.
 
-    Parsing a template and filling it in takes a third of the time that building a transaction
-    takes, because there each part is copied into the next.
+    Parsing a template and filling it in takes a third of the time needed to build a transaction,
+    because protobuf copies each part into its parent during construction.
     """
 
     attempt: bytes
-    """Takes the lock if it is free and no other claim is before this one.
+    """Takes the lock if it is free and no other claim is ahead in the queue.
 
-    In any case, operation 0 reads the grant, the floor and the holder. After a failure it also
-    reads the holders of a pool of this name.
+    Operation 0 always reads the floor, the mark of the grant and the holder. After a failure, it
+    also reads the holders of a shared lock with this name.
     """
     queue: bytes
-    """Does the same. If it can't take the lock, it takes a place in the queue.
+    """Like :attr:`attempt`, but takes a place in the queue if it cannot take the lock.
 
-    Then operation 1 reads the queue, and operation 2 takes the place.
+    In that case, operation 1 reads the queue, and operation 2 takes the place.
     """
     release: bytes
-    """Deletes the holder and the grant. If the hold is gone, it reads the grant instead."""
+    """Deletes the holder and the mark of the grant. If the hold is gone, it reads the mark."""
 
     @staticmethod
-    @functools.lru_cache(1024)  # a lock that is only looked at has new ones each time
+    @functools.lru_cache(1024)  # each inspection of an unused lock binds the lock anew
     def of(keys: LockKeys) -> LockTransactions:
         classes = messages()
         read_state = get(keys.floor, keys.holder_end)
         missing = classes.Compare(result=EQUAL, target=VERSION, version=0)
         attempt = classes.TxnRequest(
-            # The second one is for the tombstone.
+            # The claim fills in its tombstone as the key of the second condition.
             compare=[
                 created_at(0, keys.holder),
                 missing,
@@ -62,7 +62,7 @@ class LockTransactions(NamedTuple):
             success=[read_state, put(keys.holder), put(keys.grant)],
             failure=[get(keys.floor, keys.queue)],
         )
-        # Of each pair, the first one is for the place, and the second one for the tombstone.
+        # In each pair, the first item is for the place, and the second is for the tombstone.
         join = classes.TxnRequest(compare=[missing] * 2, success=[put(b"")], failure=[get(b"")] * 2)
         read_queue = classes.RangeRequest(
             key=keys.queue, range_end=keys.queue_end, limit=MAX_PLACES_READ, **OLDEST_FIRST

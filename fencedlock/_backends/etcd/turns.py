@@ -22,20 +22,20 @@ from fencedlock._core.shared_locks import (
 from fencedlock._platform.clock import now_seconds
 
 GRACE_SECONDS = 0.25
-"""How long a waiter has to take what is free for it. After that it may be dead, and the next claim
-may take it.
+"""How long a waiter has to take a lock or permits that are free for it. After that, the waiter may
+be dead, and the next claim may go ahead.
 """
 
 
 SUSPICION_SECONDS = 10.0
-"""How long nobody waits again for a claim that has let its turn pass. It may live, and have been
-slow.
+"""How long a claim that has missed its turn is skipped. After that, others wait for the claim
+again, because it may only have been slow.
 """
 
 
 DEFER_SECONDS = 0.03
-"""The time after which others wait for a claim that has room, because their grants may be what
-keeps it from getting its slots.
+"""The time after which other claims wait for a claim that has room, because their grants may be
+what keeps that claim from getting its slots.
 """
 
 
@@ -70,13 +70,17 @@ class Turn(NamedTuple):
 
 
 class Turns:
-    """Remembers since when waiters could have taken their shares, to pass over dead ones."""
+    """Remembers since when each waiter could have taken its permits, in order to skip dead waiters.
+
+    A client has one instance for all its shared locks. The claimants and the watcher use it without
+    a common mutex. A lost update only makes a claim wait for a dead waiter once more.
+    """
 
     def __init__(self) -> None:
         self._since: dict[_PlaceVersion, _Noted] = {}
 
     def turn_of(self, view: View, claim: Waiter) -> Turn:
-        """Return whether there is room for a claim and all before it, and whether time may help."""
+        """Decide whether the claim may take its permits now, given the waiters ahead of it."""
         now = now_seconds()
         held = [each.permits for each in view.holders]
         is_pending = False
@@ -90,7 +94,7 @@ class Turns:
                 continue
             if self._has_missed_turn(place, now):
                 if self._seems_dead(view, place, claim):
-                    dead.add(client)  # so that its other claims are not waited for one by one
+                    dead.add(client)  # so that its other claims do not each cause a wait
                 continue
             age = now - self._noted(place).at
             if not fits(waiter.permits, held, waiter.limit):
@@ -101,7 +105,7 @@ class Turns:
                 self._note(_PlaceVersion(waiter.owner, place.version), _Noted(now, view.revision))
             may_be_disturbed = waiter.permits not in (READ, 1) or place.version > 1
             is_deferred_to = may_be_disturbed and DEFER_SECONDS <= age < SUSPICION_SECONDS
-            could_lose_room = waiter.limit < claim.limit  # by our grant
+            could_lose_room = waiter.limit < claim.limit  # through a grant to our claim
             if is_deferred_to or could_lose_room:
                 return Turn(may_go=False, is_pending=True)
             held.append(waiter.permits)
@@ -116,13 +120,13 @@ class Turns:
         return GRACE_SECONDS * min(place.version, MAX_GRACES) <= age < SUSPICION_SECONDS
 
     def _seems_dead(self, view: View, place: Place, claim: Waiter) -> bool:
-        """Return True if the place belongs to another client, which has written nothing since."""
+        """Return True if the place is of another client that has been silent since its turn."""
         client = client_id_of(place.waiter.owner)
         is_ours = client == client_id_of(claim.owner)
         return not is_ours and view.last_write_of(client) <= self._noted(place).revision
 
     def places_of_the_dead(self, view: View, claim: Waiter) -> list[KeyValue]:
-        """Return the places of the clients that seem dead, except those already passed over."""
+        """Return the places of the clients that seem dead, except places already passed over."""
         now = now_seconds()
         places = [each for each in view.places if not each.is_passed]
         dead = {
@@ -135,9 +139,10 @@ class Turns:
     def places_that_block(self, view: View, claim_ids: Iterable[str]) -> list[KeyValue]:
         """Return the places ahead of our claims that none of our claims may overtake.
 
-        Clients that were seen to have room and are still waiting are left out: they may be dead.
+        Clients that were seen to have room and are still waiting are left out, because they may be
+        dead.
         """
-        clients = set(map(client_id_of, claim_ids))  # each event loop has an id of its own
+        clients = set(map(client_id_of, claim_ids))  # each event loop has its own client id
         ours = [each for each in view.places if client_id_of(each.waiter.owner) in clients]
         if not ours or {each.kind for each in ours} != {view.kind}:
             return []

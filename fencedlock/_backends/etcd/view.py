@@ -27,8 +27,8 @@ from fencedlock._core.shared_locks import (
 )
 
 PASSED_OVER = b" passed-over"
-"""Others append this to the place of a client that seems dead, so that nobody waits for it again.
-If the client lives, it writes its place anew.
+"""Other clients append this to the places of a client that seems dead, so that nobody waits for
+that client again. If the client is alive, it writes its places again.
 """
 
 
@@ -46,7 +46,7 @@ class Place(NamedTuple):
     """How often the claim has written its place."""
     key: bytes
     is_passed: bool
-    """True if another client has passed it over."""
+    """True if another client has passed the claim over."""
 
 
 class HoldKey(NamedTuple):
@@ -62,7 +62,10 @@ class _StoredWaiter(NamedTuple):
 
 
 class View:
-    """The keys of a name at one revision. ``left`` maps leases to their remaining seconds."""
+    """The keys of one lock at one revision. A view never changes after its construction.
+
+    ``remaining`` maps the ids of leases to their remaining seconds, where these are needed.
+    """
 
     def __init__(
         self,
@@ -76,7 +79,7 @@ class View:
         self.revision: int = revision
         self.state: LockState = LockState(self.kvs.values(), keys)
         self.holders: list[Holder] = []
-        """The holders of a pool, the oldest first."""
+        """The holders of a shared lock, oldest first."""
         self.places: list[Place] = []
         for kv in sorted(self.kvs.values(), key=lambda kv: kv.create_revision):
             if kv.key.startswith(keys.permits):
@@ -84,7 +87,8 @@ class View:
             elif kv.key.startswith(keys.queue):
                 self.places.append(self._place(kv, remaining.get(kv.lease, 0.0)))
         self.kind: str | None = self._kind()
-        """The kind of the holders, or else of the first waiter. None if the name is idle."""
+        """The kind of lock that the holders use, or else the first waiter. None if there is none.
+        """
 
     def _holder(self, kv: KeyValue, remaining: float) -> Holder:
         return _read_holder(kv.value, self.state.floors.token_of(kv.create_revision), remaining)
@@ -116,7 +120,7 @@ class View:
 
     def permits_older_than(self, arrival: int) -> list[int]:
         """Return the permits of the holds that began before a waiter arrived, or long ago."""
-        long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # wrong clocks cost only fairness
+        long_ago = time.time_ns() / 1e9 - LONG_HOLD_SECONDS  # a wrong clock affects only fairness
         return [
             each.permits
             for each in self.holders
@@ -124,9 +128,9 @@ class View:
         ]
 
     def key_of(self, grant: int) -> HoldKey:
-        """Return the key that the grant with this number has made, and its ``create_revision``.
+        """Return the key that the grant with this number has created.
 
-        If there is no such hold, the revision is 1, at which no key is made.
+        If there is no such hold, the result has revision 1, at which no key can have been created.
         """
         revision = self.state.floors.revision_of(grant)
         for key, kv in self.kvs.items():
@@ -136,7 +140,7 @@ class View:
         return HoldKey(self._keys.holder, 1)
 
     def info(self, name: str) -> LockInfo:
-        """Return the state of a pool for users."""
+        """Return the state of a shared lock as users see it."""
         waiters = [place.waiter for place in self.places if place.kind == self.kind]
         return info_of(name, self.holders, waiters)
 
@@ -156,7 +160,7 @@ def _read_holder(value: bytes, grant: int, remaining: float) -> Holder:
     )
 
 
-@lru_cache(4096)  # each event makes a new view of a queue that has hardly changed
+@lru_cache(4096)  # each event creates a new view of a queue that has hardly changed
 def _read_waiter(value: bytes, remaining: float) -> _StoredWaiter:
     """Return the waiter whose place has this value, and its kind."""
     owner, text = read_place(value)

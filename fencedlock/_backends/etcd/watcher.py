@@ -1,4 +1,4 @@
-"""The inbox of an etcd client: one watch stream that follows the queues it waits in."""
+"""The watcher of an etcd client: one watch stream for all queues in which the client waits."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from fencedlock._platform.threads import Worker
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 LINGER_SECONDS = 5.0
-"""How long a queue is still watched after the last waiter has left, because another often comes."""
+"""How long a queue stays watched after its last local waiter has left, in case another comes."""
 
 MAX_PAUSE_SECONDS = 1.0
 """The longest pause between two attempts to open the stream again."""
 
 
 FAR_CLIENTS = 5
-"""With so many other clients before it, a client watches some of their places, not the holder."""
+"""With this many clients ahead of it, a client watches some of their places, not the holder."""
 
 POLL_SECONDS = 0.75
 """The shortest interval at which such a client polls the holders, in case its markers are dead."""
@@ -45,14 +45,14 @@ POLL_SECONDS_PER_CLIENT = 0.05
 """How much each client ahead contributes to that interval."""
 
 MAX_POLL_SECONDS = 5.0
-"""The interval at which such a client reads the holders, because those it watches may be dead."""
+"""The longest interval between two such polls."""
 
 MAX_IDLE_EVENTS = 5
-"""After so many events without a waiter, a watch does not linger any more."""
+"""A lingering watch ends early after this many events without a local waiter."""
 
 
 class _Marker:
-    """A place of another client that is watched. Its next change means that our turn is near."""
+    """A watched place of another client. A change of the place means that our turn is near."""
 
     __slots__ = ("_changed_at", "id", "key", "seen_at")
 
@@ -73,7 +73,10 @@ class _Marker:
 
 
 class _Watch:
-    """The queue of one lock, and the server's watchers that tell of it."""
+    """The queue of one lock, and the watches on the server that report its changes.
+
+    The :class:`Watcher` changes the fields, the markers and the queue, under its mutex.
+    """
 
     __slots__ = (
         "id",
@@ -89,24 +92,25 @@ class _Watch:
 
     def __init__(self, keys: LockKeys, queue: LockQueue) -> None:
         self.id: int | None = None
-        """The watcher that follows the holder. Without one, nothing is known of the queue."""
+        """The id of the watch on the holder. Without that watch, the queue is not up to date."""
         self.keys: LockKeys = keys
         self.queue: LockQueue = queue
         self.is_served: bool = False
-        """True once the present stream has brought something for this lock."""
+        """True once the current stream has delivered something for this lock."""
         self.places: dict[str, KeyValue] = {}
-        """The places that were read last, by their claims."""
+        """The places that were read last, by the ids of their claims."""
         self.markers: list[_Marker] = []
-        """They stay after they have changed, because clients that take turns keep their order."""
+        """Markers stay after they have changed, because clients that take turns keep their order.
+        """
         self.poll_seconds: float = 0.0
         self.poller: str = ""
-        """The claim that was told to read the holders, and has not begun to do so."""
+        """The claim that was woken to poll the holders, and has not begun to poll yet."""
         self.idle_events: int = 0
         """How many events have arrived since the last claim of this client stopped waiting."""
 
     @property
     def is_far(self) -> bool:
-        """True while claims wait, and only the markers and the polls tell when their turn comes."""
+        """True while claims wait, and only the markers and the polls show when their turn comes."""
         return self.id is None and self.queue.is_awaited
 
 
@@ -135,20 +139,24 @@ def _by_claim(kvs: Iterable[KeyValue], keys: LockKeys) -> dict[str, KeyValue]:
 
 
 class Watcher:
-    """The stream, the thread that reads it, and the queues that it follows.
+    """The watch stream, the thread that reads it, and the queues that it follows.
 
-    For each lock, only the holder's key is watched, and the key that tells who left the queue. Each
-    event wakes every process that waits, so there should be few events. If a process dies, its
-    place ends with its lease without such an event. The other waiters then wait for its turn once
-    and pass it over, as they do while a dead process still has its place.
+    For an exclusive lock, only two keys are watched: the holder, and the key that reports who left
+    the queue. Each event wakes every waiting process, so there should be few events. If a process
+    dies, its place expires with its lease, without such an event. The other waiters then wait for
+    its turn once and pass it over, as they do while a dead process still has its place.
 
-    A client that is far back in the queue watches only places just before its own, the *markers*,
-    and follows the holder when one of them changes. So a release wakes about two processes, however
-    many wait. The markers of dead clients may never change, so it also polls the holders.
+    A client that is far back in the queue watches only places just ahead of its own, the *markers*,
+    and follows the holder when a marker changes. A release therefore wakes about two processes,
+    however many are waiting. The markers of dead clients may never change, so such a client also
+    polls the holders.
 
-    A watcher that begins at a past revision gets its first events up to 100 ms late. Each watcher
-    therefore begins at the present revision. When the server has confirmed it, the queue is read.
-    All that happens after this read arrives as events.
+    A watch that begins at a past revision gets its first events up to 100 ms late. Each watch
+    therefore begins at the current revision, and the queue is read after the server has confirmed
+    the watch. Everything that happens after that read arrives as events.
+
+    The claimants, the heartbeat and the watcher's thread all change the watches and their queues,
+    always under ``_mutex``. The listener is notified only after the mutex has been released.
     """
 
     def __init__(self, connections: Connections, timeout_seconds: float) -> None:
@@ -161,7 +169,7 @@ class Watcher:
         self._due: dict[bytes, float] = {}
         """When :meth:`maintain` must next attend to each queue, by the prefix of the queue."""
         self._requests: SimpleQueue[Message] | None = None
-        """The requests that the open stream sends; None while no stream is open."""
+        """The requests for the open stream to send, or None while no stream is open."""
         self._responses: ResponseStream | None = None
         self._listener: Listener | None = None
         self._worker = Worker(self._run, "fencedlock-inbox")
@@ -170,13 +178,13 @@ class Watcher:
         self.turns: Turns = Turns()
 
     def open(self, listener: Listener) -> None:
-        """Start the thread that reads the stream, unless it runs already."""
+        """Start the thread that reads the stream, unless it is already running."""
         if self._listener is None and not self._closed.is_set():
             self._listener = listener
         try:
             self._worker.start()
         except RuntimeError as error:
-            raise_if_handlers(error)  # the interpreter is ending; waiters ask by themselves
+            raise_if_handlers(error)  # the interpreter is shutting down, so waiters have to poll
 
     def wait(
         self,
@@ -188,9 +196,9 @@ class Watcher:
         are_all: bool,
         held_since: int,
     ) -> None:
-        """Follow this lock's queue for a claim that waits in it.
+        """Follow the queue of an exclusive lock for a claim that waits in it.
 
-        ``line`` has the first places of the queue at this revision. See :meth:`LockQueue.placed`.
+        ``first_places`` is the start of the queue at this revision. See :meth:`LockQueue.placed`.
         """
         places = _by_claim(first_places, keys)
         client_id = client_id_of(claim_id)
@@ -217,7 +225,7 @@ class Watcher:
         self._notify(step)
 
     def wait_for_shared_lock(self, keys: LockKeys, claim_id: str, view: View) -> None:
-        """Follow all keys of a pool for a claim that has its place in this view."""
+        """Follow all keys of a shared lock for a claim that has its place in this view."""
         before = self.turns.places_that_block(view, [claim_id])
         with self._mutex:
             watch = self._watch(keys, is_shared=True)
@@ -233,7 +241,7 @@ class Watcher:
         self._notify(step)
 
     def begin_poll(self, keys: LockKeys, claim: Claim) -> bool:
-        """Return True, once, if the claim was woken only to read the holders."""
+        """Return True, once, if the claim was woken only to poll the holders."""
         with self._mutex:
             watch = self._watches.get(keys.queue)
             if watch is None or watch.poller != claim.id:
@@ -242,7 +250,7 @@ class Watcher:
             return not watch.queue.has_changed_its_request(claim)
 
     def polled(self, keys: LockKeys, holders: View) -> None:
-        """Follow the holder if a poll has found room that those ahead have not taken."""
+        """Follow the holder if a poll has found room that the waiters ahead have not taken."""
         with self._mutex:
             watch = self._watches.get(keys.queue)
             if watch is not None and watch.is_far and watch.queue.has_room_beside(holders):
@@ -258,7 +266,7 @@ class Watcher:
             if watch.queue.is_awaited:
                 step = self._next(watch)
             else:
-                if watch.markers:  # its next claim will probably be far back again
+                if watch.markers:  # the client's next claim will probably be far back again
                     self._leave_holder(watch)
                 due = now_seconds() + LINGER_SECONDS
                 self._due[keys.queue] = due
@@ -272,9 +280,10 @@ class Watcher:
             return watch is not None and watch.is_served
 
     def places_to_pass(self, keys: LockKeys, claim_id: str) -> list[KeyValue] | None:
-        """Return None unless there are claims before this one, and each has let a turn pass.
+        """Return the places to rewrite if the claim may pass over all claims ahead of it.
 
-        Otherwise return those of their places that others may be watching as markers.
+        These are the places that other clients may be watching as markers. Return None if no claim
+        is ahead, or if any claim ahead has not missed a turn.
         """
         with self._mutex:
             watch = self._watches.get(keys.queue)
@@ -284,7 +293,7 @@ class Watcher:
         return _to_rewrite(places)
 
     def suspected_places(self, keys: LockKeys, claim_id: str) -> list[KeyValue]:
-        """Return the places before this claim that have let a turn pass, and do not show it yet."""
+        """Return the places ahead of this claim that have missed a turn, but do not show it yet."""
         with self._mutex:
             watch = self._watches.get(keys.queue)
             if watch is None:
@@ -293,9 +302,9 @@ class Watcher:
         return _to_rewrite(places)
 
     def maintain(self, now: float) -> float | None:
-        """Call the claims whose time to ask has come, and end the watches that nobody needs.
+        """Wake the claims whose request is due, and end the watches that nobody needs.
 
-        Return the local time of the next call, or None.
+        Return the local time at which to call this again, or None.
         """
         claim_ids: list[str | None] = []
         with self._mutex:
@@ -309,7 +318,8 @@ class Watcher:
                     self._due[key] = now + watch.poll_seconds
                     claim_ids.append(watch.poller)
                 else:
-                    # If the last poll has not begun, its claim may be blocked while others are not.
+                    # If the last poll has not begun, the thread or event loop of its claim may be
+                    # blocked, while other claims could go on.
                     self._follow_holder(watch)
                     claim_ids.append(self._next(watch).claim_id)
             next_at = min(self._due.values(), default=None)
@@ -325,10 +335,10 @@ class Watcher:
         self._worker.wait(timeout_seconds)
 
     def _notify(self, step: NextStep) -> None:
-        """Have a claim ask for its lock now, and :meth:`maintain` called at the local time ``due``.
+        """Wake the claim of this step, and have :meth:`maintain` called when the step is due.
 
-        The caller does not hold the mutex. The client has a mutex of its own, and a signal handler
-        may have interrupted the thread that holds that one, and need ours.
+        The caller must not hold the mutex. The listener takes the client's mutex, and a signal
+        handler that has interrupted the holder of that mutex may need the watcher's mutex.
         """
         if self._listener is not None:
             if step.claim_id is not None:
@@ -341,7 +351,7 @@ class Watcher:
     def _watch(self, keys: LockKeys, *, is_shared: bool) -> _Watch:
         watch = self._watches.get(keys.queue)
         if watch is None or isinstance(watch.queue, SharedLockQueue) != is_shared:
-            if watch is not None:  # the name has another kind now
+            if watch is not None:  # the name is now used for another kind of lock
                 self._end(watch)
             queue = SharedLockQueue(keys, self.turns) if is_shared else LockQueue()
             watch = self._watches[keys.queue] = _Watch(keys, queue)
@@ -354,11 +364,14 @@ class Watcher:
             self._follow_holder(watch)
 
     def _step_back(self, watch: _Watch, before: list[KeyValue]) -> bool:
-        """Watch markers instead of the holder, if many clients have these places before ours.
+        """Watch markers instead of the holder, if many clients have places ahead of ours.
 
-        For a lock, the marker is the last place of the second client ahead. If that client is dead,
-        the one in between passes it over and rewrites its places. A pool may have room for both, so
-        that nobody is passed over. There, both clients are watched.
+        For an exclusive lock, the marker is the last place of the second client ahead. If that
+        client is dead, the client in between passes it over and rewrites its places. A shared lock
+        may have room for both clients, so that nobody is passed over. Therefore both clients are
+        watched for a shared lock.
+
+        Return True if the client now watches only markers.
         """
         last = _last_places(before)
         if len(last) < FAR_CLIENTS:
@@ -377,7 +390,7 @@ class Watcher:
         return True
 
     def _check_markers(self, watch: _Watch, before: list[KeyValue]) -> None:
-        """Follow the holder unless the markers are still among the places before our first one."""
+        """Follow the holder unless the markers are unchanged and still ahead of our first place."""
         if watch.is_far:
             revisions = {kv.key: kv.mod_revision for kv in before}
             if [each for each in watch.markers if revisions.get(each.key) != each.seen_at]:
@@ -411,13 +424,13 @@ class Watcher:
             self._cancel(watch_id)
 
     def _forget_places(self, watch: _Watch, latest: dict[str, KeyValue]) -> None:
-        """Keep the places that the queue knows, and those that it is about to learn of."""
+        """Drop stored places, except those that the queue knows or is about to learn of."""
         if len(watch.places) > 2 * len(latest):
             known = {*latest, *watch.queue.ahead_of(set())}
             watch.places = {each: kv for each, kv in watch.places.items() if each in known}
 
     def _next(self, watch: _Watch) -> NextStep:
-        """Return what to :meth:`_notify` the client about this queue."""
+        """Decide the next step for this queue, and record when it is due."""
         if watch.is_far:
             return NextStep(None, self._due.get(watch.keys.queue))
         step = watch.queue.next(now_seconds())
@@ -432,8 +445,9 @@ class Watcher:
         self._set_markers(watch, [])
 
     def _create(self, watch: _Watch, key: bytes, range_end: bytes = b"") -> int:
-        """Ask the server for a watcher, and return its id."""
-        # etcd's grpc-proxy ignores our ids, and counts the watches of each stream from 0. So do we.
+        """Request a new watch from the server, and return its id."""
+        # etcd's grpc-proxy ignores the requested id, and numbers the watches of each stream from 0.
+        # The client numbers them in the same way, so that the ids agree.
         watch_id = next(self._ids)
         self._by_id[watch_id] = watch
         create = messages().WatchCreateRequest(key=key, range_end=range_end, watch_id=watch_id)
@@ -496,8 +510,9 @@ class Watcher:
         finally:
             with self._mutex:
                 self._requests = None
-                # No events arrive until the next stream. By what is known now, a lock may seem free
-                # that has had several holders since, and its waiters seem dead.
+                # No events arrive until the next stream is open. With the old state, a lock could
+                # seem free although it has had several holders since, and its waiters would seem
+                # dead.
                 for watch in self._watches.values():
                     watch.queue.forget()
                     watch.is_served = False
@@ -511,9 +526,9 @@ class Watcher:
             raise BackendUnavailableError(f"etcd refuses a watch: {response.cancel_reason}")
         watch = self._by_id.get(response.watch_id)
         if watch is None:
-            return  # this watch was ended meanwhile
+            return  # the watch was cancelled in the meantime
         if response.canceled:
-            # The reason may be a compaction while the server could not keep up.
+            # One possible reason is a compaction while the server could not keep up.
             raise BackendUnavailableError(
                 f"etcd ended the watch of {watch.keys.queue!r}: "
                 f"{response.cancel_reason or 'compacted'}"
@@ -585,8 +600,8 @@ class Watcher:
                         has_new_holder = True
                 elif not ended:
                     queue.left(kv.value.decode(errors="replace"), kv.mod_revision)
-            # The header's revision would be wrong here: it is the server's newest, and events up to
-            # it may still be under way.
+            # The revision in the header would be wrong here. It is the server's latest revision,
+            # and events up to that revision may still be in flight.
             queue.applied_up_to(response.events[-1].kv.mod_revision)
             if has_new_holder and queue.is_awaited:
                 self._step_back(watch, self._living_ahead(watch))
@@ -595,14 +610,14 @@ class Watcher:
         self._notify(step)
 
     def _living_ahead(self, watch: _Watch) -> list[KeyValue]:
-        """Return the places before our first one that have not let a turn pass."""
+        """Return the places ahead of our first place whose claims have not missed a turn."""
         if isinstance(watch.queue, SharedLockQueue):
             return self.turns.places_that_block(watch.queue.view(), watch.queue.ours)
         places = [watch.places.get(each) for each in watch.queue.living_ahead()]
         return [kv for kv in places if kv is not None and kv.version == 1]
 
     def _end_if_idle(self, watch: _Watch, events: int) -> None:
-        """Stop watching a busy lock for which no claim waits."""
+        """Stop watching a busy lock for which no claim of this client waits."""
         if not watch.queue.is_awaited:
             watch.idle_events += events
             if watch.idle_events > MAX_IDLE_EVENTS:

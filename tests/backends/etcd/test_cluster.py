@@ -68,12 +68,12 @@ def test_the_doctor_tells_of_a_member_that_is_away(
 def test_what_a_leader_tells_of_a_lease_counts_only_if_it_led_all_the_time(
     cluster: EtcdCluster,
 ) -> None:
-    """A frozen leader that does not know of its successor would tell what was true before."""
+    """A frozen leader that does not know of its successor would report outdated values."""
     connections = cluster.members[0].connections()
     lease = connections.call(calls.LEASE_GRANT, messages().LeaseGrantRequest(TTL=600), 10)
     reads = 0
 
-    def leases_of(_answer: Any) -> list[int]:
+    def leases_of(_response: Any) -> list[int]:
         nonlocal reads
         reads += 1
         if reads == 1:
@@ -83,8 +83,8 @@ def test_what_a_leader_tells_of_a_lease_counts_only_if_it_led_all_the_time(
             leader.thaw()
         return [lease.ID]
 
-    look = messages().RangeRequest(key=b"x")
-    _, found = connections.read_with_leases(look, leases_of, 60)
+    request = messages().RangeRequest(key=b"x")
+    _, found = connections.read_with_leases(request, leases_of, 60)
     assert reads == 2
     assert 0 < found[lease.ID].TTL <= 600
     connections.close()

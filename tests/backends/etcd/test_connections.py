@@ -1,4 +1,4 @@
-"""The calls to an etcd cluster: answers, fail-over of endpoints, errors, users, TLS, forks."""
+"""The calls to an etcd cluster: responses, failover of endpoints, errors, users, TLS, forks."""
 
 from __future__ import annotations
 
@@ -241,7 +241,7 @@ def test_a_fork_knows_of_a_channel_that_was_opened_while_it_waited(
     )
     wait_until_empty = connection._gate.wait_until_empty
 
-    def tell_and_wait(timeout_seconds: float) -> None:
+    def notify_and_wait(timeout_seconds: float) -> None:
         waits.set()
         wait_until_empty(timeout_seconds)
 
@@ -253,7 +253,7 @@ def test_a_fork_knows_of_a_channel_that_was_opened_while_it_waited(
         connection._channel(0)
         connection._gate.leave(visit, None)
 
-    monkeypatch.setattr(connection._gate, "wait_until_empty", tell_and_wait)
+    monkeypatch.setattr(connection._gate, "wait_until_empty", notify_and_wait)
     thread = threading.Thread(target=call)
     thread.start()
     assert inside.wait(20)

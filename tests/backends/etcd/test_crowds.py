@@ -177,7 +177,7 @@ def test_a_larger_limit_overtakes_from_far_back(
 
 
 @pytest.mark.parametrize("kind", ["Semaphore", "RWLock"])
-def test_only_one_client_of_a_pool_waits_for_a_dead_one(
+def test_only_one_client_of_a_shared_lock_waits_for_a_dead_one(
     crowd: Crowd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     have_waited: set[Turns] = set()
@@ -216,7 +216,7 @@ def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
         assert not threads.submit(reader.acquire, blocking=False).result()
 
 
-def test_a_poll_looks_for_room_for_each_claim_of_its_client(
+def test_a_poll_checks_for_room_for_each_claim_of_its_client(
     bound: EtcdLock, etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
     queue = queues.SharedLockQueue(bound.keys, Turns())

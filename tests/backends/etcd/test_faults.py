@@ -38,7 +38,7 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 
 @pytest.mark.slow
-def test_a_shorter_lease_whose_answer_was_lost_does_not_outlive_the_longer_one_after_it(
+def test_a_shorter_lease_whose_response_was_lost_does_not_outlive_the_longer_one_after_it(
     wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     lock = connect(wire.url, ttl=12, socket_timeout=0.5).RLock(name)
@@ -66,7 +66,7 @@ def test_a_manual_renewal_is_asked_again_while_a_member_has_no_leader(
         assert client.inspect(name).remaining > 50
 
 
-def test_a_waiter_whose_place_had_no_answer_is_served(
+def test_a_waiter_whose_place_had_no_response_is_served(
     wire: EtcdProxy, client: fencedlock.Client, connect: Connect, contender: NewContender, name: str
 ) -> None:
     remote = connect(wire.url, ttl=5, socket_timeout=0.5)
@@ -212,7 +212,7 @@ def test_holds_whose_keys_are_megabytes_are_renewed_and_listed(
         lock.acquire()
     holds = [lock._owned() for lock in locks]
     before = max(hold.deadline for hold in holds)
-    client._state._switched()  # so that all beats are due together
+    client._state._switched()  # so that all renewals are due together
     eventually(lambda: min(hold.deadline for hold in holds) > before)
     for lock in locks:
         lock.ensure_held()
@@ -291,7 +291,7 @@ def test_what_was_lost_in_an_outage_blocks_nobody_after_it(
 def test_a_grant_that_came_under_an_older_lease_is_tied_to_the_present_one(
     wire: EtcdProxy, backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
-    """The answer of the grant was lost, and its lease is over by our clock, but not on the server.
+    """The response to a grant was lost, and its lease has expired locally but not on the server.
 
     A holder that believes in the new lease must not lose the lock when the old lease ends.
     """
@@ -311,17 +311,17 @@ def test_a_grant_that_came_under_an_older_lease_is_tied_to_the_present_one(
     waiter = threading.Thread(target=take)
     waiter.start()
     connections = backend.connections()
-    look = M.RangeRequest(key=lock_keys("fencedlock", name).holder)
-    (first,) = eventually(lambda: connections.call(calls.RANGE, look, 5).kvs)
+    request = M.RangeRequest(key=lock_keys("fencedlock", name).holder)
+    (first,) = eventually(lambda: connections.call(calls.RANGE, request, 5).kvs)
     until = time.monotonic() + 3
     # Keep the old lease alive on the server, as a restart would.
     while time.monotonic() < until:
-        connections.keep_alive(first.lease, look.key, 5)
+        connections.keep_alive(first.lease, request.key, 5)
         time.sleep(0.2)
     wire.rule = lambda request: None
     while not taken.wait(0.1):
-        connections.keep_alive(first.lease, look.key, 5)
-    (kv,) = connections.call(calls.RANGE, look, 5).kvs
+        connections.keep_alive(first.lease, request.key, 5)
+    (kv,) = connections.call(calls.RANGE, request, 5).kvs
     (hold,) = lock._settings.entry.holds.values()
     assert kv.lease == hold.claim.backend_state.lease.id != first.lease
     let_go.set()

@@ -36,13 +36,13 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 
 def revoke_leases_of(client: fencedlock.Client, backend: EtcdServer) -> None:
-    """Revoke the client's leases on the server, without telling the client."""
+    """Revoke the client's leases on the server, without notifying the client."""
     for lease in client._state.backend.session.leases._by_length.values():  # type: ignore[attr-defined]
         backend.ctl("lease", "revoke", f"{lease.id:x}")
 
 
 class TestLeases:
-    def test_a_holder_whose_lease_was_revoked_learns_at_its_next_beat(
+    def test_a_holder_whose_lease_was_revoked_learns_at_its_next_renewal(
         self, backend: EtcdServer, connect: Connect, name: str
     ) -> None:
         client, stranger = connect(backend.url, ttl=3), connect(backend.url, ttl=3)
@@ -210,7 +210,7 @@ def test_others_hear_who_leaves_the_queue_and_who_stood_before_them(
     bound, watcher = client._state.entry(name).bound, client._state.backend.session.watcher  # type: ignore[attr-defined]
     assert isinstance(bound, EtcdLock)
 
-    def line() -> list[str]:
+    def queued_clients() -> list[str]:
         watch = watcher._watches.get(bound.keys.queue)
         return (
             []
@@ -228,9 +228,9 @@ def test_others_hear_who_leaves_the_queue_and_who_stood_before_them(
             leaver.start()
             eventually(lambda: len(client.inspect(name).waiters) == 1)
             waiter.tell("acquire", name)
-            eventually(lambda: line() == [other.id, client.id])
+            eventually(lambda: queued_clients() == [other.id, client.id])
             cancellation.cancel()
-            eventually(lambda: line() == [client.id])
+            eventually(lambda: queued_clients() == [client.id])
             leaver.join()
         assert waiter.answer() is True
         waiter.ask("release", name)
@@ -327,7 +327,7 @@ class TestUsers:
         tokens = [each._auth_token for each in clients]
         waiter.tell("acquire", "x")
         eventually(lambda: lock.info().waiters)
-        # Authentication tokens last for a second unless they are used. Beats are sent every 10
+        # Authentication tokens last for a second unless they are used. Renewals are sent every 10
         # seconds, or every 3.3 seconds.
         until = time.monotonic() + 11
         while time.monotonic() < until:
@@ -427,7 +427,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
         ),
         200,
     )
-    # On a busy machine a late answer has the channel replaced, and the old one lives on a while.
+    # On a busy machine a late response has the channel replaced, and the old one lives on a while.
     eventually(lambda: connections_to(backend.port) == 1)
     assert len(crowd._state.backend.connections._channels) == 1  # type: ignore[attr-defined]
     assert len(crowd._state.backend.connections._streams) == 1  # type: ignore[attr-defined]
@@ -440,7 +440,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
             if thread not in waiters and thread.name.startswith("fencedlock")
         }
 
-    # The heartbeat's thread starts with the first beat.
+    # The heartbeat's thread starts with the first renewal.
     eventually(lambda: ours() == {"fencedlock-inbox", "fencedlock-heartbeat"})
     assert threading.active_count() - len(waiters) - before <= 4  # gRPC has two for the stream
     for each in names:
@@ -513,12 +513,12 @@ def test_what_depends_on_a_lease_is_not_forgotten_while_a_renewal_may_still_succ
     lock.acquire()
     hold = lock._owned()
     lease, since = claim_state_of(hold).lease, now_seconds()
-    asked, may_answer = threading.Event(), threading.Event()
+    asked, may_respond = threading.Event(), threading.Event()
     keep_alive = backend.connections.keep_alive
 
     def late(*arguments: Any) -> Any:
         asked.set()
-        may_answer.wait(60)
+        may_respond.wait(60)
         return keep_alive(*arguments)
 
     monkeypatch.setattr(backend.connections, "keep_alive", late)
@@ -527,7 +527,7 @@ def test_what_depends_on_a_lease_is_not_forgotten_while_a_renewal_may_still_succ
     assert asked.wait(60)
     lease.deadline = since
     assert backend.forgets_at(hold, since) == float("inf")
-    may_answer.set()
+    may_respond.set()
     renewal.join(60)
     assert backend.forgets_at(hold, since) == lease.deadline > since
     lease.deadline = since
