@@ -11,7 +11,7 @@ from fencedlock._api.connecting import configure, connect, default_client
 from fencedlock._api.election import Election, Leader, Term
 from fencedlock._api.locks import FairLock, Lock, RLock
 from fencedlock._api.multi import MultiLock
-from fencedlock._api.pools import BoundedSemaphore, Permit, RWLock, Semaphore
+from fencedlock._api.semaphore import BoundedSemaphore, Permit, RWLock, Semaphore
 from fencedlock._core.info import Holder, LockInfo, Waiter
 from fencedlock._decorators import assert_held, exclusive, limited, requires
 from fencedlock._exports import claim_names as _claim_names

@@ -24,7 +24,7 @@ from typing import (
 
 from fencedlock._api.handle import Handle, seconds_to_wait
 from fencedlock._api.locks import FairLock
-from fencedlock._api.pools import MAX_VALUE, Semaphore, checked_count
+from fencedlock._api.semaphore import MAX_VALUE, Semaphore, checked_count
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep
 from fencedlock._errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError

@@ -16,9 +16,9 @@ from fencedlock._api.election import Election as _Election
 from fencedlock._api.locks import FairLock as _FairLock
 from fencedlock._api.locks import Lock as _Lock
 from fencedlock._api.locks import RLock as _RLock
-from fencedlock._api.pools import BoundedSemaphore as _BoundedSemaphore
-from fencedlock._api.pools import RWLock as _RWLock
-from fencedlock._api.pools import Semaphore as _Semaphore
+from fencedlock._api.semaphore import BoundedSemaphore as _BoundedSemaphore
+from fencedlock._api.semaphore import RWLock as _RWLock
+from fencedlock._api.semaphore import Semaphore as _Semaphore
 from fencedlock._backends.urls import without_password
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature

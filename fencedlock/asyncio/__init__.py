@@ -3,7 +3,7 @@
 from fencedlock._exports import claim_names as _claim_names
 from fencedlock.asyncio._election import Election, Term
 from fencedlock.asyncio._locks import FairLock, Lock, MultiLock, RLock
-from fencedlock.asyncio._pools import BoundedSemaphore, Permit, RWLock, Semaphore
+from fencedlock.asyncio._semaphore import BoundedSemaphore, Permit, RWLock, Semaphore
 
 __all__ = [
     "BoundedSemaphore",

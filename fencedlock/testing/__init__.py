@@ -12,7 +12,7 @@ from fencedlock._api.connecting import default_client
 from fencedlock._api.election import ElectionBase
 from fencedlock._api.handle import Handle, SelfOwned
 from fencedlock._api.multi import _MultiLockBase
-from fencedlock._api.pools import Pool, SemaphoreBase
+from fencedlock._api.semaphore import Pool, SemaphoreBase
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent
 from fencedlock._core.responses import Renewed

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from fencedlock._api.pools import MAX_VALUE, Reader, Writer, checked_count
+from fencedlock._api.semaphore import MAX_VALUE, Reader, Writer, checked_count
 from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._errors import ConfigurationError, FencedLockError
 from fencedlock.testing._pytest_internals import fixtures_of

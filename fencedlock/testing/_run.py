@@ -26,7 +26,7 @@ import pytest
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
 from fencedlock._api.election import Leader
-from fencedlock._api.pools import Permit
+from fencedlock._api.semaphore import Permit
 from fencedlock._core.info import LockInfo
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import ConfigurationError, FencedLockError

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVa
 from urllib.parse import quote
 
 from fencedlock._api.handle import Handle, SelfOwned, seconds_to_wait
+from fencedlock._api.ledger import Taken
 from fencedlock._api.locks import FairLock, Lock, WithStatement
-from fencedlock._api.taken import Taken
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import READ, WRITE, Limit, PermitRequest
 from fencedlock._errors import (

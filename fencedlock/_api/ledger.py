@@ -13,7 +13,7 @@ from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.owners import current_owner
 
 if TYPE_CHECKING:
-    from fencedlock._api.pools import PermitBase
+    from fencedlock._api.semaphore import PermitBase
 
 _Permit = TypeVar("_Permit", bound="PermitBase")
 

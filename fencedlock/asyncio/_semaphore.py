@@ -1,4 +1,4 @@
-"""Semaphore and RWLock for tasks. ``fencedlock/_api/pools.py`` explains them."""
+"""Semaphore and RWLock for tasks. ``fencedlock/_api/semaphore.py`` explains them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
-from fencedlock._api.pools import (
+from fencedlock._api.semaphore import (
     PermitBase,
     Pool,
     Reader,
