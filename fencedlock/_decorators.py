@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from importlib import import_module
 from typing import (
-    TYPE_CHECKING,
     Any,
     Literal,
     ParamSpec,
@@ -22,9 +21,13 @@ from typing import (
     overload,
 )
 
-from fencedlock._api.handle import Handle, seconds_to_wait
+from fencedlock._api.arguments import checked_count, seconds_to_wait
+from fencedlock._api.base_lock import BaseLock
+from fencedlock._api.client import Client
+from fencedlock._api.handle import Handle, handle_of
 from fencedlock._api.locks import FairLock
-from fencedlock._api.semaphore import MAX_VALUE, Semaphore, checked_count
+from fencedlock._api.permits import MAX_VALUE
+from fencedlock._api.semaphore import Semaphore
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep
 from fencedlock._errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
@@ -36,17 +39,13 @@ from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 
-if TYPE_CHECKING:
-    from fencedlock._api.client import Client
-
-
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 _BUSY = ("wait", "skip", "raise", "retry")
 
 _permits_of_calls: weakref.WeakSet[Handle] = weakref.WeakSet()
-"""The permits that ``@limited`` has made. Others may be handed on, so they are never shared."""
+"""The handles of the permits of ``@limited``. Others may be passed on, so they are not shared."""
 
 
 class LimitOptions(TypedDict, total=False):
@@ -176,12 +175,13 @@ def limited(
     def make(name: str, is_async: bool) -> Any:
         cls = import_module("fencedlock.asyncio").Semaphore if is_async else Semaphore
         permit = cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
+        handle = handle_of(permit)
         for hold in enclosing_holds(name):
             is_callers = hold.acquirer is current_owner() and hold.handle() in _permits_of_calls
-            if is_callers and hold.bound is permit._settings.entry.bound:
-                raise_if_lost(permit._settings.state, hold)
+            if is_callers and hold.bound is handle.settings.entry.bound:
+                raise_if_lost(handle.settings.state, hold)
                 return _SharedPermit()
-        _permits_of_calls.add(permit)
+        _permits_of_calls.add(handle)
         return permit
 
     return _decorator(name, make, busy, timeout)
@@ -209,10 +209,12 @@ def _decorator(
 
             @functools.wraps(function)
             async def await_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
-                lock, has_begun = make(name_of(*args, **kwargs), True), False
+                lock = make(name_of(*args, **kwargs), True)
+                has_begun = False
                 try:
                     async with lock if timeout_seconds is None else lock.within(timeout_seconds):
                         has_begun = True
+                        _function_begins(lock)
                         return await function(*args, **kwargs)
                 except AcquireTimeoutError as error:
                     if has_begun or not _skips(busy, error):
@@ -223,10 +225,12 @@ def _decorator(
 
         @functools.wraps(function)
         def call_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
-            lock, has_begun = make(name_of(*args, **kwargs), False), False
+            lock = make(name_of(*args, **kwargs), False)
+            has_begun = False
             try:
                 with lock if timeout_seconds is None else lock.within(timeout_seconds):
                     has_begun = True
+                    _function_begins(lock)
                     return _raise_if_unfinished(function, function(*args, **kwargs))
             except AcquireTimeoutError as error:
                 if has_begun or not _skips(busy, error):
@@ -276,27 +280,31 @@ def _checked_timeout(busy: str, timeout: float | None) -> float | None:
     return None if timeout == -1 else timeout
 
 
-class _Kept(Handle):
+class _Kept(BaseLock):
     """Stays closed until a time, if that comes after the last release."""
 
     def __init__(self, name: str, *, at_least_seconds: float = 0.0, **settings: Any) -> None:
         super().__init__(name, **settings)
         if at_least_seconds:
-            self._settings.state.backend.capabilities.require(
+            self._handle.settings.state.backend.capabilities.require(
                 Feature.KEEP, "@exclusive(at_least=...)"
             )
         self._at_least_seconds = at_least_seconds
         self._keep_until = 0.0
 
-    def _entered(self) -> Any:
-        lock: Any = super()
+    def function_begins(self) -> None:
+        """Record the time from which ``at_least`` counts."""
         self._keep_until = now_seconds() + self._at_least_seconds
-        return lock._entered()
 
     def release(self, *, keep: float = 0.0) -> Any:
         lock: Any = super()
         left = self._keep_until - now_seconds()
         return lock.release(keep=left if left > 0 and lock.depth == 1 else keep)
+
+
+def _function_begins(lock: object) -> None:
+    if isinstance(lock, _Kept):
+        lock.function_begins()
 
 
 class _ThreadLock(_Kept, FairLock):

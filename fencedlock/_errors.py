@@ -74,6 +74,12 @@ class AcquireCancelledError(FencedLockError, public_errors.AcquireCancelledError
 class AcquireTimeoutError(FencedLockError, public_errors.AcquireTimeoutError):
     """The lock was not free in time."""
 
+    def add_holder(self, holder: str | None, held_since: float, waiters: int) -> None:
+        """Set the attributes that describe the holder and the queue."""
+        self.holder = holder
+        self.held_since = held_since
+        self.waiters = waiters
+
 
 class WouldDeadlockError(FencedLockError, public_errors.WouldDeadlockError):
     """The caller would wait for a lock that its own thread holds."""

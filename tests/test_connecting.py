@@ -202,6 +202,7 @@ def test_decorators_without_a_name() -> None:
     [
         (fencedlock.RLock, r"RLock\(\) takes the name"),
         (lambda: fencedlock.Lock("x", timeout=5), "within.*max_hold"),  # type: ignore[call-arg]
+        (fencedlock.Semaphore, r"^Semaphore\(\) takes the name.*its value"),
         (lambda: fencedlock.configure(tll=5), "configure.*mean ttl="),  # type: ignore[call-arg]
     ],
 )

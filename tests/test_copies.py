@@ -18,6 +18,7 @@ import redis
 
 import fencedlock
 from fencedlock._api import connecting
+from fencedlock._api.handle import handle_of
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import RedisServer
 
@@ -81,17 +82,17 @@ def test_a_copy_is_the_same_lock(
         assert WAYS[way](client) is client
         lock = getattr(client, kind)(name, ttl=9)
         twin = WAYS[way](Job(lock)).lock
-        assert (type(twin), twin.name, twin._client) == (type(lock), name, client)
+        assert (type(twin), twin.name, handle_of(twin).client) == (type(lock), name, client)
         with lock as token, twin as same:
             assert same == token
             assert lock._recursion_count() == 2
-        assert WAYS[way]({"locks": [lock, lock]})["locks"][0]._client is client
+        assert handle_of(WAYS[way]({"locks": [lock, lock]})["locks"][0]).client is client
 
 
 def test_a_lock_s_own_callback_is_not_copied(client: fencedlock.Client, name: str) -> None:
     watch = Watch()
     lock = client.RLock(name, on_lost=watch.told)
-    assert copy.deepcopy(lock)._callbacks.on_lost == watch.told
+    assert handle_of(copy.deepcopy(lock)).callbacks.on_lost == watch.told
 
 
 def test_a_copy_of_a_closed_client_s_lock_is_closed_too(server: RedisServer, name: str) -> None:
@@ -128,7 +129,7 @@ def test_a_forked_child_finds_what_it_inherited(
             status = (
                 0
                 if all(
-                    pickle.loads(each)._client is client
+                    handle_of(pickle.loads(each)).client is client
                     for each, client in zip(packed, clients, strict=True)
                 )
                 else 2
@@ -140,13 +141,15 @@ def test_a_forked_child_finds_what_it_inherited(
 
 ELSEWHERE = """
 import pickle, sys
+from fencedlock._api.handle import handle_of
 first, again, second = (pickle.loads(bytes.fromhex(text)) for text in sys.argv[1:])
 with first as token, again as same:
-    assert token == same and first._client is again._client and second._client is not first._client
+    assert token == same and handle_of(first).client is handle_of(again).client
+    assert handle_of(second).client is not handle_of(first).client
     assert not second.acquire(False), "another client is another owner"
 print(*(pickle.dumps(lock).hex() for lock in (first, second)))
 for lock in (first, second):
-    lock._client.close()
+    handle_of(lock).client.close()
 """
 
 
@@ -163,7 +166,7 @@ def test_another_process_has_a_client_for_each(
         timeout=60,
     )
     assert done.returncode == 0, done.stderr
-    returned = [pickle.loads(bytes.fromhex(text))._client for text in done.stdout.split()]
+    returned = [handle_of(pickle.loads(bytes.fromhex(text))).client for text in done.stdout.split()]
     assert returned == clients, "what comes home is of the client that it left"
 
 
@@ -203,8 +206,8 @@ def test_a_pickled_lock_does_not_use_a_client_that_differs(
 ) -> None:
     url = f"redis://127.0.0.1:{server.port}"
     own = connect(url)
-    assert pickle.loads(_packed_elsewhere(url, name))._client is own
-    with pickle.loads(_packed_elsewhere(f"{url}?{option}", name))._client as made:
+    assert handle_of(pickle.loads(_packed_elsewhere(url, name))).client is own
+    with handle_of(pickle.loads(_packed_elsewhere(f"{url}?{option}", name))).client as made:
         assert made is not own
 
 
@@ -214,7 +217,7 @@ def test_a_pickled_lock_does_not_lose_the_callback_of_its_client(
     connect(server.url)
     with fencedlock.connect(server.url, on_lost=print) as client:
         packed = pickle.dumps(client.RLock(name))
-    with pickle.loads(packed)._client as made:
+    with handle_of(pickle.loads(packed)).client as made:
         assert made.recipe.settings["on_lost"] is print
 
 
@@ -240,14 +243,15 @@ def test_only_so_many_are_kept_for_locks_that_are_gone(
     monkeypatch.setattr(connecting, "MAX_UNPICKLED", 2)
     held = pickle.loads(_packed_elsewhere(server.url, name))
     seen = [
-        weakref.ref(pickle.loads(_packed_elsewhere(server.url, name))._client) for _ in range(4)
+        weakref.ref(handle_of(pickle.loads(_packed_elsewhere(server.url, name))).client)
+        for _ in range(4)
     ]
     gc.collect()
     assert [ref() is not None for ref in seen] == [False, False, True, True]
-    assert pickle.loads(pickle.dumps(held))._client is held._client, (
+    assert handle_of(pickle.loads(pickle.dumps(held))).client is handle_of(held).client, (
         "a client lives as long as its locks do"
     )
-    for client in [held._client, *(kept for ref in seen if (kept := ref()))]:
+    for client in [handle_of(held).client, *(kept for ref in seen if (kept := ref()))]:
         client.close()
 
 

@@ -10,25 +10,29 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from types import TracebackType
-from typing import Any, NamedTuple, Self, TypedDict, Unpack
+from typing import Any, NamedTuple, Self, Unpack
 
+from fencedlock._api.base_client import BaseClient
 from fencedlock._api.election import Election as _Election
+from fencedlock._api.handle import handle_of
 from fencedlock._api.locks import FairLock as _FairLock
 from fencedlock._api.locks import Lock as _Lock
 from fencedlock._api.locks import RLock as _RLock
+from fencedlock._api.rwlock import RWLock as _RWLock
 from fencedlock._api.semaphore import BoundedSemaphore as _BoundedSemaphore
-from fencedlock._api.semaphore import RWLock as _RWLock
 from fencedlock._api.semaphore import Semaphore as _Semaphore
+from fencedlock._api.spec import LockOptions
 from fencedlock._backends.urls import without_password
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.checks import checked_name
+from fencedlock._core.claims import Hold
 from fencedlock._core.info import LockInfo, Waiter
 from fencedlock._errors import BackendError, ConfigurationError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime import lifecycle
-from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import Callbacks
 from fencedlock._runtime.cohort import (
     BATCH_REQUEST_SECONDS,
     BATCH_SECONDS,
@@ -44,16 +48,6 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 
 MAX_FLOOR = 2**52
 """The highest floor. Tokens above it would soon exceed what Redis' scripts can count exactly."""
-
-
-class LockOptions(TypedDict, total=False):
-    """The arguments of the locks of a client. :class:`fencedlock.RLock` explains them."""
-
-    ttl: float | None
-    max_hold: float | None
-    on_lost: LossCallback | None
-    on_at_risk: RiskCallback | None
-    on_safe: SafetyCallback | None
 
 
 class Recipe(NamedTuple):
@@ -76,19 +70,7 @@ class Recipe(NamedTuple):
         return f"Recipe({without_password(self.url)!r})"
 
 
-class _ClientForLock:
-    """Stands for the client in the pickle of a lock, and is unpickled as the client to use."""
-
-    def __init__(self, client: Client, name: str) -> None:
-        self._client = client
-        self._name = name
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        make, arguments = self._client.__reduce__()
-        return make, (*arguments, self._name)
-
-
-class Client:
+class Client(BaseClient):
     """A connection to a lock server, and everything that this process holds or waits for there.
 
     Clients are made by :func:`fencedlock.connect`. The methods :meth:`Client.RLock` and
@@ -117,9 +99,16 @@ class Client:
             ttl=ttl,
             outage_timeout=outage_timeout,
             callbacks=callbacks,
-            make_handle=weakref.WeakMethod(self.RLock),
+            bind_to_new_lock=weakref.WeakMethod(self._bind_to_new_lock),
             takes_over=takes_over,
         )
+
+    def _bind_to_new_lock(
+        self, callback: Callable[..., object], hold: Hold
+    ) -> Callable[..., object] | None:
+        """Bind a callback to a new lock object, because the object that acquired is gone."""
+        lock = self.RLock(hold.bound.name)
+        return handle_of(lock).bind_callback(callback, hold)
 
     @property
     def id(self) -> str:
@@ -153,10 +142,6 @@ class Client:
                 "with a URL, or make the lock in the other process"
             )
         return self.recipe.make, (self.recipe.url, self.recipe.settings, self.recipe.origin)
-
-    def _pickled_for(self, name: str) -> object:
-        """Return what a lock of this name pickles in place of this client."""
-        return _ClientForLock(self, name)
 
     def __copy__(self) -> Self:
         return self

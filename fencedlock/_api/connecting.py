@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypedDict, Unpack
 
+from fencedlock._api.base_client import find_default_client_by, state_of
 from fencedlock._api.client import Client, Recipe
-from fencedlock._api.handle import find_default_client_by
 from fencedlock._backends.registry import backend_factory
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
@@ -248,7 +248,7 @@ def _own_client_like(unpickled: Client, lock_name: str) -> Client:
     own = [each for each in _connected_here if not each.closed and _can_replace(each, unpickled)]
 
     def preference(client: Client) -> tuple[bool, bool]:
-        return bool(client._state.entries_of(lock_name)), client is _default
+        return bool(state_of(client).entries_of(lock_name)), client is _default
 
     return max([*own, unpickled], key=preference)
 

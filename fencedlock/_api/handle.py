@@ -1,387 +1,224 @@
-"""What all handles of locks have in common, blocking and asyncio ones. There is no network I/O."""
+"""Handles: the machinery behind a lock object, for blocking locks and asyncio locks alike.
+
+Every public lock has one :class:`Handle`, and delegates to it. The rest of the package gets the
+handle from :func:`handle_of`. The two subclasses differ in who owns a hold:
+
+- :class:`CallerOwned`, for ``RLock`` and ``FairLock``: the calling thread or task.
+- :class:`ObjectOwned`, for ``Lock``, ``Permit`` and ``Term``: the lock object itself.
+
+A handle refers to its lock only weakly, so both are collected as soon as the user drops the lock.
+Code that needs a lock to stay alive has to keep the lock, and not just its handle.
+"""
 
 from __future__ import annotations
 
-import functools
-import math
-import operator
-import threading
 import time
 import warnings
-from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, ParamSpec, Self, cast
+import weakref
+from collections.abc import Callable, Iterable
+from typing import NamedTuple, Protocol, TypeVar, cast
 
+from fencedlock._api.arguments import FOR_EVER
+from fencedlock._api.base_client import BaseClient
+from fencedlock._api.spec import Binding, LockSpec
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import (
-    MIN_TTL_SECONDS,
-    checked_keep,
-    checked_max_hold,
-    checked_name,
-    checked_ttl,
-    refuse_unknown,
-)
+from fencedlock._core.checks import checked_keep, checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import PermitRequest
-from fencedlock._errors import AcquireTimeoutError, ConfigurationError, NotOwnedError
+from fencedlock._errors import (
+    AcquireTimeoutError,
+    ConfigurationError,
+    NotOwnedError,
+    WouldDeadlockError,
+)
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
-from fencedlock._runtime.callbacks import (
-    Callbacks,
-    LossCallback,
-    RiskCallback,
-    SafetyCallback,
-    finish_coroutine,
-)
+from fencedlock._runtime.blocking import acquire
+from fencedlock._runtime.callbacks import Callbacks
+from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import CROWD
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.holding import renew
+from fencedlock._runtime.holding import acquire_nested, release, release_nested, renew, set_depth
 from fencedlock._runtime.loss import raise_if_lost, report_lost
-from fencedlock._runtime.owners import HandleOwner, current_owner
+from fencedlock._runtime.owners import Caller, HandleOwner, current_owner
 from fencedlock._token import FencingToken
 
-if TYPE_CHECKING:
-    from fencedlock._api.client import Client
+INSPECT_SECONDS = 0.25
+"""How long the server has to report the holder of a lock that was not free in time."""
 
-
-FOR_EVER = math.inf
-
-MAX_CLOCK_SECONDS = 2**63 / 1e9
-"""The longest time, in seconds, that CPython can count in nanoseconds. It refuses a longer timeout
-before it checks anything else about it.
-"""
-
-
-OTHER_WORK = (
+_OTHER_WORK = (
     "this thread holds it for other work (another request, coroutine or greenlet). Where work "
     "shares or changes threads, use fencedlock.Lock, which belongs to its handle"
 )
 
+_REFUSED = -1
+"""The depth in ``LockEntry.entered`` of a context whose thread holds the lock for other work."""
 
-_P = ParamSpec("_P")
-
-_WAIT = "to limit a wait, use acquire(timeout=...) or 'with lock.within(seconds):'"
-_HOLD = "to limit how long the lock is held, use max_hold="
-_ADVICE = {
-    "timeout": f"{_WAIT}; {_HOLD}",
-    "blocking_timeout": _WAIT,
-    "blocking": _WAIT,
-    "expire": _HOLD,
-}
-"""What to use for the arguments that the locks of other libraries have."""
-
-INSPECT_SECONDS = 0.25
-"""How long the server has to say who holds a lock that was not free in time."""
+_RELEASED = LeaseState.RELEASED  # looking up a member of an enum is slow
 
 
-def _explaining_arguments(init: Callable[_P, None]) -> Callable[_P, None]:
-    """Have a wrong call of a lock's class say what to write instead."""
-    known = ("name", *(init.__kwdefaults__ or ()))
+class _SettingsAtFirstUse:
+    """Creates ``Handle.settings`` on demand, because a default client may be configured late.
 
-    @functools.wraps(init)
-    def check_and_init(*args: _P.args, **kwargs: _P.kwargs) -> None:
-        cls = type(args[0]).__name__
-        if len(args) + ("name" in kwargs) != 2:
-            raise TypeError(
-                f"{cls}() takes the name by which processes share the lock, and keywords: "
-                f"{cls}('orders/42', client=...)"
-            )
-        refuse_unknown(cls, kwargs, known, _ADVICE)
-        init(*args, **kwargs)
+    The instance attribute then hides this descriptor, so later lookups cost no call.
+    """
 
-    return check_and_init
+    def __get__(self, handle: Handle | None, _cls: type) -> object:
+        return self if handle is None else handle.bind()
 
 
-class _AtFirstUse:
-    """An attribute that needs the default client, which may be configured after a lock is made."""
+class _TaskStatement(NamedTuple):
+    """An ``async with`` statement that has been entered and not yet left."""
 
-    def __set_name__(self, _cls: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, handle: Handle | None, _cls: type) -> Any:
-        if handle is None:
-            return self
-        reset_if_forked()
-        handle._bind(_find_default_client())
-        return getattr(handle, self._name)
+    caller: Owner
+    hold: Hold
 
 
 class Handle:
-    """A named lock as its owner sees it: its settings, and what is known of the present hold."""
+    """Finds the caller's hold of one lock object, and explains it if there is none.
 
-    _fair: ClassVar[bool]
-    _package: ClassVar[str] = "fencedlock"
-    """The package from which users import the class."""
+    :meth:`bind` sets :attr:`settings` and :attr:`is_bound` once, under ``STATE_MUTEX``. The tasks
+    that enter and leave the lock change the list of statements, in single operations and without a
+    mutex. The holds themselves belong to the runtime.
 
-    _client: Client = cast("Client", _AtFirstUse())
-    _settings: HandleSettings = cast("HandleSettings", _AtFirstUse())
-    _is_bound = False
-    _permit_request: PermitRequest | None = None
-    _part: ClassVar[str] = ""
-    """Which holds of a pool its handles share: ``permit``, ``read`` or ``write``."""
+    Args:
+        lock: The public object, which callbacks receive.
+        spec: Its arguments.
+        permit_request: What to request instead of the default of the lock's kind.
+    """
 
-    def _owner(self) -> Owner:
-        """Return the owner that acquires and releases at this moment."""
+    settings: HandleSettings = cast("HandleSettings", _SettingsAtFirstUse())
+    is_bound: bool = False
+
+    def __init__(
+        self, lock: object, spec: LockSpec, permit_request: PermitRequest | None = None
+    ) -> None:
+        self.spec: LockSpec = spec
+        self.name: str = spec.name
+        self.permit_request: PermitRequest | None = permit_request or spec.kind.permit_request
+        self._lock = weakref.ref(lock)
+        self._task_statements: list[_TaskStatement] = []
+        if spec.binding is not None:
+            self.settings = self._settings_for(spec.binding)
+            self.is_bound = True
+
+    def bind(self) -> HandleSettings:
+        """Use the default client from now on, and return the settings."""
+        settings = self._settings_for(self.spec.bind())
+        with STATE_MUTEX:  # several threads may use the lock for the first time
+            if not self.is_bound:
+                self.settings = settings
+                self.is_bound = True
+        return self.settings
+
+    def _settings_for(self, binding: Binding) -> HandleSettings:
+        return HandleSettings(
+            self,
+            binding.entry,
+            binding.lease_seconds,
+            binding.max_hold_seconds,
+            self.spec.kind.fair,
+            self.permit_request,
+        )
+
+    @property
+    def client(self) -> BaseClient:
+        """The client of the lock."""
+        return self.spec.bind().client
+
+    # --- callbacks, for the runtime
+
+    @property
+    def callbacks(self) -> Callbacks:
+        """The callbacks that were passed to the lock itself."""
+        return self.spec.callbacks
+
+    def bind_callback(
+        self, callback: Callable[..., object], hold: Hold
+    ) -> Callable[..., object] | None:
+        """Return a function that calls ``callback`` with the lock, or None if the lock is gone."""
+        lock = self._lock()
+        if lock is None:
+            return None
+        return self.spec.kind.bind_callback(lock, callback, hold, is_own=callback in self.callbacks)
+
+    # --- finding a hold
+
+    def owner(self) -> Owner:
+        """Return the owner on whose behalf the caller uses the lock."""
         raise NotImplementedError
 
-    @_explaining_arguments
-    def __init__(
-        self,
-        name: str,
-        *,
-        client: Client | None = None,
-        ttl: float | None = None,
-        max_hold: float | None = None,
-        on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
-    ) -> None:
-        if client is not None and not hasattr(client, "_state"):
-            raise ConfigurationError(
-                f"client must be what fencedlock.connect() returns, and not a "
-                f"{type(client).__name__}"
-            )
-        self._name = checked_name(name)
-        self._ttl = None if ttl is None else checked_ttl(ttl)
-        self._callbacks = Callbacks(on_lost, on_at_risk, on_safe).checked()
-        self._max_hold = checked_max_hold(max_hold, self._ttl or MIN_TTL_SECONDS)
-        if client is not None:
-            self._bind(client)
-        self._prepare()
+    def acquiring_owner(self) -> Owner:
+        """Return the owner for a hold that the caller is about to acquire or attach."""
+        return self.owner()
 
-    def _bind(self, client: Client) -> None:
-        """Use this client from now on."""
-        table = client._state
-        lease_seconds = self._ttl or table.ttl
-        table.raise_if_forgotten(lease_seconds)
-        max_hold = checked_max_hold(self._max_hold, lease_seconds)
-        if self._permit_request is not None:
-            table.backend.capabilities.require(Feature.SHARED_LOCKS, self._permit_request.kind)
-        entry = table.entry(self._name, self._part)
-        made = HandleSettings(
-            self, entry, lease_seconds, max_hold, self._fair, self._permit_request
-        )
-        with STATE_MUTEX:  # several threads may use the lock for the first time
-            if not self._is_bound:
-                self._client, self._settings, self._is_bound = client, made, True
-
-    def _prepare(self) -> None:
-        """Make what a class of locks needs besides. Called once, at the end of the construction."""
-
-    def _caller(self, callback: Callable[..., object], hold: Hold) -> Callable[..., object]:
-        """Return a function that calls one of the callbacks with this lock and its arguments."""
-
-        def call(*arguments: object) -> None:
-            result = callback(self, *arguments)
-            if isinstance(result, Coroutine):
-                loop = hold.claim.loop
-                finish_coroutine(result, None if loop is None else loop())
-
-        return call
-
-    def _not_in_time(self, timeout: float, words: str = "") -> AcquireTimeoutError:
-        """Return the error of a statement that could not acquire the lock. Asks who holds it."""
-        words = words or f"lock {self.name!r} was not free within {timeout:g} s"
-        permit_request = self._settings.permit_request
-        if permit_request is not None and permit_request.limit.value >= CROWD:
-            # To name one of so many holders would cost more than it tells.
-            words += f", with a limit of {permit_request.limit.value}"
-            return AcquireTimeoutError(words, lock=self.name)
-        info = self._settings.entry.recent_info(INSPECT_SECONDS)
-        if info is None or info.held_since is None:
-            return AcquireTimeoutError(words, lock=self.name)
-        since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(info.held_since))
-        error = AcquireTimeoutError(
-            f"{words}: {info.holder} (host/process/thread) holds {self.name!r} since {since}, and "
-            f"{len(info.waiters)} more wait",
-            lock=self.name,
-        )
-        error.holder, error.held_since = info.holder, info.held_since
-        error.waiters = len(info.waiters)
-        return error
-
-    def _fill_lease(self, deadline: float) -> None:
-        """Renew the short lease of a new hold whose caller waits until ``deadline``. Blocks."""
-        hold = self._held()
-        renew(self._settings.state, hold, hold.lease_seconds, deadline)
-
-    def _refuse_unless_plain(self, needs: Feature, feature: str) -> None:
-        """Raise ConfigurationError on a quorum and for a pool, which do not have this."""
-        self._settings.state.backend.capabilities.require(needs, feature)
-        if self._permit_request is not None:
-            raise ConfigurationError(f"only RLock, FairLock and Lock have {feature}")
-
-    def _checked_keep(self, keep: float) -> float:
-        """Return the seconds of a release's ``keep``. Raises ConfigurationError."""
-        self._refuse_unless_plain(Feature.KEEP, "release(keep=...)")
-        return checked_keep(keep)
-
-    def _keep_refused(self, depth: int) -> ConfigurationError:
-        """Return the error of ``keep`` in a release that is not the last one."""
-        return ConfigurationError(
-            f"lock {self.name!r} is held {depth} times: pass keep= to the last release"
-        )
-
-    def _detachable(self, ttl: float | None) -> tuple[Hold, float]:
-        """Return the caller's hold, and the seconds that it is to last while it is detached."""
-        self._refuse_unless_plain(Feature.DETACH, "detach()")
-        hold = self._owned("cannot detach un-acquired lock")
-        lease_seconds = hold.lease_seconds if ttl is None else checked_ttl(ttl)
-        if hold.depth > 1:
-            raise ConfigurationError(
-                f"can't detach {self.name!r}: it is held {hold.depth} times; release the inner "
-                "levels first"
-            )
-        return hold, lease_seconds
-
-    def _raise_if_not_attachable(self) -> None:
-        """Raise an error on a quorum, or if the caller has a hold already, perhaps a lost one."""
-        self._refuse_unless_plain(Feature.DETACH, "attach()")
-        hold = self._hold()
-        if hold is not None:
-            raise_if_lost(self._settings.state, hold)
-            raise NotOwnedError(
-                f"this {hold.owner.kind} holds lock {self.name!r}, so nobody has detached it",
-                lock=self.name,
-            )
-
-    @property
-    def name(self) -> str:
-        """The name of the lock."""
-        return self._name
-
-    def owned(self) -> bool:
-        """Return True if the caller holds the lock: this thread or task, or of a Lock this handle.
-
-        It stays true if the lease is lost, until the last release. :meth:`ensure_held` tells
-        whether the lease is valid. No network I/O.
-        """
-        return self._is_owned()
-
-    @property
-    def depth(self) -> int:
-        """The number of times that the caller has to release the lock, 0 if it does not hold it."""
-        return self._recursion_count()
-
-    @property
-    def token(self) -> FencingToken:
-        """The fencing token of this thread's hold.
-
-        It stays the same from the outermost acquire to the last release. Raises NotOwnedError if
-        this thread does not hold the lock.
-        """
-        return self._held().fencing_token
-
-    @property
-    def abandoned(self) -> bool:
-        """True if the holder before this thread did not release the lock, and its lease ended.
-
-        In this case, repair what that holder may have left half done. With a quorum of servers, it
-        may also be true if the holder before that one did not release the lock. Raises
-        NotOwnedError if this thread does not hold the lock.
-        """
-        return self._held().abandoned
-
-    def remaining(self) -> float:
-        """Return the seconds left of the lease by the local clock, or 0 if it is lost.
-
-        Does no network I/O. Raises NotOwnedError if this thread does not hold the lock.
-        """
-        return self._held().remaining(now_seconds())
-
-    def ensure_held(self) -> None:
-        """Raise LockLostError if the lease has ended, by the local clock or by the server's answer.
-
-        Does no network I/O. Raises NotOwnedError if this thread does not hold the lock.
-        """
-        raise_if_lost(self._settings.state, self._held())
-
-    def __repr__(self) -> str:
-        hold = self._held_here() if self._is_bound else None
-        cls = type(self)
-        state, owner, count = (
-            ("unlocked", 0, 0) if hold is None else ("locked", hold.claim_id, hold.depth)
-        )
-        return (
-            f"<{state} {self._package}.{cls.__qualname__} object name={self.name!r} owner={owner} "
-            f"count={count} at {id(self):#x}>"
-        )
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # The lease is spelled out, because the lock may get a client with another default.
-        ttl = self._settings.lease_seconds
-        settings = {"ttl": ttl, "max_hold": self._max_hold, **self._callbacks._asdict()}
-        client = self._client._pickled_for(self.name)
-        return _make_handle, (type(self), self.name, client, settings)
-
-    if not TYPE_CHECKING:  # so that a type checker reports the mistake too
-
-        def __call__(self, *_args: object, **_kwargs: object) -> NoReturn:
-            """Tell the user of ``@lock``, which filelock has, what to write."""
-            raise TypeError(
-                f"a lock is no decorator: write @fencedlock.exclusive({self.name!r}), or use "
-                "'with lock:' in the function"
-            )
-
-    def __copy__(self) -> Self:
-        return self  # all handles of a name and client are one lock anyway
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        return self  # a lock of a copied client would wait for what this one holds
-
-    def _is_owned(self) -> bool:
-        return self._recursion_count() > 0
-
-    def _recursion_count(self) -> int:
-        hold = self._hold()
-        return hold.depth if hold is not None and self._settings.entry.is_callers(hold) else 0
-
-    def _hold(self) -> Hold | None:
+    def hold(self) -> Hold | None:
+        """Return the caller's hold, which may be lost, or None."""
         if not initialized[0]:
             reset_if_forked()
-        hold = self._settings.entry.holds.get(self._owner().id)
-        return None if hold is None or hold.state is LeaseState.RELEASED else hold
+        hold = self.settings.entry.holds.get(self.owner().id)
+        return None if hold is None or hold.state is _RELEASED else hold
 
-    def _hold_around(self) -> Hold | None:
-        """Return the caller's hold, or of a task also the hold of its thread.
-
-        The thread has acquired it before it began to run the loop, so it is around all that the
-        loop does.
-        """
-        hold = self._hold()
-        thread = self._owner().thread
-        if hold is None and thread is not None:
-            hold = self._settings.entry.holds.get(thread.id)
-        return None if hold is None or hold.state is LeaseState.RELEASED else hold
-
-    def _is_others(self, _entered: Hold) -> bool:
-        """Return True if another caller holds the lock since a statement has lost this hold."""
-        return False
-
-    def _held(self) -> Hold:
-        hold = self._hold_around()
+    def own_hold(self, otherwise: str = "") -> Hold:
+        """Return the caller's hold, or raise a NotOwnedError that begins with ``otherwise``."""
+        hold = self.hold()
         if hold is None:
-            return self._owned()
-        if not self._settings.entry.is_callers(hold):
-            raise NotOwnedError(f"can't use lock {self.name!r}: {OTHER_WORK}", lock=self.name)
-        return hold
-
-    def _owned(self, otherwise: str = "") -> Hold:
-        hold = self._hold()
-        if hold is None:
-            words = otherwise or f"this {self._owner().kind} does not hold the lock"
+            words = otherwise or f"this {self.owner().kind} does not hold the lock"
             raise NotOwnedError(f"{words} ({self.name!r}){self._who_else()}", lock=self.name)
         return hold
 
+    def hold_around(self) -> Hold | None:
+        """Return the caller's hold. For a task that has none, return the hold of its thread.
+
+        The thread acquired the lock before it began to run the event loop, so its hold covers
+        everything that the loop does.
+        """
+        hold = self.hold()
+        thread = self.owner().thread
+        if hold is None and thread is not None:
+            hold = self.settings.entry.holds.get(thread.id)
+        return None if hold is None or hold.state is _RELEASED else hold
+
+    def usable_hold(self) -> Hold:
+        """Return the hold whose token the caller may use, or raise NotOwnedError."""
+        hold = self.hold_around()
+        if hold is None:
+            return self.own_hold()
+        if not self.settings.entry.is_callers(hold):
+            raise NotOwnedError(f"can't use lock {self.name!r}: {_OTHER_WORK}", lock=self.name)
+        return hold
+
+    def hold_in_process(self) -> Hold | None:
+        """Return a valid hold of any owner in this process, or None."""
+        if not initialized[0]:
+            reset_if_forked()
+        now = now_seconds()
+        for hold in list(self.settings.entry.holds.values()):
+            if hold.state is not LeaseState.LOST and now < hold.deadline and hold.owner.alive():
+                return hold
+        return None
+
+    def latest_hold(self) -> Hold:
+        """Return the hold that was just acquired. Another thread may have released it by now."""
+        assert self.settings.latest is not None
+        return self.settings.latest
+
+    def depth(self) -> int:
+        """Return how many times the caller has to release the lock."""
+        hold = self.hold()
+        return hold.depth if hold is not None and self.settings.entry.is_callers(hold) else 0
+
     def _who_else(self) -> str:
-        """Return which other owner of this process holds the lock, for the text of an error."""
-        held = self._held_here()
+        """Describe the other owner in this process that holds the lock, for an error message."""
+        held = self.hold_in_process()
         if held is None:
-            latest = self._settings.latest
-            has_ended = latest is not None and latest.reason and not latest.owner.alive()
-            return f": {latest.reason}" if latest and has_ended else ""
+            latest = self.settings.latest
+            if latest is not None and latest.reason and not latest.owner.alive():
+                return f": {latest.reason}"
+            return ""
         kind = held.owner.kind
         words = f": {held.owner.name()} of this process holds it, and only the {kind} that took it "
         words += "may release it"
@@ -392,70 +229,300 @@ class Handle:
             "fencedlock.Lock belongs to its handle, and any of them may release it"
         )
 
-    def _held_here(self) -> Hold | None:
-        """Return the hold of any thread of this process whose lease is valid, or None."""
+    # --- with statements
+
+    def enter_thread(self) -> FencingToken:
+        """Record that a ``with`` statement has entered the caller's hold, and return its token."""
+        owner = self.owner()
+        hold = self.settings.entry.holds.get(owner.id) or self.own_hold()
+        token = hold.fencing_token
+        caller = owner if isinstance(owner, Caller) else current_owner()
+        statement = caller.take_statement()
+        if statement is not None:
+            statement.entered(hold)
+        return token
+
+    def enter_task(self) -> FencingToken:
+        """Record that an ``async with`` has entered the caller's hold, and return its token."""
+        hold = self.own_hold()
+        self._task_statements.append(_TaskStatement(current_owner(), hold))
+        return hold.fencing_token
+
+    def leave_task(self) -> Hold | None:
+        """Forget the ``async with`` statement that ends now, and return its hold if it is known.
+
+        That is the innermost statement of the calling task. A lock that belongs to its handle may
+        also be entered in one task and left in another. Then it is the statement that has entered
+        the current hold.
+        """
+        statements = self._task_statements
+        caller = current_owner()
+        if statements and statements[-1].caller is caller:
+            return statements.pop().hold
+        places = [place for place, each in enumerate(statements) if each.caller is caller]
+        if not places and self.owner() is not caller:
+            current = self.hold()
+            places = [place for place, each in enumerate(statements) if each.hold is current][:1]
+        return statements.pop(places[-1]).hold if places else None
+
+    def is_innermost_statement(self, caller: Owner) -> bool:
+        """Return True if the latest ``async with`` is the caller's, and has the current hold."""
+        return self._task_statements[-1:] == [(caller, self.hold())]
+
+    def take_over(self, _entered: Hold | None, /) -> None:
+        """Record that the caller ends the statement that has entered this hold."""
+
+    def was_replaced(self, _entered: Hold, /) -> bool:
+        """Return True if a statement has lost this hold, and must not release the current one."""
+        return False
+
+    def was_detached(self, entered: Hold | None) -> bool:
+        """Return True if the body of a ``with`` statement has detached the hold that it entered.
+
+        ``entered`` is None for a ``contextlib.ExitStack``, which does not remember the hold.
+        """
+        if entered is None:
+            latest = self.settings.latest
+            entered = None if latest is None or latest.owner is not self.owner() else latest
+        return entered is not None and entered.is_detached
+
+    # --- the features of exclusive locks
+
+    def refuse_unless_plain(self, needs: Feature, what: str) -> None:
+        """Raise ConfigurationError if the backend lacks a feature, or if this is a shared lock."""
+        self.settings.state.backend.capabilities.require(needs, what)
+        if self.permit_request is not None:
+            raise ConfigurationError(f"only RLock, FairLock and Lock have {what}")
+
+    def checked_keep(self, keep: float) -> float:
+        """Return the seconds for ``release(keep=...)``, or raise ConfigurationError."""
+        self.refuse_unless_plain(Feature.KEEP, "release(keep=...)")
+        return checked_keep(keep)
+
+    def nested_keep_error(self, depth: int) -> ConfigurationError:
+        """Return the error for ``keep`` in a release that is not the last one."""
+        return ConfigurationError(
+            f"lock {self.name!r} is held {depth} times: pass keep= to the last release"
+        )
+
+    def to_detach(self, ttl: float | None) -> NewLease:
+        """Check the call of ``detach``. Return the hold, and how long it lasts while detached."""
+        self.refuse_unless_plain(Feature.DETACH, "detach()")
+        hold = self.own_hold("cannot detach un-acquired lock")
+        lease_seconds = hold.lease_seconds if ttl is None else checked_ttl(ttl)
+        if hold.depth > 1:
+            raise ConfigurationError(
+                f"can't detach {self.name!r}: it is held {hold.depth} times; release the inner "
+                "levels first"
+            )
+        return NewLease(hold, lease_seconds)
+
+    def to_renew(self, ttl: float | None) -> NewLease:
+        """Check the call of ``renew``. Return the hold, and the new length of its lease."""
+        hold = self.usable_hold()
+        return NewLease(hold, hold.lease_seconds if ttl is None else checked_ttl(ttl))
+
+    def raise_if_not_attachable(self) -> None:
+        """Raise an error on a quorum, or if the caller already has a hold, even a lost one."""
+        self.refuse_unless_plain(Feature.DETACH, "attach()")
+        hold = self.hold()
+        if hold is not None:
+            raise_if_lost(self.settings.state, hold)
+            raise NotOwnedError(
+                f"this {hold.owner.kind} holds lock {self.name!r}, so nobody has detached it",
+                lock=self.name,
+            )
+
+    # --- requests to the server, which block the calling thread
+
+    def timeout_error(self, timeout: float, words: str = "") -> AcquireTimeoutError:
+        """Return the error for a lock that was not free in time. Asks the server who holds it."""
+        words = words or f"lock {self.name!r} was not free within {timeout:g} s"
+        request = self.permit_request
+        if request is not None and request.limit.value >= CROWD:
+            # Listing so many holders is expensive, and the name of one of them explains little.
+            words += f", with a limit of {request.limit.value}"
+            return AcquireTimeoutError(words, lock=self.name)
+        info = self.settings.entry.recent_info(INSPECT_SECONDS)
+        if info is None or info.held_since is None:
+            return AcquireTimeoutError(words, lock=self.name)
+        since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(info.held_since))
+        error = AcquireTimeoutError(
+            f"{words}: {info.holder} (host/process/thread) holds {self.name!r} since {since}, and "
+            f"{len(info.waiters)} more wait",
+            lock=self.name,
+        )
+        error.add_holder(info.holder, info.held_since, len(info.waiters))
+        return error
+
+    def fill_lease(self, deadline: float) -> None:
+        """Renew the short first lease of a new hold, waiting at most until ``deadline``."""
+        hold = self.usable_hold()
+        renew(self.settings.state, hold, hold.lease_seconds, deadline)
+
+    def release_all_levels(self) -> int:
+        """Release the caller's hold for ``Condition.wait``, and return the depth that it had."""
+        hold = self.own_hold("cannot release un-acquired lock")
+        depth = hold.depth
+        release(self.settings, hold)
+        return depth
+
+    def restore_levels(self, depth: int) -> None:
+        """Acquire the lock again after ``Condition.wait``, with its earlier depth."""
+        settings = self.settings
+        acquire(settings, self.owner(), FOR_EVER, None)
+        hold = self.own_hold()
+        settings.entry.entered.set((hold.claim.id, depth))
+        set_depth(settings.state, hold, depth)
+
+
+class NewLease(NamedTuple):
+    """A hold, and the length of the lease that the user has requested for it."""
+
+    hold: Hold
+    seconds: float
+
+
+class CallerOwned(Handle):
+    """The handle of a reentrant lock, whose holds belong to the calling thread or task."""
+
+    owner = staticmethod(current_owner)
+
+    def acquire(self, timeout_seconds: float, cancel: Cancellation | None) -> bool:
+        """Add a level to the caller's hold, or else block until the lock is acquired."""
         if not initialized[0]:
             reset_if_forked()
-        now = now_seconds()
-        for hold in list(self._settings.entry.holds.values()):
-            if hold.state is not LeaseState.LOST and now < hold.deadline and hold.owner.alive():
-                return hold
-        return None
+        owner = self.owner()
+        settings = self.settings
+        hold = settings.entry.holds.get(owner.id)
+        if hold is not None and hold.state is not _RELEASED:
+            if not settings.entry.is_callers(hold):
+                return self.refuse_other_work(hold, timeout_seconds)
+            settings.entry.entered.set((hold.claim.id, hold.depth + 1))
+            acquire_nested(settings.state, hold)
+            return True
+        return acquire(settings, owner, timeout_seconds, cancel)
+
+    def refuse_other_work(self, hold: Hold, timeout_seconds: float) -> bool:
+        """Refuse an acquisition in a thread that has this hold on behalf of another context.
+
+        A non-blocking call returns False. Any other call raises WouldDeadlockError, because waiting
+        would block the thread that has to release the lock.
+        """
+        entered = self.settings.entry.entered
+        if entered.get()[0] != hold.claim.id:
+            entered.set((hold.claim.id, _REFUSED))  # so that the caller's "finally" can't release
+        if timeout_seconds:
+            raise WouldDeadlockError(
+                f"can't wait for lock {self.name!r}: {_OTHER_WORK}", lock=self.name
+            )
+        return False
+
+    def release(self, keep: float) -> None:
+        """Release one level of the caller's hold. The last level blocks for the response."""
+        if not initialized[0]:
+            reset_if_forked()
+        settings = self.settings
+        keep_seconds = 0.0 if keep == 0 else self.checked_keep(keep)
+        hold = settings.entry.holds.get(self.owner().id)
+        if hold is None:
+            hold = self.own_hold("cannot release un-acquired lock")
+        claim_id, own_depth = settings.entry.entered.get()
+        if own_depth == _REFUSED and claim_id == hold.claim.id:
+            raise NotOwnedError(f"can't release lock {self.name!r}: {_OTHER_WORK}", lock=self.name)
+        if hold.depth > 1:
+            if keep_seconds:
+                raise self.nested_keep_error(hold.depth)
+            depth = hold.depth
+            try:
+                release_nested(settings.state, hold)
+            finally:
+                settings.entry.entered.set((claim_id, max(0, own_depth - (depth - hold.depth))))
+        else:
+            release(settings, hold, keep_seconds)
 
 
-class SelfOwned(Handle):
-    """A handle that owns what is acquired through it, in whatever thread or task."""
+class ObjectOwned(Handle):
+    """The handle of a lock that owns its hold itself, so that any thread or task may release it."""
 
-    def _prepare(self) -> None:
-        super()._prepare()
-        self._handle_owner = HandleOwner(self)
+    _owner_class: type[HandleOwner] = HandleOwner
 
-    def _owner(self) -> HandleOwner:
-        return self._handle_owner
+    def __init__(
+        self, lock: object, spec: LockSpec, permit_request: PermitRequest | None = None
+    ) -> None:
+        self._owner = self._owner_class(self)  # first, because __del__ needs it once it is bound
+        super().__init__(lock, spec, permit_request)
 
-    def _hold(self) -> Hold | None:
-        present, lost = super()._hold(), self._settings.superseded
-        if not lost:
-            return present
-        # Whoever has lost the lock, and has not released it yet, must not take the present hold for
-        # its own: its token would pass every fence.
+    def owner(self) -> HandleOwner:
+        return self._owner
+
+    def acquiring_owner(self) -> HandleOwner:
+        return self._owner.here()
+
+    def label(self, text: str) -> None:
+        """Show this ASCII text to other processes, after the holder of each later claim."""
+        self._owner.label(text)
+
+    def hold(self) -> Hold | None:
+        current = super().hold()
+        superseded = self.settings.superseded
+        if not superseded:
+            return current
+        # A caller that has lost the lock, and has not released it yet, must not take the current
+        # hold for its own. The token of that hold would pass every fence.
         caller = current_owner()
-        if present is not None and present.acquirer is caller:
-            return present
-        return lost.get(caller.id, present)
+        if current is not None and current.acquirer is caller:
+            return current
+        return superseded.get(caller.id, current)
 
-    def _to_release(self) -> Hold:
-        """Return the hold that the caller releases. Raises NotOwnedError if there is none."""
-        hold = self._owned("release unlocked lock")
-        self._settings.forget_superseded(hold)
+    def acquire(self, timeout_seconds: float, cancel: Cancellation | None) -> bool:
+        """Block until the lock is acquired."""
+        if not initialized[0]:
+            reset_if_forked()
+        return acquire(self.settings, self._owner.here(), timeout_seconds, cancel)
+
+    def release(self, keep: float) -> None:
+        """Release the hold, and block for the response."""
+        keep_seconds = 0.0 if keep == 0 else self.checked_keep(keep)
+        release(self.settings, self.begin_release(), keep_seconds)
+
+    def begin_release(self) -> Hold:
+        """Return the hold that the caller releases now, or raise NotOwnedError."""
+        hold = self.own_hold("release unlocked lock")
+        self.settings.forget_superseded(hold)
         return hold
 
-    def _take_over(self, entered: Hold | None) -> None:
-        """Note that the caller ends the statement that has entered this hold.
+    def take_over(self, entered: Hold | None, /) -> None:
+        """Record that the caller ends the statement that has entered this hold.
 
-        A framework may do that in another thread, even in one that has lost an earlier hold.
+        A framework may end a statement in another thread, even in a thread that has lost an earlier
+        hold of the same lock object.
         """
-        if entered is not None and super()._hold() is entered:
+        if entered is not None and super().hold() is entered:
             entered.acquired_by(current_owner())
 
-    def _is_others(self, entered: Hold) -> bool:
-        if self._settings.forget_superseded(entered):
+    def leave_task(self) -> Hold | None:
+        entered = super().leave_task()
+        self.take_over(entered)
+        return entered
+
+    def was_replaced(self, entered: Hold, /) -> bool:
+        if self.settings.forget_superseded(entered):
             return True
-        # Another one can have got it only if this one was lost, whether anybody knows that yet.
-        present = super()._hold()
-        if present is None:
+        current = super().hold()
+        if current is None:
             return entered.state is LeaseState.LOST
-        if entered.state is LeaseState.RELEASED or present.acquirer is current_owner():
+        if entered.state is _RELEASED or current.acquirer is current_owner():
             return False
-        report_lost(self._settings.state, entered, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+        # Another caller can only have got the lock if this hold was lost, even if nobody noticed.
+        report_lost(self.settings.state, entered, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
         return True
 
     def __del__(self) -> None:
-        owner = getattr(self, "_handle_owner", None)
-        if owner is None or not self._is_bound or not initialized[0]:
+        if not self.is_bound or not initialized[0]:
             return
-        settings = self._settings
-        hold = settings.entry.holds.get(owner.id)
+        settings = self.settings
+        hold = settings.entry.holds.get(self._owner.id)
         if hold is not None and hold.is_active():
             settings.state.scheduler.dropped([hold])
             warnings.warn(
@@ -466,56 +533,32 @@ class SelfOwned(Handle):
             )
 
 
-def _make_handle(cls: type[Handle], name: str, client: Client, settings: dict[str, Any]) -> Handle:
-    handle = cls(name, client=client, **settings)
-    if handle.name != name:
-        raise ConfigurationError(
-            f"a pickled {cls.__qualname__} can't be made again by its name, because its __init__ "
-            f"makes {handle.name!r} of {name!r}: give the class a __reduce__"
-        )
-    return handle
+_Handle_co = TypeVar("_Handle_co", bound=Handle, covariant=True)
 
 
-def hurry_releases(locks: Iterable[Handle], deadline: float) -> None:
+class HasHandle(Protocol[_Handle_co]):
+    """A public lock, with the class of its handle."""
+
+    @property
+    def _handle(self) -> _Handle_co: ...
+
+
+def handle_of(lock: HasHandle[_Handle_co]) -> _Handle_co:
+    """Return the handle of a lock. The rest of the package has no other way into a lock."""
+    return lock._handle  # noqa: SLF001 - this module declares the field
+
+
+def hurry_releases(locks: Iterable[HasHandle[Handle]], deadline: float) -> None:
     """Keep the releases of a failed acquisition from waiting long after its ``deadline``.
 
-    They share their time, so a silent server delays the caller once and not for each lock.
+    The releases share one timeout, so a server that does not respond delays the caller once, and
+    not once for each lock.
     """
-    patience = None
+    shared = None
     for lock in locks:
-        hold = lock._hold()
+        handle = handle_of(lock)
+        hold = handle.hold()
         if hold is not None:
-            if patience is None:
-                patience = Deadline(lock._settings.state.seconds_for_claim(hold.claim, deadline))
-            hold.hurry(patience)
-
-
-def seconds_to_wait(blocking: bool, timeout: float) -> float:
-    """Return the seconds to wait, infinity for -1, after the checks of ``threading.RLock.acquire``.
-
-    The errors have the same texts as there.
-    """
-    if not isinstance(timeout, float):
-        timeout = operator.index(timeout)
-    if math.isnan(timeout):
-        raise ValueError("Invalid value NaN (not a number)")
-    if abs(timeout) > MAX_CLOCK_SECONDS:
-        raise OverflowError("timeout value is too large")
-    if not blocking and timeout != -1:
-        raise ValueError("can't specify a timeout for a non-blocking call")
-    if timeout < 0 and timeout != -1:
-        raise ValueError("timeout value must be a non-negative number")
-    if timeout > threading.TIMEOUT_MAX:
-        raise OverflowError("timeout value is too large")
-    if not blocking:
-        return 0.0
-    return FOR_EVER if timeout == -1 else float(timeout)
-
-
-_find_default_client: Callable[[], Client]
-
-
-def find_default_client_by(finder: Callable[[], Client]) -> None:
-    """Set the function that returns the default client of this process."""
-    global _find_default_client
-    _find_default_client = finder
+            if shared is None:
+                shared = Deadline(handle.settings.state.seconds_for_claim(hold.claim, deadline))
+            hold.hurry(shared)

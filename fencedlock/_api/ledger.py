@@ -1,37 +1,94 @@
-"""Which permits a semaphore object has taken, and which of them a release gives back."""
+"""Which permits a semaphore object has acquired, and which of them a release gives back.
+
+``Semaphore.release()`` does not say which permit it means, but each permit has its own lease and
+token. The ledger makes the choice. It does no I/O.
+"""
 
 from __future__ import annotations
 
 import itertools
+import weakref
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from collections.abc import Callable
+from typing import Generic, NamedTuple, TypeVar
 
+from fencedlock._api.handle import handle_of
+from fencedlock._api.permits import BasePermit
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.owners import Owner
+from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.owners import current_owner
 
-if TYPE_CHECKING:
-    from fencedlock._api.semaphore import PermitBase
-
-_Permit = TypeVar("_Permit", bound="PermitBase")
+_Permit = TypeVar("_Permit", bound=BasePermit)
 
 FEW = 32
-"""With up to so many entries, each release ranks all of them."""
+"""With up to this many entries, each release ranks all of them."""
+
+
+class Statement:
+    """A ``with`` statement of a semaphore. Only the thread or task that enters it changes it."""
+
+    _exit: weakref.ref[Callable[..., None]] | None = None
+    _was_interrupted = False
+
+    def ends_with(self, exit_: Callable[..., None]) -> None:
+        """Record the ``__exit__`` that will end the statement."""
+        self._exit = weakref.ref(exit_)
+
+    def interrupted(self) -> None:
+        """Record that ``__enter__`` has failed, so that no ``__exit__`` will follow."""
+        self._was_interrupted = True
+
+    def has_no_end(self) -> bool:
+        """Return True if it is certain that no ``__exit__`` will end the statement."""
+        return self._was_interrupted or (self._exit is not None and self._exit() is None)
 
 
 class _Entry(NamedTuple, Generic[_Permit]):
     caller: Owner
     permit: _Permit
     hold: Hold
+    statement: Statement | None
+    """The statement that has acquired the permit. None for a call of ``acquire``."""
+
+    def is_held_here(self) -> bool:
+        """Return False for a permit that a forked child has inherited from its parent."""
+        return self.hold.owner.id in handle_of(self.permit).settings.entry.holds
 
 
-class Taken(Generic[_Permit]):
-    """An entry for each permit that ``acquire`` has taken, numbered in that order.
+class _Reluctance(NamedTuple):
+    """Why an entry should not be released next. Earlier fields weigh more, and the lowest goes."""
 
-    It is changed under ``STATE_MUTEX``. The indexes only save a search: after an interrupt, they
-    may lack an entry or have one too many.
+    not_this_statements: bool
+    not_the_callers: bool
+    inherited_by_fork: bool
+    released_elsewhere: bool
+    """True if a different statement, or a call of ``release``, is expected to end the entry."""
+    still_valid: bool
+    """Without this, a lost permit would stay for ever below the permits that take turns."""
+    age: int
+    """The caller's newest entry comes first, and then the oldest entry of the others."""
+
+
+class Returned(NamedTuple, Generic[_Permit]):
+    """The permits that one release gives back."""
+
+    whole: list[_Permit]
+    """The permit objects that have to be released."""
+    partly: list[_Permit]
+    """The permit objects that stay held, with fewer permits than before."""
+    surplus: int
+    """How many more permits were released than the ledger had."""
+
+
+class Ledger(Generic[_Permit]):
+    """One entry for each permit that a semaphore object has acquired, numbered in that order.
+
+    Any thread or task changes the ledger, through :meth:`add` and :meth:`take`, which hold
+    ``STATE_MUTEX``. The two indexes only save a search. After an interrupt they may lack an entry,
+    or have one too many.
     """
 
     def __init__(self) -> None:
@@ -42,16 +99,16 @@ class Taken(Generic[_Permit]):
         self._swept_length = 0
         """How many entries were left when those of interrupted statements were last dropped."""
         self._losses_seen = -1
-        """The client's count of lost holds when no entry was found to be lost."""
+        """The client's count of lost holds at the last search that found no lost entry."""
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def add(self, caller: Owner, permit: _Permit, count: int) -> None:
-        """Note that a caller has acquired so many permits with this handle."""
-        hold = permit._settings.latest
-        assert hold is not None
-        added = dict.fromkeys(itertools.islice(self._numbers, count), _Entry(caller, permit, hold))
+    def add(self, caller: Owner, permit: _Permit, count: int, statement: Statement | None) -> None:
+        """Record that a caller has acquired ``count`` permits with this permit object."""
+        hold = handle_of(permit).latest_hold()
+        entry = _Entry(caller, permit, hold, statement)
+        added = dict.fromkeys(itertools.islice(self._numbers, count), entry)
         with STATE_MUTEX:
             self._entries.update(added)
             self._of_caller.setdefault(caller, {}).update(dict.fromkeys(added))
@@ -59,21 +116,46 @@ class Taken(Generic[_Permit]):
             if hold.reason:
                 self._losses_seen = -1
 
-    def pop(self, number: int) -> _Permit:
-        """Remove an entry, and return its handle."""
+    def take(
+        self, count: int, *, allow_surplus: bool, ends_statement: bool, entered: Hold | None
+    ) -> Returned[_Permit] | None:
+        """Remove the entries that a release of ``count`` permits gives back.
+
+        Args:
+            count: How many permits are released.
+            allow_surplus: If False and there are too few entries, change nothing and return None.
+            ends_statement: True for the end of a ``with`` statement, False for ``release``.
+            entered: The hold that the statement has entered, if it is known.
+        """
+        whole: list[_Permit] = []
+        partly: dict[_Permit, None] = {}
+        with STATE_MUTEX:
+            numbers = self._choose(count, ends_statement, entered)
+            if len(numbers) < count and not allow_surplus:
+                return None
+            for number in sorted(numbers, reverse=True):
+                entry = self._pop(number)
+                hold = entry.hold
+                if hold.permits > 1:
+                    hold.return_permit()
+                    hold.change_lease(hold.lease_seconds, now_seconds())  # a new operation
+                    partly[entry.permit] = None
+                else:
+                    partly.pop(entry.permit, None)
+                    whole.append(entry.permit)
+        return Returned(whole, list(partly), count - len(numbers))
+
+    def _pop(self, number: int) -> _Entry[_Permit]:
         entry = self._entries.pop(number)
         self._of_hold.pop(entry.hold, None)
         own = self._of_caller.get(entry.caller, {})
         own.pop(number, None)
         if not own:
             self._of_caller.pop(entry.caller, None)
-        return entry.permit
+        return entry
 
-    def choose(self, count: int, *, ends_statement: bool, entered: Hold | None) -> list[int]:
-        """Return the entries that a release gives back, or a statement that has entered this hold.
-
-        They are fewer than ``count`` if there are no more.
-        """
+    def _choose(self, count: int, ends_statement: bool, entered: Hold | None) -> list[int]:
+        """Return the numbers of the entries to give back, which may be fewer than ``count``."""
         is_crowded = FEW < len(self._entries) <= 2 * self._swept_length
         if is_crowded and (entered is not None or not ends_statement):
             numbers = self._obvious(count, entered)
@@ -96,12 +178,13 @@ class Taken(Generic[_Permit]):
         plain = [
             each
             for each in entries
-            if each is not None and not each.permit._in_statement and _is_held_here(each)
+            if each is not None and each.statement is None and each.is_held_here()
         ]
         return numbers if len(plain) == count and not self._has_lost() else None
 
     def _has_lost(self) -> bool:
-        losses = next(iter(self._entries.values())).permit._settings.state.losses
+        oldest = next(iter(self._entries.values()))
+        losses = handle_of(oldest.permit).settings.state.losses
         if losses != self._losses_seen:
             if [each for each in list(self._entries.values()) if each.hold.reason]:
                 return True
@@ -110,35 +193,31 @@ class Taken(Generic[_Permit]):
 
     def _drop_interrupted(self, entered: Hold | None) -> None:
         """Forget the statements that were interrupted, or whose generators are being collected."""
-        for number, (_, permit, hold) in list(self._entries.items()):
-            has_no_end = permit._exit is not None and not permit._exit()
-            is_over = hold.state is LeaseState.RELEASED and hold is not entered
+        for number, entry in list(self._entries.items()):
+            has_no_end = entry.statement is not None and entry.statement.has_no_end()
+            is_over = entry.hold.state is LeaseState.RELEASED and entry.hold is not entered
             if has_no_end and is_over and number in self._entries:
-                self.pop(number)
+                self._pop(number)
 
     def _ranked(self, count: int, ends_statement: bool, entered: Hold | None) -> list[int]:
-        caller, entries = current_owner(), dict(self._entries)
-        # If a statement does not find its hold, its body has released it and acquired another.
+        caller = current_owner()
+        entries = dict(self._entries)
+        # If a statement does not find its hold, its body has released it and acquired another one.
         is_any_statement = ends_statement and entered is None
 
-        def rank(number: int) -> tuple[int, ...]:
+        def reluctance(number: int) -> _Reluctance:
             entry = entries[number]
             is_own = entry.caller is caller
-            in_statement = entry.permit._in_statement
-            return (
-                entry.hold is not entered,
-                not is_own,
-                not _is_held_here(entry),
-                (not in_statement and not is_own) if is_any_statement else in_statement,
-                # Otherwise a lost permit would stay for ever below those that take turns.
-                ends_statement or not entry.hold.reason,
-                -number if is_own else number,
+            in_statement = entry.statement is not None
+            elsewhere = not (in_statement or is_own) if is_any_statement else in_statement
+            return _Reluctance(
+                not_this_statements=entry.hold is not entered,
+                not_the_callers=not is_own,
+                inherited_by_fork=not entry.is_held_here(),
+                released_elsewhere=elsewhere,
+                still_valid=ends_statement or not entry.hold.reason,
+                age=-number if is_own else number,
             )
 
         own = [at for at, each in entries.items() if each.caller is caller or each.hold is entered]
-        return sorted(own if len(own) >= count else entries, key=rank)[:count]
-
-
-def _is_held_here(entry: _Entry[_Permit]) -> bool:
-    """Return False for the permit of a parent process."""
-    return entry.hold.owner.id in entry.permit._settings.entry.holds
+        return sorted(own if len(own) >= count else entries, key=reluctance)[:count]

@@ -1,21 +1,31 @@
-"""MultiLock: several locks as one, all or none."""
+"""MultiLock for threads, and the base class of all MultiLocks. See ``lock_group.py``."""
 
 from __future__ import annotations
 
-import itertools
 import threading
 import weakref
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar, cast
 
-from fencedlock._api.handle import FOR_EVER, Handle, hurry_releases, seconds_to_wait
-from fencedlock._api.locks import FairLock, Lock, NamedLock, RLock
+from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
+from fencedlock._api.base_lock import BaseLock
+from fencedlock._api.handle import handle_of, hurry_releases
+from fencedlock._api.lock_group import (
+    FIRST_AT_ONCE,
+    MAX_LISTED,
+    HeldBefore,
+    LockGroup,
+    is_callers,
+    next_size,
+    raise_first,
+    timeout_until,
+)
+from fencedlock._api.locks import BlockingLock, FairLock, Lock, RLock
+from fencedlock._api.statement import leave
 from fencedlock._core.claims import Hold
 from fencedlock._errors import (
-    AcquireTimeoutError,
     ConfigurationError,
     FencedLockError,
     LockLostError,
@@ -23,301 +33,256 @@ from fencedlock._errors import (
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._runtime.bulk import (
-    MIN_LOCKS,
     Attempt,
     Releases,
     Tried,
     Wanted,
-    can_share_requests,
-    is_plain,
 )
 from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.owners import HandleOwner, current_owner
 from fencedlock._token import FencingToken
 
-_Handle = TypeVar("_Handle", bound=Handle)
-
-FIRST_AT_ONCE = 100
-MAX_AT_ONCE = 1000
-"""How many locks are tried together. That doubles while all are free, and falls at a busy one."""
-
-MAX_LISTED = 10
-"""How many names, or further errors, a message lists."""
+_Lock = TypeVar("_Lock", bound=BaseLock)
 
 
-class _MultiLockBase(Generic[_Handle]):
-    """What a MultiLock for threads and one for tasks have in common."""
+class BaseMultiLock(Generic[_Lock]):
+    """What the MultiLocks for threads and for tasks have in common."""
 
-    _kind: ClassVar[type[Handle]]
-    """The class of the locks that it takes."""
-    _plain: ClassVar[tuple[type[Handle], ...]]
-    """The classes whose locks may share a request. A subclass may have changed their methods."""
+    _package: ClassVar[str]
+    """The package from which users import the class."""
+    _lock_class: ClassVar[type[BaseLock]]
+    """The base class of the locks that it accepts."""
+    _plain: ClassVar[tuple[type[BaseLock], ...]]
+    """The classes whose locks may share a request."""
 
-    def __init__(self, locks: Iterable[_Handle]) -> None:
-        self.locks: tuple[_Handle, ...] = tuple(locks)
+    def __init__(self, locks: Iterable[_Lock]) -> None:
+        self.locks: tuple[_Lock, ...] = tuple(locks)
         if not self.locks:
             raise ConfigurationError("a MultiLock needs at least one lock")
         for lock in self.locks:
-            if not isinstance(lock, self._kind):
-                hint = (
-                    f": take the MultiLock of {lock._package}" if isinstance(lock, Handle) else ""
-                )
+            if not isinstance(lock, self._lock_class):
+                hint = ""
+                if isinstance(lock, BaseLock):
+                    hint = f": take the MultiLock of {handle_of(lock).spec.kind.package}"
                 raise ConfigurationError(
-                    f"a MultiLock consists of locks of {self._kind._package}, and not of "
-                    f"{lock!r}{hint}"
+                    f"a MultiLock consists of locks of {self._package}, and not of {lock!r}{hint}"
                 )
-        # Only equal names need their clients, which may not be configured yet.
-        names = Counter(lock.name for lock in self.locks)
-
-        def place(lock: Handle) -> tuple[str, str]:
-            return lock.name, lock._client.realm if names[lock.name] > 1 else ""
-
-        self._in_order = sorted(self.locks, key=place)
-        """The locks in the order in which everybody acquires them."""
-        for one, other in itertools.pairwise(self._in_order):
-            if place(one) == place(other):
-                if one._client is other._client:
-                    count = names[one.name]
-                    raise ConfigurationError(f"a MultiLock has lock {one.name!r} {count} times")
-                raise ConfigurationError(
-                    f"there are two locks {one.name!r} of clients that look the same, and nothing "
-                    "tells everybody which one to acquire first: take one client, name the locks "
-                    "differently, or connect with URLs"
-                )
+        self._group = LockGroup(self.locks, self._plain)
         self._timeout = FOR_EVER
-        self._busy = self._in_order[0]
-        """The lock that was last found busy."""
-
-    def _held_before(self) -> list[tuple[Hold | None, int]]:
-        """Return what the caller holds of each lock now, with its depth.
-
-        Raises LockLostError if it still holds a lost lease, because it could not acquire that lock.
-        """
-        held = []
-        for lock in self._in_order:
-            hold = lock._hold()
-            if hold is not None and hold.acquirer is None and lock.owned():
-                lock.ensure_held()
-            held.append((hold, hold.depth if hold else 0))
-        return held
-
-    def _acquired_since(self, before: list[tuple[Hold | None, int]]) -> Iterator[_Handle]:
-        """Yield a lock, the last one first, as long as the caller has a level of it to release.
-
-        Others may have acquired a lock through the same handle, which is theirs.
-        """
-        for lock, (earlier, depth) in zip(reversed(self._in_order), reversed(before), strict=True):
-            while (hold := lock._hold()) is not None and (
-                hold.depth > depth if hold is earlier else _is_callers(hold)
-            ):
-                yield lock
-
-    def _wanted_from(self, first: int, most: int) -> list[Wanted]:
-        """Return the next locks if they can be tried together, and otherwise none."""
-        state = self._in_order[first]._settings.state
-        if len(self._in_order) - first < MIN_LOCKS or not can_share_requests(state):
-            return []
-        wanted = []
-        for lock in self._in_order[first : first + most]:
-            settings = lock._settings
-            if type(lock) not in self._plain or settings.state is not state or settings.entry.holds:
-                break
-            owner = lock._owner()
-            wanted.append(
-                Wanted(settings, owner.here() if isinstance(owner, HandleOwner) else owner)
-            )
-        return wanted if len(wanted) >= MIN_LOCKS else []
-
-    def _releasable(self, locks: Iterable[_Handle]) -> dict[ClientState, dict[_Handle, Hold]]:
-        """Return the caller's holds of these locks that can be released together, by client."""
-        found: dict[ClientState, dict[_Handle, Hold]] = {}
-        for lock in locks:
-            hold = lock._hold() if type(lock) in self._plain else None
-            if hold and is_plain(hold) and lock.owned() and not lock._settings.superseded:
-                found.setdefault(lock._settings.state, {})[lock] = hold
-        return {
-            state: holds
-            for state, holds in found.items()
-            if len(holds) >= MIN_LOCKS and can_share_requests(state)
-        }
 
     def ensure_held(self) -> None:
-        """Raise LockLostError if the lease of one of the locks has ended. No network I/O."""
+        """Check that the leases of all locks are still valid. Does no network I/O.
+
+        Raises:
+            LockLostError: One of the leases has ended.
+            NotOwnedError: The caller does not hold one of the locks.
+        """
         for lock in self.locks:
             lock.ensure_held()
 
     @property
     def tokens(self) -> tuple[FencingToken, ...]:
-        """The fencing tokens of the locks, in the order in which these were given."""
-        return tuple(lock._held().fencing_token for lock in self.locks)
+        """The fencing tokens of the locks, in the order in which the locks were given."""
+        return tuple([handle_of(lock).usable_hold().fencing_token for lock in self.locks])
 
     def within(self, timeout: float) -> Self:
-        """Return the same for a ``with`` statement that raises AcquireTimeoutError after so long.
+        """Return a MultiLock of the same locks whose ``with`` statement waits a limited time.
 
-        ``timeout`` is in seconds. Raises ValueError or OverflowError if it is not valid.
+        Args:
+            timeout: The seconds after which the statement raises AcquireTimeoutError.
+
+        Raises:
+            ValueError: The timeout is negative or NaN.
+            OverflowError: The timeout is too large.
         """
-        made = type(self)(self.locks)
-        made._timeout = seconds_to_wait(True, timeout)
-        return made
-
-    def _not_in_time(self) -> AcquireTimeoutError:
-        words = f"the locks {self._names()} were not all free within {self._timeout:g} s"
-        return self._busy._not_in_time(self._timeout, words)
-
-    def _names(self) -> str:
-        names = ", ".join(repr(lock.name) for lock in self.locks[:MAX_LISTED])
-        more = len(self.locks) - MAX_LISTED
-        return f"{names} and {more} more" if more > 0 else names
+        limited: Self = type(self)(self.locks)
+        limited._timeout = seconds_to_wait(True, timeout)
+        return limited
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.locks,), {"_timeout": self._timeout}
 
     def __repr__(self) -> str:
-        return f"<{self._kind._package}.MultiLock of {self._names()}>"
+        return f"<{self._package}.MultiLock of {self._group.names()}>"
 
 
-def _is_callers(hold: Hold) -> bool:
-    """Return True if this thread or task has acquired the hold, also through a shared handle."""
-    return (hold.acquirer or hold.owner) is current_owner()
-
-
-def next_size(taken: int) -> int:
-    """Return how many locks to try together, after so many in a row were free."""
-    return min(MAX_AT_ONCE, max(2 * taken, 2 * MIN_LOCKS))
-
-
-def timeout_until(deadline: float, *, was_silent: bool) -> float:
-    """Return the timeout for the next lock. One of 0 would wait for a whole request again."""
-    if deadline == FOR_EVER:
-        return -1
-    return max(0.001 if was_silent else 0.0, deadline - now_seconds())
-
-
-def raise_first(errors: list[FencedLockError]) -> None:
-    """Raise the first of these errors, if there is one, with a note for each other one."""
-    if errors:
-        first, *others = errors
-        for error in others[:MAX_LISTED]:
-            first.add_note(f"besides: {error}")
-        if others[MAX_LISTED:]:
-            first.add_note(f"and {len(others) - MAX_LISTED} more errors")
-        try:
-            raise first
-        finally:
-            # An error in a variable of a frame that it has passed keeps all frames alive.
-            del first, others
-            errors.clear()
+def group_of(multi: BaseMultiLock[_Lock]) -> LockGroup[_Lock]:
+    """Return the machinery of a MultiLock."""
+    return multi._group  # noqa: SLF001 - this module defines the field
 
 
 class _Entered(NamedTuple):
     """One lock of a ``with`` statement."""
 
-    lock: NamedLock
+    lock: BlockingLock
     hold: Hold | None
     leave: Callable[..., None]
 
+    def is_unchanged(self) -> bool:
+        """Return True if the caller still has the hold that the statement has entered."""
+        return handle_of(self.lock).hold() is self.hold
+
+
+class _NextStatement(threading.local):
+    """Passes the ``__exit__`` of a thread's next statement from its lookup to ``__enter__``."""
+
+    _exit: weakref.ref[partial[None]] | None = None
+
+    def expect(self, exit_: partial[None]) -> None:
+        self._exit = weakref.ref(exit_)
+
+    def take_exits(self) -> list[_Entered] | None:
+        """Return the list in which the statement keeps its locks, or None if there is none.
+
+        ``contextlib.ExitStack`` does not look ``__exit__`` up in the instance, so it has no list.
+        """
+        reference = self._exit
+        self._exit = None
+        exit_ = None if reference is None else reference()
+        return None if exit_ is None else cast("list[_Entered]", exit_.args[1])
+
 
 class _ExitOfAll:
-    """Gives each ``with`` statement an ``__exit__`` of its own, which has those of its locks.
+    """Creates an ``__exit__`` for each ``with`` statement, which keeps those of its locks.
 
-    If it is dropped without having run, each of them is dropped, and the heartbeats release the
-    locks. See :class:`fencedlock._api.locks.ExitOfWith`.
+    If it is dropped without having run, the ``__exit__`` of each lock is dropped too, and the
+    heartbeats release the locks. See ``statement.py``.
     """
 
-    def __get__(self, lock: MultiLock | None, cls: type[MultiLock]) -> Callable[..., None]:
-        if lock is None:
+    def __get__(self, multi: MultiLock | None, _cls: type) -> Callable[..., None]:
+        if multi is None:
             return _exit_of_class  # contextlib.ExitStack looks it up in the class
         exits: list[_Entered] = []
-        leave = partial(_exit, lock, exits)
-        lock._entering.exits = weakref.ref(leave)
-        return leave
+        exit_ = partial(_exit, multi, exits)
+        multi._next_statement.expect(exit_)  # noqa: SLF001 - a class of this module
+        return exit_
 
 
-def _exit_of_class(lock: MultiLock, kind: Any, error: BaseException | None, trace: Any) -> None:
-    if any(each._hold() is None and each._was_detached(None) for each in lock.locks):
-        exits = [_Entered(each, None, partial(each._leave, [])) for each in lock._in_order]
-        _leave(exits, kind, error, trace)
+def _exit_of_class(
+    multi: MultiLock, kind: object, error: BaseException | None, trace: object
+) -> None:
+    locks = group_of(multi).in_order
+    handles = [handle_of(lock) for lock in locks]
+    if [each for each in handles if each.hold() is None and each.was_detached(None)]:
+        exits = [_Entered(lock, None, partial(leave, lock, [])) for lock in locks]
+        _leave_all(exits, kind, error, trace)
         return
     try:
-        lock.release()
+        multi.release()
     except FencedLockError as ours:
         if error is None:
             raise
         error.add_note(f"besides: {ours}")
 
 
-def _exit(lock: MultiLock, exits: list[_Entered], *error: Any) -> None:
-    if not exits:  # it was entered by a call of __enter__()
-        _exit_of_class(lock, *error)
+def _exit(
+    multi: MultiLock,
+    exits: list[_Entered],
+    kind: object,
+    error: BaseException | None,
+    trace: object,
+) -> None:
+    if not exits:  # the MultiLock was entered by a direct call of __enter__()
+        _exit_of_class(multi, kind, error, trace)
         return
     errors: list[FencedLockError] = []
-    released: set[NamedLock] = set()
+    released: set[BlockingLock] = set()
     try:
-        unchanged = [each.lock for each in exits if each.lock._hold() is each.hold]
-        lock._release_together(unchanged, released, errors)
+        unchanged = [each.lock for each in exits if each.is_unchanged()]
+        _release_together(group_of(multi), unchanged, released, errors)
     finally:
         if released:
-            # After an interrupt, some of these are still held.
-            exits[:] = [
-                each
-                for each in exits
-                if each.lock not in released or each.lock._hold() is each.hold
-            ]
-        _leave(exits, *error)
-    if error[1] is None:
+            # After an interrupt, some of the locks in ``released`` are still held.
+            exits[:] = [each for each in exits if each.lock not in released or each.is_unchanged()]
+        _leave_all(exits, kind, error, trace)
+    if error is None:
         raise_first(errors)
+        return
     for ours in errors[:MAX_LISTED]:
-        error[1].add_note(f"besides: {ours}")
+        error.add_note(f"besides: {ours}")
 
 
-def _leave(exits: list[_Entered], *error: Any) -> None:
+def _leave_all(
+    exits: list[_Entered], kind: object, error: BaseException | None, trace: object
+) -> None:
     """End the statements of the locks, the last one first, whatever they raise."""
     errors: list[FencedLockError] = []
     try:
         while exits:
             try:
-                exits.pop().leave(*error)
+                exits.pop().leave(kind, error, trace)
             except FencedLockError as ours:
                 errors.append(ours)
     finally:
         if exits:  # after an interrupt
-            _leave(exits, *error)
+            _leave_all(exits, kind, error, trace)
     raise_first(errors)
 
 
-class MultiLock(_MultiLockBase[NamedLock]):
+def _release_together(
+    group: LockGroup[BlockingLock],
+    locks: list[BlockingLock],
+    released: set[BlockingLock],
+    errors: list[FencedLockError],
+) -> None:
+    """Release those of the locks that can share a request.
+
+    These locks are added to ``released``, and their errors to ``errors``. With a return value, the
+    caller would not know what was done before an interrupt.
+    """
+    for state, holds in group.releasable(locks).items():
+        releases = Releases(state)
+        released.update(holds)
+        try:
+            releases.begin(list(holds.values()))
+            errors += releases.send()
+        finally:
+            releases.abandon()
+
+
+class MultiLock(BaseMultiLock[BlockingLock]):
     """Several locks that are held together, or not at all.
 
-    ``with MultiLock([a, b]) as (token_a, token_b):`` acquires both. They may be of several servers
-    and kinds. Everybody acquires them in the order of their names, so two MultiLocks never wait for
-    each other. Locks of one name on several servers are ordered by the URLs of their clients, which
-    have to be the same everywhere. A thread that holds one of them already must not wait for others
-    by a MultiLock.
+    ``with MultiLock([a, b]) as (token_a, token_b):`` acquires both locks. They may be of different
+    servers and kinds. Everybody acquires the locks in the order of their names, so two MultiLocks
+    never deadlock. Locks with the same name on different servers are ordered by the URLs of their
+    clients, which have to be the same everywhere. A thread that already holds one of the locks must
+    not wait for the others through a MultiLock.
 
     Free locks of one server are acquired and released together, about a hundred in each round trip.
 
-    Raises ConfigurationError if there is no lock, or one twice, or if the order is not clear.
+    Args:
+        locks: The locks.
+
+    Raises:
+        ConfigurationError: There is no lock, a lock occurs twice, or their order is not defined.
     """
 
-    _kind = NamedLock
+    _package = "fencedlock"
+    _lock_class = BlockingLock
     _plain = (RLock, FairLock, Lock)
 
-    def __init__(self, locks: Iterable[NamedLock]) -> None:
+    def __init__(self, locks: Iterable[BlockingLock]) -> None:
         super().__init__(locks)
-        self._entering = threading.local()
+        self._next_statement = _NextStatement()
 
     def acquire(
         self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
     ) -> bool:
-        """Acquire all locks. Returns True if all are held now, False if none is.
+        """Acquire all locks. If the call fails or raises an error, none of them is held.
 
-        ``timeout`` is the time in seconds for all of them together. For the other arguments and the
-        errors see :meth:`fencedlock.RLock.acquire`. If it raises, none is held.
+        The errors are those of :meth:`fencedlock.RLock.acquire`.
+
+        Args:
+            blocking: If False, make one attempt and do not wait.
+            timeout: The longest wait in seconds, for all locks together. -1 waits for ever.
+            cancel: Lets another thread end the wait.
+
+        Returns:
+            True if all locks are now held, and False if one of them was not free in time.
         """
         deadline = now_seconds() + seconds_to_wait(blocking, timeout)
         while True:
-            before = self._held_before()
+            before = self._group.held_before()
             try:
                 acquired = self._acquire_by(deadline, cancel)
                 if acquired:
@@ -330,71 +295,59 @@ class MultiLock(_MultiLockBase[NamedLock]):
                 return False
 
     def _acquire_by(self, deadline: float, cancel: Cancellation | None) -> bool | None:
-        """Try once. Return None if a lease has ended while other locks were waited for."""
+        """Try once. Return None if a lease has ended during the wait for the other locks."""
         try:
-            count, size = 0, FIRST_AT_ONCE
-            while count < len(self._in_order):
+            count = 0
+            size = FIRST_AT_ONCE
+            while count < len(self._group.in_order):
                 if cancel is not None:
-                    cancel.raise_if_cancelled(self._in_order[count].name)
+                    cancel.raise_if_cancelled(self._group.in_order[count].name)
                 was_silent = False
-                if wanted := self._wanted_from(count, size):
+                if wanted := self._group.wanted_from(count, size):
                     taken, was_silent = _try_together(wanted, deadline)
-                    count, size = count + taken, next_size(taken)
+                    count += taken
+                    size = next_size(taken)
                     if taken == len(wanted):
                         continue
-                lock = self._in_order[count]
+                lock = self._group.in_order[count]
                 left = timeout_until(deadline, was_silent=was_silent)
                 if not lock.acquire(timeout=left, cancel=cancel):
-                    self._busy = lock
+                    self._group.found_busy(lock)
                     return False
                 count += 1
-            for lock in self._in_order:
+            for lock in self._group.in_order:
                 lock.ensure_held()
         except LockLostError:
             return None if now_seconds() < deadline else False
         return True
 
-    def _return_to(self, before: list[tuple[Hold | None, int]], deadline: float) -> None:
+    def _return_to(self, before: list[HeldBefore], deadline: float) -> None:
         """Release what this call has acquired, and nothing that was held before."""
         new = [
             lock
-            for lock, (earlier, _) in zip(self._in_order, before, strict=True)
-            if (hold := lock._hold()) is not None and hold is not earlier and _is_callers(hold)
+            for lock, (earlier, _) in zip(self._group.in_order, before, strict=True)
+            if (hold := handle_of(lock).hold()) is not None
+            and hold is not earlier
+            and is_callers(hold)
         ]
         hurry_releases(new, deadline)
-        self._release_together(new, set(), [])
-        for lock in self._acquired_since(before):
+        _release_together(self._group, new, set(), [])
+        for lock in self._group.acquired_since(before):
             try:
                 lock.release()
             except LockLostError:
-                pass  # this is why the locks are given back
-
-    def _release_together(
-        self, locks: list[NamedLock], released: set[NamedLock], errors: list[FencedLockError]
-    ) -> None:
-        """Release those of the locks that can share a request.
-
-        They are added to ``released``, and their errors to ``errors``. A return value would not
-        tell the caller what was done before an interrupt.
-        """
-        for state, holds in self._releasable(locks).items():
-            releases = Releases(state)
-            released.update(holds)
-            try:
-                releases.begin(list(holds.values()))
-                errors += releases.send()
-            finally:
-                releases.abandon()
+                pass  # the loss is the reason why the locks are given back
 
     def release(self) -> None:
         """Release all locks, the last one first.
 
-        Raises the first error after all were released. See :meth:`fencedlock.RLock.release`.
+        The errors are those of :meth:`fencedlock.RLock.release`. The first one is raised after all
+        locks have been released.
         """
         errors: list[FencedLockError] = []
-        released: set[NamedLock] = set()
-        self._release_together(self._in_order, released, errors)
-        for lock in reversed(self._in_order):
+        released: set[BlockingLock] = set()
+        _release_together(self._group, self._group.in_order, released, errors)
+        for lock in reversed(self._group.in_order):
             try:
                 if lock not in released:
                     lock.release()
@@ -403,21 +356,17 @@ class MultiLock(_MultiLockBase[NamedLock]):
         raise_first(errors)
 
     def __enter__(self) -> tuple[FencingToken, ...]:
-        # None if __exit__ was not looked up, as by contextlib.ExitStack. Whoever calls has to see
-        # to the end then.
-        leave_all = self._entering.__dict__.pop("exits", lambda: None)()
-        exits = None if leave_all is None else leave_all.args[1]
-        del leave_all
+        exits = self._next_statement.take_exits()
         if not self.acquire(timeout=-1 if self._timeout == FOR_EVER else self._timeout):
-            raise self._not_in_time()
+            raise self._group.timeout_error(self._timeout)
         try:
             if exits is not None:
-                for lock in self._in_order:
-                    leave = lock.__exit__
-                    lock._entered()
-                    exits.append(_Entered(lock, lock._hold(), leave))
+                for lock in self._group.in_order:
+                    exit_ = lock.__exit__
+                    handle_of(lock).enter_thread()
+                    exits.append(_Entered(lock, handle_of(lock).hold(), exit_))
             return self.tokens
-        except BaseException:  # an interrupt, after which there will be no __exit__
+        except BaseException:  # an interrupt, after which Python does not call __exit__
             self.release()
             raise
 
@@ -435,7 +384,7 @@ class MultiLock(_MultiLockBase[NamedLock]):
 
 
 def _try_together(wanted: list[Wanted], deadline: float) -> Tried:
-    """Take the first of these locks that are free."""
+    """Acquire these locks in one request, up to the first lock that is not free."""
     raise_if_patched_too_late()
     attempt = Attempt(wanted, deadline, wanted[0].settings.state.client_id)
     try:

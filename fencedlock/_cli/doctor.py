@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
+from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect, default_client
 from fencedlock._api.locks import FairLock
@@ -64,7 +65,7 @@ def main(options: argparse.Namespace) -> int:
 
 def examine(client: Client) -> Iterator[Finding]:
     """Yield the findings about the server of a client."""
-    state = client._state
+    state = state_of(client)
     diagnosis = state.backend.diagnose(TIMEOUT_SECONDS)
     for text in diagnosis.describe():
         yield Finding(OK, text)

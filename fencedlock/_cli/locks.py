@@ -19,9 +19,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from typing import Any
 
+from fencedlock._api.base_client import state_of
+from fencedlock._api.candidacy import LABEL
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
-from fencedlock._api.election import LABEL
 from fencedlock._core.claims import KEPT
 from fencedlock._core.info import Holder, LockInfo
 from fencedlock._core.shared_locks import READ
@@ -180,7 +181,7 @@ def wait(options: argparse.Namespace) -> int:
     with connect(options.url) as client:
         while True:
             began_at = now_seconds()
-            take_over(client._state, client._state.backend.bind_lock(options.name))
+            take_over(state_of(client), state_of(client).backend.bind_lock(options.name))
             info = client.inspect(options.name)
             if not (info.locked and deadline.left()):
                 break

@@ -19,11 +19,13 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn
 
+from fencedlock._api.arguments import seconds_to_wait
+from fencedlock._api.base_client import state_of
+from fencedlock._api.candidacy import Retries, can_pass, label_as_candidate
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import URL_VARIABLE, connect
-from fencedlock._api.election import Retries, can_pass, label_as_candidate
-from fencedlock._api.handle import hurry_releases, seconds_to_wait
-from fencedlock._api.multi import MultiLock
+from fencedlock._api.handle import handle_of, hurry_releases
+from fencedlock._api.multi import MultiLock, group_of
 from fencedlock._cli import watchdog
 from fencedlock._cli.signals import Signals
 from fencedlock._cli.watchdog import PASSED_SIGNALS, POLL_SECONDS, News, Order, Result, say
@@ -116,13 +118,13 @@ def _lock(client: Client, name: str, ttl: float, options: argparse.Namespace) ->
     lock = client.Lock(name, ttl=ttl)
     # no Term is needed, because --grace gives the command its notice
     if options.candidate is not None:
-        label_as_candidate(lock, options.candidate)
+        label_as_candidate(handle_of(lock), options.candidate)
     return lock
 
 
 def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socket) -> int:
     held = _held_with_ours(client, options)
-    ttl = client._state.ttl
+    ttl = state_of(client).ttl
     if ttl < 10 * POLL_SECONDS:
         raise ConfigurationError(
             "the lease is too short to stop a command in: pass --ttl 0.5 or more"
@@ -131,7 +133,7 @@ def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socke
     ttl = max(ttl, 3 * grace_seconds)  # so that failed renewals leave the whole grace period
     locks = [_lock(client, name, ttl, options) for name in options.names]
     if options.at_least:
-        locks[0]._refuse_unless_plain(Feature.KEEP, "--at-least")
+        handle_of(locks[0]).refuse_unless_plain(Feature.KEEP, "--at-least")
         checked_keep(options.at_least, "--at-least")
     together = MultiLock(locks).within(options.timeout)
     acquire = partial(_acquire, together, locks, options.timeout, ttl)
@@ -212,11 +214,13 @@ def _acquire(together: MultiLock, locks: list[Any], timeout: float, ttl: float) 
     """Acquire all locks, each with a full lease. Nothing is held after an error."""
     deadline = now_seconds() + seconds_to_wait(True, timeout)
     if not together.acquire(timeout=timeout):
-        raise together._not_in_time() if locks[1:] else locks[0]._not_in_time(timeout)
+        if len(locks) > 1:
+            raise group_of(together).timeout_error(timeout)
+        raise handle_of(locks[0]).timeout_error(timeout)
     try:
         for lock in locks:
             if lock.remaining() < 0.9 * ttl:  # the first lease of a waiter is short
-                lock._fill_lease(deadline)
+                handle_of(lock).fill_lease(deadline)
     except FencedLockError:
         hurry_releases(locks, deadline)
         with suppress(FencedLockError):
@@ -243,7 +247,7 @@ def _deadline(locks: list[Any]) -> float:
 
 def _cause_of_stop(locks: list[Any]) -> str:
     for lock in locks:
-        reason = lock._held().reason
+        reason = handle_of(lock).usable_hold().reason
         if reason:
             return f"lock {lock.name!r} was lost: {reason}"
     return "the lease was not renewed in time: the lock server did not respond, or this was paused"

@@ -6,8 +6,9 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
+from fencedlock._core.claims import Hold
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.state_mutex import STATE_MUTEX
@@ -31,6 +32,10 @@ SafetyCallback = Callable[[Any], object]
 """The type of ``on_safe``, which receives the lock."""
 
 
+BindCallback: TypeAlias = Callable[[Callable[..., object], Hold], Callable[..., object] | None]
+"""Returns a function that calls a callback with the lock object of a hold as first argument."""
+
+
 class Callbacks(NamedTuple):
     """The callbacks of one lock object, or the defaults of a client."""
 
@@ -44,6 +49,19 @@ class Callbacks(NamedTuple):
             if callback is not None and not callable(callback):
                 raise ConfigurationError(f"{kind} must be a function, not {callback!r}")
         return self
+
+
+class CallbackSource(Protocol):
+    """The handle of a lock object, as far as the runtime needs it. ``Hold.handle`` refers to it."""
+
+    @property
+    def callbacks(self) -> Callbacks:
+        """The callbacks that were passed to the lock object."""
+
+    def bind_callback(
+        self, callback: Callable[..., object], hold: Hold
+    ) -> Callable[..., object] | None:
+        """Return a function that calls ``callback`` with the lock, or None if the lock is gone."""
 
 
 def finish_coroutine(

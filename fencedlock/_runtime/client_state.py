@@ -29,7 +29,7 @@ from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.liveness import identity
 from fencedlock._platform.process import initialized
 from fencedlock._platform.threads import SharedWeakSet
-from fencedlock._runtime.callbacks import Callbacks, CallbackThreads
+from fencedlock._runtime.callbacks import BindCallback, Callbacks, CallbackThreads
 from fencedlock._runtime.cohort import Cohorts
 from fencedlock._runtime.owners import current_owner, new_client_id
 from fencedlock._runtime.reporting import LongWaits, Outage
@@ -99,7 +99,7 @@ class ClientState:
         ttl: The default lease length in seconds.
         outage_timeout: How many seconds a caller without a timeout waits for a silent server.
         callbacks: The callbacks for locks that have none of their own.
-        make_handle: Creates a lock object to pass to a callback, if the original one is gone.
+        bind_to_new_lock: Binds a callback to a new lock object, if the original one is gone.
         takes_over: Whether the client frees the locks of ended processes on this host, and lets
             other processes free its own.
         run_heartbeat: The body of the heartbeat thread.
@@ -116,7 +116,7 @@ class ClientState:
         ttl: float,
         outage_timeout: float,
         callbacks: Callbacks,
-        make_handle: weakref.WeakMethod[Callable[[str], object]],
+        bind_to_new_lock: weakref.WeakMethod[BindCallback],
         takes_over: bool,
         run_heartbeat: Callable[[ClientState, Scheduler], object],
         before_heartbeat: Callable[[ClientState], object],
@@ -124,7 +124,7 @@ class ClientState:
         self.ttl: float = ttl
         self.outage_timeout: float = outage_timeout
         self.callbacks: Callbacks = callbacks
-        self.make_handle: weakref.WeakMethod[Callable[[str], object]] = make_handle
+        self.bind_to_new_lock: weakref.WeakMethod[BindCallback] = bind_to_new_lock
         self.takes_over: bool = takes_over
         self._make_backend = make_backend
         self._run_heartbeat = run_heartbeat
@@ -475,9 +475,6 @@ class _CachedInfo(NamedTuple):
 
 class LockEntry:
     """One named lock within a client. All lock objects of that name share it and keep it alive."""
-
-    reader: object = None
-    """For the writers of an RWLock, the handle that releases for them after a downgrade."""
 
     def __init__(self, state: ClientState, name: str) -> None:
         self.state: ClientState = state

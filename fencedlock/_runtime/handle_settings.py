@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import weakref
-from typing import Any
 
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import PermitRequest
+from fencedlock._runtime.callbacks import CallbackSource
 from fencedlock._runtime.client_state import ClientState, LockEntry
 from fencedlock._runtime.loss import report_lost
 
 
 class HandleSettings:
-    """The settings of one lock object (a *handle*), and the holds that it has acquired.
+    """The settings of the handle of one lock object, and the holds that it has acquired.
 
     They are kept in a separate object because handles have several classes, and CPython slows down
     when the same code meets objects of different classes in turn.
@@ -38,14 +38,14 @@ class HandleSettings:
 
     def __init__(
         self,
-        handle: object,
+        handle: CallbackSource,
         entry: LockEntry,
         lease_seconds: float,
         max_hold_seconds: float | None,
         fair: bool,
         permit_request: PermitRequest | None = None,
     ) -> None:
-        self.handle: weakref.ref[Any] = weakref.ref(handle)
+        self.handle: weakref.ref[CallbackSource] = weakref.ref(handle)
         self.state: ClientState = entry.state
         self.entry: LockEntry = entry
         self.lease_seconds: float = lease_seconds

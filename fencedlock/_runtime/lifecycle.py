@@ -7,7 +7,7 @@ import sys
 import time
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from functools import partial
 
 from fencedlock._core.backend import BackendFactory
@@ -18,7 +18,7 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.process import in_child, reset_if_forked
 from fencedlock._platform.threads import wait_for_starting_threads
-from fencedlock._runtime.callbacks import Callbacks
+from fencedlock._runtime.callbacks import BindCallback, Callbacks
 from fencedlock._runtime.client_state import ClientState, all_states
 from fencedlock._runtime.heartbeat import Heartbeat
 from fencedlock._runtime.holding import forget, release_later
@@ -46,7 +46,7 @@ def open_client(
     ttl: float,
     outage_timeout: float,
     callbacks: Callbacks,
-    make_handle: weakref.WeakMethod[Callable[[str], object]],
+    bind_to_new_lock: weakref.WeakMethod[BindCallback],
     takes_over: bool,
 ) -> ClientState:
     """Return the state of a new client. See :class:`ClientState` for the arguments."""
@@ -55,7 +55,7 @@ def open_client(
         ttl=ttl,
         outage_timeout=outage_timeout,
         callbacks=callbacks,
-        make_handle=make_handle,
+        bind_to_new_lock=bind_to_new_lock,
         takes_over=takes_over,
         run_heartbeat=_run_heartbeat,
         before_heartbeat=_release_at_end_of_multiprocessing_child,

@@ -23,6 +23,7 @@ from fencedlock._core.responses import Renewed
 from fencedlock._errors import LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime.callbacks import CallbackSource
 from fencedlock._runtime.client_state import ClientState
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -200,12 +201,14 @@ def _callback(state: ClientState, hold: Hold, kind: str) -> Callable[..., object
 
     This may take the mutex of the client, so the caller must not hold ``STATE_MUTEX``.
     """
-    handle = hold.handle()
-    callback = getattr(handle and handle._callbacks, kind, None) or getattr(state.callbacks, kind)
+    handle: CallbackSource | None = hold.handle()
+    own = None if handle is None else getattr(handle.callbacks, kind)
+    callback = own or getattr(state.callbacks, kind)
     if callback is None:
         return None
-    if handle is None and not state.closed:
-        # The object that acquired the lock is gone, and another one of its name keeps it alive.
-        make_handle = state.make_handle()
-        handle = make_handle and make_handle(hold.bound.name)
-    return None if handle is None else handle._caller(callback, hold)
+    bound = None if handle is None else handle.bind_callback(callback, hold)
+    if bound is not None or state.closed:
+        return bound
+    # The object that acquired the lock is gone, and another one of its name keeps it alive.
+    bind_to_new_lock = state.bind_to_new_lock()
+    return None if bind_to_new_lock is None else bind_to_new_lock(callback, hold)

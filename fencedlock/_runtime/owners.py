@@ -44,21 +44,21 @@ class _Life:
 class Dropped(weakref.ref[partial[None]]):
     """A weak reference that goes to the heartbeat if an ``__exit__`` is dropped without having run.
 
-    It is the ``__exit__`` of a ``with`` statement.
+    It refers to the ``__exit__`` of a ``with`` statement. ``_api/statement.py`` implements it.
     """
 
-    __slots__ = ("hold",)
+    __slots__ = ()
 
     hold: Hold | None
-    """The hold that the statement has entered. None before that, and after the statement has left
-    it.
-    """
+    """The hold that the statement has entered and not yet left. The runtime only reads it."""
+
+    def entered(self, hold: Hold) -> None:
+        """Record the hold that the statement has entered."""
+        raise NotImplementedError
 
     def take_hold(self) -> Hold | None:
         """Return the hold that the statement has not left, and forget it."""
-        hold = self.hold
-        self.hold = None
-        return hold
+        raise NotImplementedError
 
 
 class Caller(Owner):
@@ -69,7 +69,20 @@ class Caller(Owner):
     def __init__(self, holder: str, thread: Owner) -> None:
         super().__init__(next(_numbers), holder, thread)
         self.entering: Dropped | None = None
-        """The reference for the ``with`` statement that this owner is about to enter."""
+        """The reference for the ``with`` statement that this owner is about to enter.
+
+        Only the thread or task itself changes it, so it needs no mutex.
+        """
+
+    def expect_statement(self, statement: Dropped) -> None:
+        """Record that Python has looked up the ``__exit__`` of a ``with`` statement."""
+        self.entering = statement
+
+    def take_statement(self) -> Dropped | None:
+        """Return the statement that was last expected, and forget it."""
+        statement = self.entering
+        self.entering = None
+        return statement
 
 
 class ThreadOwner(Caller):
@@ -146,19 +159,23 @@ class TaskOwner(Caller):
 class HandleOwner(Owner):
     """A handle that owns what is acquired through it, in whatever thread."""
 
-    __slots__ = ("_handle", "note")
+    __slots__ = ("_handle", "_note")
 
     kind = "handle"
 
     def __init__(self, handle: object) -> None:
         super().__init__(next(_numbers), this_thread.owner.holder, None)
         self._handle = weakref.ref(handle)
-        self.note: str = ""
+        self._note: str = ""
         """What others read after the holder: a blank and an ASCII text, or nothing."""
+
+    def label(self, text: str) -> None:
+        """Show this ASCII text after the holder of each later claim."""
+        self._note = " " + text
 
     def here(self) -> HandleOwner:
         """Return this owner, after noting for people that the calling thread acquires for it."""
-        self.holder: str = current_owner().holder + self.note
+        self.holder: str = current_owner().holder + self._note
         return self
 
     def alive(self) -> bool:

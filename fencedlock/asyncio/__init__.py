@@ -2,8 +2,10 @@
 
 from fencedlock._exports import claim_names as _claim_names
 from fencedlock.asyncio._election import Election, Term
-from fencedlock.asyncio._locks import FairLock, Lock, MultiLock, RLock
-from fencedlock.asyncio._semaphore import BoundedSemaphore, Permit, RWLock, Semaphore
+from fencedlock.asyncio._locks import FairLock, Lock, RLock
+from fencedlock.asyncio._multi import MultiLock
+from fencedlock.asyncio._rwlock import RWLock
+from fencedlock.asyncio._semaphore import BoundedSemaphore, Permit, Semaphore
 
 __all__ = [
     "BoundedSemaphore",

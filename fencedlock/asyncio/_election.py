@@ -1,4 +1,4 @@
-"""Leader election for tasks. ``fencedlock/_api/election.py`` has the parts shared with threads."""
+"""Leader election for tasks. The machinery is in ``fencedlock/_api/candidacy.py``."""
 
 from __future__ import annotations
 
@@ -7,40 +7,51 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from functools import partial
 from typing import Any, Self, TypeVar
 
-from fencedlock._api.election import (
-    ElectionBase,
+from fencedlock._api.candidacy import (
+    BaseTerm,
     Leader,
     Retries,
     Run,
-    TermBase,
+    TermHandle,
     can_pass,
     checked_interval,
     find_leader,
     lock_timeout,
     may_campaign_again,
 )
+from fencedlock._api.election import BaseElection
+from fencedlock._api.handle import handle_of
+from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._errors import BackendError, FencedLockError
 from fencedlock._platform.clock import Deadline
-from fencedlock.asyncio._locks import Lock, LostEvent
+from fencedlock.asyncio._handles import for_tasks, in_thread
+from fencedlock.asyncio._locks import Lock
 from fencedlock.asyncio._operations import Release
+from fencedlock.asyncio._statements import LostEvent
 
 _R = TypeVar("_R")
 
 
-class Term(TermBase, Lock, Coroutine[Any, Any, "Term"]):
+class Term(BaseTerm, Lock, Coroutine[Any, Any, "Term"]):
     """:class:`fencedlock.Term` for tasks. Await it, or use it in ``async with``, to campaign."""
 
-    _campaign: Callable[[Term], Awaitable[None]] | None = None
-    """Wins this term. None once that has happened."""
-    _coroutine: Coroutine[Any, Any, Term] | None = None
+    _handle: TermHandle
+
+    def __init__(
+        self, spec: LockSpec, candidate: str, campaign: Callable[[Term], Awaitable[None]]
+    ) -> None:
+        super().__init__(spec, candidate)
+        self._campaign: Callable[[Term], Awaitable[None]] | None = campaign
+        """Wins this term. None once that has happened."""
+        self._coroutine: Coroutine[Any, Any, Term] | None = None
 
     async def _acquire(self, timeout_seconds: float) -> bool:
         deadline = Deadline(timeout_seconds)
         while await super()._acquire(deadline.left()):
             try:
-                if self._has_short_lease():
-                    await self._in_thread(self._fill_lease, deadline.at)
-                self._start_timer()
+                if self._handle.has_short_lease():
+                    await in_thread(self._handle.spec, self._handle.fill_lease, deadline.at)
+                self._handle.start_timer()
                 return True
             except BaseException as error:
                 self.release()
@@ -51,7 +62,7 @@ class Term(TermBase, Lock, Coroutine[Any, Any, "Term"]):
     def release(self, *, keep: float = 0.0) -> Release:
         """End the term, unless it was released. Awaiting it raises LockLostError after a loss."""
         release = super().release(keep=keep) if self.owned() else Release.ended(None)
-        self._stop_timer()
+        self._handle.stop_timer()
         return release
 
     async def _begin(self) -> Self:
@@ -62,14 +73,15 @@ class Term(TermBase, Lock, Coroutine[Any, Any, "Term"]):
 
     async def __aenter__(self) -> Self:  # type: ignore[override]
         await self._begin()
-        self._entered()
-        self._begin_statement()
+        self._handle.enter_task()
+        self._handle.begin_statement()
         return self
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self._begin().__await__()
 
-    # With these, asyncio.create_task() accepts a term as a coroutine.
+    # --- the methods of a coroutine, so that asyncio.create_task() accepts a term
+
     @property
     def _steps(self) -> Coroutine[Any, Any, Term]:
         if self._coroutine is None:
@@ -86,10 +98,10 @@ class Term(TermBase, Lock, Coroutine[Any, Any, "Term"]):
         self._steps.close()
 
 
-class Election(ElectionBase[Term]):
+class Election(BaseElection[Term]):
     """:class:`fencedlock.Election` for tasks, with the same arguments."""
 
-    _term_class = Term
+    _kind = for_tasks(LockKind())
 
     def campaign(self, timeout: float | None = None) -> Term:
         """Wait until this candidate leads, for a single term.
@@ -101,17 +113,16 @@ class Election(ElectionBase[Term]):
             The term. Await it, or write ``async with election.campaign() as term:``. Either raises
             what :meth:`fencedlock.Election.campaign` raises.
         """
-        term = self._new_term()
-        term._campaign = partial(self._campaign, seconds=lock_timeout(timeout))
-        return term
+        campaign = partial(self._campaign, seconds=lock_timeout(timeout))
+        return Term(self._spec, self.candidate, campaign)
 
     async def _campaign(self, term: Term, seconds: float) -> None:
-        holds = self._callers_holds()
+        holds = self._candidacy.callers_holds()
         if holds and seconds == -1:
-            self._raise_if_leading(holds, await term.info())
+            self._candidacy.raise_if_leading(holds, await term.info())
         if not await term.acquire(timeout=seconds):
-            raise await term._in_thread(term._not_in_time, seconds)
-        self._won(term)
+            raise await in_thread(self._spec, handle_of(term).timeout_error, seconds)
+        self._candidacy.won(term)
 
     async def run(self, function: Callable[[Term], Awaitable[_R]]) -> _R | None:
         """Stay a candidate, and await a function in each term that this candidate wins.
@@ -132,19 +143,19 @@ class Election(ElectionBase[Term]):
             WouldDeadlockError: The caller already leads this election.
         """
         refusals = Retries(self.name)
-        with self._running() as run:
+        with self._candidacy.running() as run:
             while (term := await self._next_term_unless_stopped(run)) is not None:
                 try:
                     async with term.cancelling():
                         if run.stopped.is_set():
                             break
                         result = await function(term)
-                    if not term._was_deposed():
+                    if not handle_of(term).was_deposed():
                         return result
                 except Exception as error:
-                    if term._was_refused(error):  # a store may refuse each term, too
+                    if handle_of(term).was_refused(error):  # a store may refuse each term, too
                         await asyncio.sleep(refusals.failed(error))
-                    elif not term._explains(error):
+                    elif not handle_of(term).explains(error):
                         raise
         return None
 
@@ -176,7 +187,7 @@ class Election(ElectionBase[Term]):
             except FencedLockError as error:
                 if run.stopped.is_set():
                     break
-                self._raise_if_closed()
+                self._candidacy.raise_if_closed()
                 if not can_pass(error):
                     raise
                 await asyncio.sleep(retries.failed(error))
@@ -184,13 +195,13 @@ class Election(ElectionBase[Term]):
 
     async def resign(self) -> None:
         """Set ``term.lost`` and end :meth:`run`: see :meth:`fencedlock.Election.resign`."""
-        term = self._resign()
+        term = self._candidacy.resign()
         if term is not None:
             await term.release()
 
     async def leader(self) -> Leader | None:
         """Ask the server who leads: see :meth:`fencedlock.Election.leader`."""
-        return await self._handle._in_thread(find_leader, self._handle)
+        return await in_thread(self._spec, find_leader, self._spec)
 
     async def observe(self, interval: float = 0.1) -> AsyncIterator[Leader | None]:
         """Yield the leader and each change: see :meth:`fencedlock.Election.observe`."""

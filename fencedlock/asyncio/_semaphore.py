@@ -1,4 +1,4 @@
-"""Semaphore and RWLock for tasks. ``fencedlock/_api/semaphore.py`` explains them."""
+"""Semaphore and Permit for tasks. ``fencedlock/_api/semaphore.py`` explains how they work."""
 
 from __future__ import annotations
 
@@ -6,56 +6,50 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, Self
 
-from fencedlock._api.semaphore import (
-    PermitBase,
-    Pool,
-    Reader,
-    SemaphoreBase,
-    Writer,
-    hold_of,
-)
+from fencedlock._api.handle import handle_of
+from fencedlock._api.ledger import Returned, Statement
+from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, give_back
+from fencedlock._api.semaphore import BaseSemaphore
 from fencedlock._core.claims import Hold
 from fencedlock._core.owners import Owner
-from fencedlock._errors import (
-    FencedLockError,
-)
+from fencedlock._errors import FencedLockError
 from fencedlock._runtime.nesting import enclose
-from fencedlock._runtime.owners import Caller, acting_for, current_owner
+from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
-from fencedlock.asyncio._locks import Answer, FairLock, Lock
+from fencedlock.asyncio._handles import Answer, for_tasks, in_thread, session_or_none
+from fencedlock.asyncio._locks import Lock
 from fencedlock.asyncio._operations import Release
-
-if TYPE_CHECKING:
-    from fencedlock._api.client import Client, LockOptions
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 
-class Permit(PermitBase, Lock):
-    """Permits of a :class:`Semaphore`, with ``token``, ``lost`` and the rest of a :class:`Lock`."""
+class Permit(BasePermit, Lock):
+    """One or more permits of a :class:`Semaphore`. See :class:`fencedlock.Permit`."""
+
+    _handle: PermitHandle
 
     async def __aenter__(self) -> Self:  # type: ignore[override]
         if not await self.acquire(timeout=self._timeout):
-            raise await self._in_thread(self._not_in_time, self._timeout)
-        self._entered()
+            raise await in_thread(self._handle.spec, self._handle.timeout_error, self._timeout)
+        self._handle.enter_task()
         return self
 
     async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: ASYNC109
-        """Do what :meth:`Lock.acquire` does. Raises ConfigurationError if the permit is in use."""
-        seconds = self._begin_asking(blocking, timeout)
+        """Acquire the permits. See :meth:`fencedlock.Permit.acquire`."""
+        if blocking and timeout == -1:
+            timeout = self._timeout
+        self._handle.begin_acquiring()
         try:
-            return await super().acquire(blocking, seconds)
+            return await super().acquire(blocking, timeout)
         finally:
-            self._is_asking = False
-
-    def _entered(self) -> FencingToken:
-        enclose(hold_of(self))
-        return super()._entered()
+            self._handle.end_acquiring()
 
 
 class _Releases(tuple[Release, ...]):
+    """Several releases that are awaited as one."""
+
     __slots__ = ()
 
     def __await__(self) -> Generator[Any, None, None]:
@@ -70,71 +64,91 @@ _entering: ContextVar[list[Hold] | None] = ContextVar("fencedlock", default=None
 class _ExitOfStatement:
     """A descriptor that gives each ``async with`` statement an ``__aexit__`` that knows its hold.
 
-    The task does not tell which hold ends: asyncio closes an abandoned generator in a new task.
+    The calling task does not identify the hold, because asyncio closes an abandoned asynchronous
+    generator in a new task.
     """
 
     def __get__(self, semaphore: Semaphore | None, _cls: type) -> Callable[..., Awaitable[None]]:
         if semaphore is None:  # contextlib.AsyncExitStack looks it up in the class
-            return lambda semaphore, *error: semaphore._leave([], *error)
+            return _exit_of_class
         entered: list[Hold] = []
         _entering.set(entered)
-        return partial(semaphore._leave, entered)
+        return partial(semaphore._leave, entered)  # noqa: SLF001 - a class of this module
 
 
-class Semaphore(SemaphoreBase[Permit]):
-    """:class:`fencedlock.Semaphore` for tasks. The two share the permits of their name."""
+def _exit_of_class(
+    semaphore: Semaphore, kind: object, error: BaseException | None, trace: object
+) -> Awaitable[None]:
+    return semaphore._leave([], kind, error, trace)  # noqa: SLF001 - a class of this module
 
-    _handle_class = Permit
+
+class Semaphore(BaseSemaphore[Permit]):
+    """:class:`fencedlock.Semaphore` for tasks. The two classes share the permits of a name."""
+
+    _kind = for_tasks(PERMIT)
+    _permit_class = Permit
 
     def acquire(
         self, blocking: bool = True, timeout: float | None = None, *, n: int = 1
     ) -> Coroutine[Any, Any, bool]:
-        """Take ``n`` permits, all or none. Await it. It returns False after ``timeout`` seconds."""
-        return self._take(self._for_acquire(blocking, timeout, n), n, current_owner())
+        """Acquire ``n`` permits, either all of them or none. Await the result.
 
-    async def _take(self, permit: Permit, n: int, caller: Owner) -> bool:
-        if not await Lock.acquire(permit, True, permit._timeout):
+        The arguments, the result and the errors are those of :meth:`fencedlock.Semaphore.acquire`.
+        """
+        seconds = self._checked_timeout(blocking, timeout)
+        permit = self.permit(n, timeout=None if seconds == -1 else seconds)
+        return self._take(permit, n, seconds, current_owner(), None)
+
+    async def _take(
+        self, permit: Permit, n: int, seconds: float, caller: Owner, statement: Statement | None
+    ) -> bool:
+        if not await Lock.acquire(permit, True, seconds):
             return False
-        hold_of(permit).acquired_by(caller)  # wait_for() of Python 3.11 has a task of its own
-        self._taken.add(caller, permit, n)
+        # The running task is not the caller under wait_for() of Python 3.11, which has its own.
+        handle_of(permit).latest_hold().acquired_by(caller)
+        self._ledger.add(caller, permit, n, statement)
         return True
 
     def release(self, n: int = 1) -> Awaitable[None]:
-        """Give back ``n`` permits. That begins at once. Await it to learn of LockLostError."""
-        return self._release(*self._to_release(n))
+        """Give back ``n`` permits. See :meth:`fencedlock.Semaphore.release`.
 
-    def _release(self, whole: list[Permit], partly: list[Permit]) -> Awaitable[None]:
-        ends = [permit.release() for permit in whole]
-        if partly:
-            session = self._handle._session()
-            told = Release(session)
-            ends.append(told)
+        The release begins at the call. Awaiting the result raises LockLostError if the lease of a
+        permit had already ended.
+        """
+        return self._release(self._take_back(n))
+
+    def _release(self, returned: Returned[Permit]) -> Awaitable[None]:
+        releases = [permit.release() for permit in returned.whole]
+        if returned.partly:
+            entry = self._spec.bind().entry
+            session = session_or_none(entry.state)
+            outcome = Release(session)
+            releases.append(outcome)
             if session is None:
-                self._tell_server(partly, told)
-            else:  # in no task, which the end of the loop would cancel
-                bound = self._handle._settings.entry.bound
-                session.submit(bound, self._tell_server, partly, told)
-        return ends[0] if len(ends) == 1 else _Releases(ends)
+                self._report_fewer_permits(returned.partly, outcome)
+            else:  # not in a task, which the end of the loop would cancel
+                session.submit(entry.bound, self._report_fewer_permits, returned.partly, outcome)
+        return releases[0] if len(releases) == 1 else _Releases(releases)
 
-    def _tell_server(self, partly: list[Permit], told: Release) -> None:
+    def _report_fewer_permits(self, partly: list[Permit], outcome: Release) -> None:
         try:
-            self._give_back([], partly)
+            give_back([], partly)
         except Exception as error:
-            told.end(error)
+            outcome.end(error)
             logger.warning("a release of semaphore %r failed: %s", self.name, error)
         else:
-            told.end(None)
+            outcome.end(None)
 
     async def __aenter__(self) -> FencingToken:
         entered = _entering.get()
         _entering.set(None)
         permit = self.permit()
-        permit._in_statement = True
-        await self._take(permit, 1, current_owner())
+        await self._take(permit, 1, -1, current_owner(), Statement())
+        hold = handle_of(permit).latest_hold()
         if entered is not None:
-            entered.append(hold_of(permit))
-        enclose(hold_of(permit))
-        return hold_of(permit).fencing_token
+            entered.append(hold)
+        enclose(hold)
+        return hold.fencing_token
 
     if TYPE_CHECKING:
 
@@ -147,7 +161,8 @@ class Semaphore(SemaphoreBase[Permit]):
         self, entered: list[Hold], _kind: object, error: BaseException | None, _trace: object
     ) -> None:
         try:
-            await self._release(*self._to_release(1, True, entered[0] if entered else None))
+            hold = entered[0] if entered else None
+            await self._release(self._take_back(1, ends_statement=True, entered=hold))
         except FencedLockError as ours:
             if error is None:
                 raise
@@ -155,57 +170,30 @@ class Semaphore(SemaphoreBase[Permit]):
 
     async def set_limit(self, limit: int) -> None:
         """Change the limit of this object: see :meth:`fencedlock.Semaphore.set_limit`."""
-        self._set_limit(limit)
+        self._counter.set_limit(limit)
 
     async def limit(self) -> int:
         """Return the limit of this object."""
-        return self._limit.value
+        return self._counter.limit
 
     async def value(self) -> int:
-        """Return the number of free permits. Raises BackendError."""
-        return await self._handle._in_thread(self._free_permits)
+        """Ask the server for the number of free permits.
+
+        Raises:
+            BackendError: The server refuses or does not respond.
+        """
+        return await in_thread(self._spec, self._counter.free_permits)
 
     def locked(self) -> Answer[bool]:
-        """Return whether no permit is free. Await it. Raises BackendError."""
-        return Answer(self._handle._in_thread(lambda: not self._free_permits()))
+        """Ask the server whether all permits are held. Await the result.
+
+        Raises:
+            BackendError: The server refuses or does not respond.
+        """
+        return Answer(in_thread(self._spec, lambda: not self._counter.free_permits()))
 
 
 class BoundedSemaphore(Semaphore):
-    """A :class:`Semaphore` whose ``release`` raises ValueError if this object holds too few."""
+    """A :class:`Semaphore` whose ``release`` raises ValueError if it holds too few permits."""
 
     _is_bounded = True
-
-
-class ReadLock(Reader, FairLock):
-    """The ``read`` of an :class:`RWLock`."""
-
-
-class WriteLock(Writer, FairLock):
-    """The ``write`` of an :class:`RWLock`."""
-
-
-class RWLock(Pool[ReadLock]):
-    """:class:`fencedlock.RWLock` for tasks: ``async with rw.read:``, ``async with rw.write:``."""
-
-    _handle_class = ReadLock
-
-    def __init__(
-        self, name: str, *, client: Client | None = None, **options: Unpack[LockOptions]
-    ) -> None:
-        super().__init__(name, client, options)
-        self.read: ReadLock = self._handle
-        self.write: WriteLock = WriteLock(name, client=client, **options)
-
-    def downgrade(self) -> Coroutine[Any, Any, FencingToken]:
-        """Become a reader. Await it. See :meth:`fencedlock.RWLock.downgrade`."""
-        self.write._raise_unless_single()
-        return self._downgrade(current_owner())
-
-    async def _downgrade(self, caller: Caller) -> FencingToken:
-        with acting_for(caller):
-            async with self.read:
-                await self.write.renew()
-                self.read._owned().inherit_lost_event(self.write._owned())
-                await self.write.release()
-                await self.read.acquire()
-            return self.write._became(self.read)

@@ -23,7 +23,9 @@ from typing import Any, ClassVar, TypeAlias, TypeVar
 import redis
 
 from fencedlock._api import locks
+from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
+from fencedlock._api.handle import handle_of
 from fencedlock._core.checks import MAX_TTL_SECONDS, MIN_TTL_SECONDS
 from fencedlock._core.claims import ExpiringLock
 from fencedlock._core.info import LockInfo
@@ -92,7 +94,7 @@ class Bridge:
         ``try_key``. If that fails or the deadline passes, return None with neither half held.
         """
         lock = self._lock_class(self._name, client=self._client, ttl=LEASE_SECONDS)
-        lock._handle_owner.note = _note_of(key)
+        handle_of(lock).label(_note_of(key).lstrip())
         # Releasing a key that we no longer have could end the hold of another caller that uses the
         # same value.
         has_key = True
@@ -148,7 +150,7 @@ class Bridge:
         if token is None or left is None:
             # The key has expired, as if the original's response had arrived late.
             return Grant(key.holder, None)
-        lock._held().raise_token(int(token))
+        handle_of(lock).usable_hold().raise_token(int(token))
         await result_of(lock.detach(ttl=_lease_for(left)))
         return Grant(key.holder, token)
 
@@ -258,7 +260,7 @@ class Bridge:
     def _end_later(self, end: Callable[[float], object], seconds_left: float) -> None:
         expires_at = now_seconds() + seconds_left
         what = f"the release of lock {self._name!r}"
-        self._client._state.scheduler.clean_up(what, end, lambda: expires_at, self._bound())
+        state_of(self._client).scheduler.clean_up(what, end, lambda: expires_at, self._bound())
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this class
@@ -268,12 +270,12 @@ class Bridge:
 
     async def _call(self, operation: Callable[..., _T], *arguments: object) -> _T:
         """Call an operation of the bound lock, whose last argument is the timeout."""
-        return operation(*arguments, self._client._state.backend.request_timeout_seconds)
+        return operation(*arguments, state_of(self._client).backend.request_timeout_seconds)
 
     def _bound(self) -> ExpiringLock:
         reset_if_forked()
-        self._client._state.raise_if_closed()
-        bound = self._client._state.backend.bind_lock(self._name)
+        state_of(self._client).raise_if_closed()
+        bound = state_of(self._client).backend.bind_lock(self._name)
         if not isinstance(bound, ExpiringLock):
             raise ConfigurationError(
                 f"the bridge of lock {self._name!r} can't use etcd or a quorum: give it a client "
@@ -291,7 +293,7 @@ class AsyncBridge(Bridge):
         await asyncio.sleep(seconds)
 
     async def _call(self, operation: Callable[..., _T], *arguments: object) -> _T:
-        table = self._client._state
+        table = state_of(self._client)
         seconds = table.backend.request_timeout_seconds
         result: _T = await session_of(table).in_thread(
             self._bound(), partial(operation, *arguments, seconds)

@@ -6,7 +6,8 @@ from typing import Unpack
 
 from pydantic_ai.concurrency import AbstractConcurrencyLimiter
 
-from fencedlock._api.client import Client, LockOptions
+from fencedlock._api.client import Client
+from fencedlock._api.spec import LockOptions
 from fencedlock.asyncio import BoundedSemaphore
 
 __all__ = ["Limiter"]

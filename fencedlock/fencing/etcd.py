@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 
+from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
 from fencedlock._backends.etcd import messages
 from fencedlock._backends.etcd.backend import EtcdBackend
@@ -59,8 +60,8 @@ class EtcdFence:
                 ReadyConnections(client, os.getpid()), BackendSettings(namespace, self._timeout)
             )
             self._backend: Callable[[], EtcdBackend] = lambda: backend
-        elif isinstance(client, Client) and isinstance(client._state.backend, EtcdBackend):
-            state = client._state
+        elif isinstance(client, Client) and isinstance(state_of(client).backend, EtcdBackend):
+            state = state_of(client)
             # Read the backend on every use, because a forked child has a new backend.
             self._backend = lambda: cast("EtcdBackend", state.backend)
         else:

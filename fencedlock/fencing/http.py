@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from http import HTTPStatus
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from fencedlock._api.handle import Handle
+from fencedlock._api.base_lock import BaseLock
 from fencedlock._errors import ConfigurationError, StaleTokenError
 from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import checked_resource
@@ -279,8 +279,8 @@ class TokenHeader:
         TypeError: ``lock`` is neither a lock nor a FencingToken.
     """
 
-    def __init__(self, lock: Handle | FencingToken) -> None:
-        if not isinstance(lock, Handle | FencingToken):
+    def __init__(self, lock: BaseLock | FencingToken) -> None:
+        if not isinstance(lock, BaseLock | FencingToken):
             raise TypeError(
                 f"TokenHeader takes a lock or a FencingToken, not {type(lock).__name__}"
             )

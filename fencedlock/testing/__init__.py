@@ -7,15 +7,20 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import default_client
-from fencedlock._api.election import ElectionBase
-from fencedlock._api.handle import Handle, SelfOwned
-from fencedlock._api.multi import _MultiLockBase
-from fencedlock._api.semaphore import Pool, SemaphoreBase
+from fencedlock._api.election import BaseElection
+from fencedlock._api.handle import ObjectOwned, handle_of
+from fencedlock._api.locks import Lock
+from fencedlock._api.multi import BaseMultiLock
+from fencedlock._api.rwlock import WRITE_REQUEST, BaseRWLock
+from fencedlock._api.semaphore import BaseSemaphore, limit_of
+from fencedlock._api.spec import LockKind, LockSpec, spec_of
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent
 from fencedlock._core.responses import Renewed
+from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import ConfigurationError, NotOwnedError
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.client_state import ClientState, holds_named
@@ -71,28 +76,40 @@ def hold_elsewhere(lock: Any, *, client: Client | None = None) -> Iterator[Fenci
     """
     if isinstance(lock, str):
         lock = (client or default_client()).Lock(lock)
-    elif isinstance(lock, SemaphoreBase):
-        lock = lock.permit(lock._limit.value)
-    elif isinstance(lock, ElectionBase):
-        lock = lock._handle
-    elif isinstance(lock, Pool):
-        lock = getattr(lock, "write", lock._handle)
-    other = (client or lock._client).Lock(lock.name)
-    other._settings.permit_request = lock._settings.permit_request
-    # It is no hold of this process for assert_held() and lose().
-    other._settings.entry = other._client._state.entry(lock.name, "elsewhere")
+    elif isinstance(lock, BaseSemaphore):
+        lock = lock.permit(limit_of(lock))
+    if isinstance(lock, BaseElection | BaseRWLock):
+        spec = spec_of(lock)
+        request = WRITE_REQUEST if isinstance(lock, BaseRWLock) else None
+    else:
+        spec = handle_of(lock).spec
+        request = handle_of(lock).permit_request
+    other = _OtherOwner(LockSpec(spec.name, _ELSEWHERE, client or spec.bind().client), request)
     with other.within(WAIT_SECONDS) as token:
         yield token
 
 
+_ELSEWHERE = LockKind(mode="elsewhere")
+"""A mode of its own keeps ``assert_held`` and ``lose`` from seeing the hold."""
+
+
+class _OtherOwner(Lock):
+    """The lock of :func:`hold_elsewhere`, which requests the same as the user's lock."""
+
+    def __init__(self, spec: LockSpec, request: PermitRequest | None) -> None:
+        self._handle = ObjectOwned(self, spec, request)
+
+
 def _holds(lock: Any) -> list[tuple[ClientState, Hold]]:
-    if isinstance(lock, _MultiLockBase):
+    if isinstance(lock, BaseMultiLock):
         return [each for member in lock.locks for each in _holds(member)]
     name = lock if isinstance(lock, str) else lock.name
     found = [each for each in holds_named(name) if each[1].is_active()]
-    if isinstance(lock, Handle):
-        own, entry = lock._hold(), lock._settings.entry
-        takes_all = own is None and not isinstance(lock, SelfOwned)
+    if isinstance(lock, BaseLock):
+        handle = handle_of(lock)
+        own = handle.hold()
+        entry = handle.settings.entry
+        takes_all = own is None and not isinstance(handle, ObjectOwned)
         found = [(of, hold) for of, hold in found if hold is own or (takes_all and of is entry)]
     if not found:
         raise NotOwnedError(f"nobody in this process holds lock {name!r}", lock=name)

@@ -9,13 +9,15 @@ from typing import NamedTuple
 
 import pytest
 
-from fencedlock._api.semaphore import MAX_VALUE, Reader, Writer, checked_count
+from fencedlock._api.arguments import checked_count
+from fencedlock._api.permits import MAX_VALUE
+from fencedlock._api.rwlock import READ_REQUEST, WRITE_REQUEST
 from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._errors import ConfigurationError, FencedLockError
 from fencedlock.testing._pytest_internals import fixtures_of
 
-SHARED = Reader._permit_request
-ALONE = Writer._permit_request
+SHARED = READ_REQUEST
+ALONE = WRITE_REQUEST
 
 MARK_ERRORS = (FencedLockError, TypeError, ValueError)
 """The exceptions that wrong arguments of a mark can cause."""

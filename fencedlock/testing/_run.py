@@ -20,13 +20,18 @@ from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import cache, cached_property, partial  # noqa: TID251 - for the main thread only
 from typing import Any, ClassVar, NamedTuple
+from urllib.parse import quote
 
 import pytest
 
+from fencedlock._api.base_client import state_of
+from fencedlock._api.candidacy import Leader
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
-from fencedlock._api.election import Leader
+from fencedlock._api.handle import handle_of
+from fencedlock._api.permits import PERMIT
 from fencedlock._api.semaphore import Permit
+from fencedlock._api.spec import LockSpec
 from fencedlock._core.info import LockInfo
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import ConfigurationError, FencedLockError
@@ -50,9 +55,8 @@ POLL_SECONDS = 0.05
 OUTAGE_SECONDS = 10.0
 MAX_VALUE_CHARACTERS = 100_000
 
-
-class _Hold(Permit):
-    _part = "pytest"  # so that lose() and assert_held() of the tests do not see it
+_HOLD = PERMIT._replace(mode="pytest")
+"""A mode of its own keeps ``lose`` and ``assert_held`` in the tests from seeing the holds."""
 
 
 class _Borrowed(NamedTuple):
@@ -88,7 +92,7 @@ class Run:
         self._config = config
         self._pid = os.getpid()
         self._prefix = f"runs/{config.option.fencedlock_run_id}"
-        self._handles: dict[str, Permit] = {}
+        self._specs: dict[str, LockSpec] = {}
         self._item: pytest.Item | None = None
         self._failure = ""
         self._choosers: dict[str, str | None] = {}
@@ -113,18 +117,20 @@ class Run:
     def _hold(
         self, name: str, permit_request: PermitRequest, timeout: float | None = None, note: str = ""
     ) -> Permit:
-        if name not in self._handles:
-            self._handles[name] = _Hold(name, client=self._client)
-        if self._client._state.outage.since:
+        if name not in self._specs:
+            self._specs[name] = LockSpec(name, _HOLD, self._client)
+        if state_of(self._client).outage.since:
             self._client.ping()  # so that not every test waits out the same outage
-        hold = self._handles[name]._another(permit_request, timeout, note)
-        if not hold.acquire(timeout=hold._timeout):
-            raise hold._not_in_time(hold._timeout)
+        hold = Permit(self._specs[name], permit_request, timeout)
+        if note:
+            handle_of(hold).label(quote(note, safe="/:[]=,@"))
+        if not hold.acquire():
+            raise handle_of(hold).timeout_error(max(0, timeout or 0))
         return hold
 
     def _living(self, name: str) -> LockInfo:
         """Return the state of a lock, after ending the holds of dead processes on this host."""
-        table = self._client._state
+        table = state_of(self._client)
         take_over(table, table.backend.bind_lock(name))
         return self._client.inspect(name)
 

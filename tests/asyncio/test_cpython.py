@@ -18,6 +18,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._api.handle import handle_of
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 
@@ -74,7 +75,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
 
         async def is_quiet(self) -> bool:
             """Return True if the server and the tasks agree on who holds and who waits."""
-            hold = self._hold()
+            hold = handle_of(self).hold()
             info = await self.info()
             return (
                 self._under_way == len(self._claims())  # nobody connects, or asks
@@ -82,7 +83,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
                 and (info.locked or not info.waiters)  # nobody is about to take it
                 and info.owner == (hold and hold.claim_id)
                 and {claim.id for claim in self._claims()} == {each.owner for each in info.waiters}
-                and hold is self._hold()
+                and hold is handle_of(self).hold()
             )
 
     class Semaphore(fencedlock.asyncio.Semaphore):
@@ -106,7 +107,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
 
         @property
         def _value(self) -> int:
-            return max(0, self._limit.value - len(self._taken) - self._under_way)
+            return max(0, self._counter.limit - len(self._ledger) - self._under_way)
 
         def locked(self) -> bool:  # type: ignore[override]
             return not self._value
@@ -114,12 +115,12 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
         async def is_quiet(self) -> bool:
             while self._ends:
                 await self._ends.pop()
-            info = await self._handle.info()
+            info = await self.permit().info()
             paused = [claim for claim in self._claims() if claim.is_paused]
             return (
                 self._under_way == len(self._waiters) == len(info.waiters) + len(paused)
-                and len(info.holders) == len(self._taken)
-                and (not info.waiters or len(info.holders) == self._limit.value)
+                and len(info.holders) == len(self._ledger)
+                and (not info.waiters or len(info.holders) == self._counter.limit)
                 and not self._ends
             )
 

@@ -11,6 +11,7 @@ import pytest
 
 import fencedlock
 from fencedlock import LockLostError, NotOwnedError
+from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
 from fencedlock.asyncio import FairLock, Lock, RLock
 from tests.support.async_waiting import eventually
@@ -203,7 +204,7 @@ def test_statements_around_and_inside_of_an_attached_hold(
         assert lock.depth == 1  # the statement has released nothing
         await lock.release()
         await free(lock)
-        assert not lock._entered_holds
+        assert not handle_of(lock)._task_statements
 
     asyncio.run(main())
 

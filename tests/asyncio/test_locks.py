@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
 from fencedlock.asyncio import FairLock, Lock, RLock
 from tests.support.async_waiting import eventually, waiting
@@ -521,7 +522,7 @@ def test_a_handle_can_be_copied_and_shown(cls: type, client: fencedlock.Client, 
     lock = cls(name, client=client, ttl=7)
     assert copy.copy(lock) is copy.deepcopy(lock) is lock
     twin = pickle.loads(pickle.dumps(lock))
-    assert (type(twin), twin.name, twin._client) == (cls, name, client)
+    assert (type(twin), twin.name, handle_of(twin).client) == (cls, name, client)
     assert f"<unlocked fencedlock.asyncio.{cls.__name__} object name={name!r}" in repr(lock)
 
 

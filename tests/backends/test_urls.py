@@ -24,6 +24,7 @@ from hypothesis import strategies as st
 
 import fencedlock
 from fencedlock._api import connecting
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd.connect import settings_of
 from fencedlock._backends.redis.clients import client_of
 from fencedlock._backends.redis.scripts import scripts_of
@@ -285,7 +286,7 @@ def test_token_memory_stands_in_the_query(scheme: str, connect: Connect) -> None
     backend = connect(f"{SCHEMES[scheme]}?token_memory=3600")._state.backend
     assert backend.scripts is scripts_of(3600.0)  # type: ignore[attr-defined]
     again = pickle.loads(pickle.dumps(connect(SCHEMES[scheme], token_memory=90).RLock("x")))
-    assert again._client._state.backend.scripts is scripts_of(90.0)
+    assert handle_of(again).client._state.backend.scripts is scripts_of(90.0)
     assert connect(SCHEMES[scheme])._state.backend.scripts is scripts_of()  # type: ignore[attr-defined]
 
 
@@ -324,7 +325,7 @@ class TestEnvironment:
         monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")
         monkeypatch.setenv("FENCEDLOCK_OUTAGE_TIMEOUT", "7")
         monkeypatch.setenv("FENCEDLOCK_SOCKET_TIMEOUT", "")
-        table = fencedlock.RLock("x")._client._state
+        table = handle_of(fencedlock.RLock("x")).client._state
         assert (table.ttl, table.outage_timeout, table.backend.request_timeout_seconds) == (
             3,
             7,

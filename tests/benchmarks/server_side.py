@@ -15,6 +15,7 @@ from typing import Any
 import redis
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse
 from fencedlock._runtime.owners import this_thread
@@ -83,7 +84,7 @@ class Scene:
         handle, client = self._handles[number % 2], self._clients[number % 2]
         return Claim(
             f"{client.id}/bench/{number}",
-            handle._settings.entry.bound,
+            handle_of(handle).settings.entry.bound,
             this_thread.owner,
             LEASE_SECONDS,
             True,
@@ -95,7 +96,9 @@ class Scene:
         answer = ask(claim)
         assert isinstance(answer, tuple)  # a grant
         token, deadline, abandoned, _ = answer
-        return Hold(claim, token, deadline, abandoned, self._handles[0]._settings.handle, {})
+        return Hold(
+            claim, token, deadline, abandoned, handle_of(self._handles[0]).settings.handle, {}
+        )
 
     def renew(self, hold: Hold) -> None:
         self._clients[0]._state.backend.renew([hold], _TIMEOUT_SECONDS)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._runtime.loss import renewal_failed
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, TimeLimit
@@ -122,10 +123,10 @@ def test_no_interrupt_of_a_renewal_leaves_its_holder_without_word(
     watch = Watch()
     lock = connect(server.url, ttl=1, **watch.callbacks).RLock(name)
     with lock:
-        (hold,) = lock._settings.entry.holds.values()
+        (hold,) = handle_of(lock).settings.entry.holds.values()
         for number in range(1, 1000):
             told = len(watch.told)
-            renewal_failed(lock._settings.state, hold)
+            renewal_failed(handle_of(lock).settings.state, hold)
             interrupt = Interrupt(number, TimeLimit)
             try:
                 interrupt.run(lock.renew)
@@ -201,6 +202,6 @@ def test_callbacks_travel_with_a_pickled_lock(
     client = connect(backend.url, on_safe=repr)
     lock = client.RLock(name, on_at_risk=max)
     again = pickle.loads(pickle.dumps(lock))
-    assert again._callbacks == lock._callbacks
-    assert again._callbacks.on_at_risk is max
+    assert handle_of(again).callbacks == handle_of(lock).callbacks
+    assert handle_of(again).callbacks.on_at_risk is max
     assert pickle.loads(pickle.dumps(client))._state.callbacks.on_safe is repr

@@ -13,6 +13,7 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, FencingToken
+from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
 from fencedlock._runtime import cohort
 from tests.support.contenders import Contender, visit
@@ -112,7 +113,9 @@ def test_all_holders_of_a_lost_batch_are_told(
     lock = client.RLock(name, on_lost=lambda *_: told.set())
     with lock as first:
         following = line_up()
-        client._state.scheduler.discard(lock._owned())  # no beat falls into a real batch
+        client._state.scheduler.discard(
+            handle_of(lock).own_hold()
+        )  # no beat falls into a real batch
         client.force_release(name)
     assert following.answer()
     assert int(visit(client.FairLock(name))) >= int(first) + 16
@@ -127,8 +130,8 @@ def test_force_release_serves_the_line_behind_a_thread_that_hangs(
     lock = client.RLock(name)
     with pytest.raises(fencedlock.LockLostError), lock:
         following = line_up()
-        cohort._membership(lock._owned().claim).batch_until = 0
-        client._state.scheduler.discard(lock._owned())
+        cohort._membership(handle_of(lock).own_hold().claim).batch_until = 0
+        client._state.scheduler.discard(handle_of(lock).own_hold())
         client.force_release(name)
         assert following.answer()
 
@@ -222,7 +225,7 @@ def test_what_was_passed_to_a_stopped_loop_is_released(
         async with lock:
             following = asyncio.create_task(turn())
             await asyncio.sleep(0)
-            client._state.scheduler.discard(lock._owned())
+            client._state.scheduler.discard(handle_of(lock).own_hold())
             if is_lost:
                 client.force_release(name)
         (claim,) = client._state.claims.values()

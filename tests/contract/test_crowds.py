@@ -24,6 +24,7 @@ from fencedlock import (
     MultiLock,
     WouldDeadlockError,
 )
+from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
 from fencedlock.testing import lose
 from tests.support.fixture_types import Connect, NewServer
@@ -182,7 +183,7 @@ def test_a_thousand_waiters_meet_a_server_that_fails(
     holder.acquire()
     expected = BackendUnavailableError if event == "outage" else type(None)
     assert all(isinstance(each, expected) for each in asyncio.run(main()))
-    holder._client.close()
+    handle_of(holder).client.close()  # type: ignore[attr-defined]
 
 
 def test_the_line_of_an_rlock_does_not_flood_the_server_after_an_outage(

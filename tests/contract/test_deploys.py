@@ -91,7 +91,7 @@ def test_a_grant_under_a_limit_that_was_lowered_is_not_used(actor: NewActor, nam
     held, ours = holder.make("Semaphore", name, 2), waiter.make("Semaphore", name, 2)
     holder.do(held.acquire, n=2)
     waiting = waiter.queue(name, ours.acquire)
-    ours._limit.set(1)  # as if the request that tells the server were still on its way
+    ours._counter._limit.set(1)  # as if the request that tells the server were still on its way
     holder.do(held.release)
     eventually(
         lambda: (

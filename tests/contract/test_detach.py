@@ -17,6 +17,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import LockLostError, NotOwnedError
+from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import ExpiringLock
 from fencedlock.testing import lose
@@ -692,7 +693,7 @@ def test_a_client_that_is_closed_while_it_attaches_leaves_it_detached(
     lock.acquire()
     token, secret = lock.token, lock.detach(ttl=60)
     mine = other.Lock(name)
-    ask = type(mine._settings.entry.bound).acquire
+    ask = type(handle_of(mine).settings.entry.bound).acquire
 
     def close_and_attach(*arguments: Any) -> Any:
         answer = ask(*arguments)
@@ -700,7 +701,7 @@ def test_a_client_that_is_closed_while_it_attaches_leaves_it_detached(
         return answer
 
     with (
-        mock.patch.object(type(mine._settings.entry.bound), "acquire", close_and_attach),
+        mock.patch.object(type(handle_of(mine).settings.entry.bound), "acquire", close_and_attach),
         pytest.raises(fencedlock.AcquireCancelledError),
     ):
         mine.attach(secret)

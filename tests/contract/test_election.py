@@ -27,7 +27,8 @@ from fencedlock import (
     LockLostError,
     WouldDeadlockError,
 )
-from fencedlock._api.election import TermBase
+from fencedlock._api.candidacy import TermHandle
+from fencedlock._api.handle import handle_of
 from fencedlock._cli.locks import _details
 from fencedlock._core.waiting import MAX_PAUSE_SECONDS, pause_seconds
 from fencedlock._platform import liveness
@@ -508,7 +509,7 @@ def test_the_notice_of_a_single_term_reaches_all_who_watch_it_once(
     assert term.lost.is_set()
     with pytest.raises(LockLostError, match="about to end"):
         term.ensure_held()
-    eventually(lambda: not term._owned().is_active())
+    eventually(lambda: not handle_of(term).own_hold().is_active())
     server.thaw()
     client._state.callback_threads.wait(Deadline(60))
     assert left.empty()
@@ -542,7 +543,7 @@ def test_a_connection_that_goes_silent_deposes_nobody(
 ) -> None:
     client = connect(f"{family}://127.0.0.1:{link.port}", ttl=2 * TTL_SECONDS)
     with client.Election(name).campaign() as term:
-        hold = term._owned()
+        hold = handle_of(term).own_hold()
         deadline = hold.deadline
         link.forget()
         eventually(lambda: hold.deadline > deadline or term.lost.is_set())
@@ -568,7 +569,7 @@ def test_one_renewal_that_times_out_deposes_nobody(
         return [fencedlock._errors.BackendUnavailableError("no response")]
 
     with client.Election(name, ttl=TTL_SECONDS).campaign() as term:
-        hold = term._owned()
+        hold = handle_of(term).own_hold()
         deadline = hold.deadline
         monkeypatch.setattr(client._state.backend, "renew", time_out_once)
         eventually(lambda: hold.deadline > deadline or term.lost.is_set())
@@ -588,7 +589,7 @@ def test_a_campaign_ends_in_time_if_the_server_stops_right_after_the_grant(
 
     client = connect(own.url, ttl=600, socket_timeout=30)
     ours = candidate(client)
-    monkeypatch.setattr(TermBase, "_has_short_lease", freeze_and_ask_for_a_renewal)
+    monkeypatch.setattr(TermHandle, "has_short_lease", freeze_and_ask_for_a_renewal)
     one_request = Deadline(30)
     with pytest.raises(fencedlock.BackendUnavailableError):
         asyncio.run(campaign_in_task()) if ours.is_task else ours.election.campaign(2)

@@ -218,7 +218,7 @@ def test_the_default_client_is_that_of_the_call(
     call = made(shape, lambda _: client.inspect(name).locked, name)
     with pytest.raises(fencedlock.ConfigurationError, match="FENCEDLOCK_URL"):
         call()
-    monkeypatch.setattr("fencedlock._api.handle._find_default_client", lambda: client)
+    monkeypatch.setattr("fencedlock._api.base_client._find_default_client", lambda: client)
     assert call() is True
 
 

@@ -16,6 +16,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._api.handle import handle_of
 from fencedlock._runtime.owners import current_owner
 from tests.support.contenders import Contender
 from tests.support.servers import LockServer
@@ -108,7 +109,7 @@ def test_a_lost_hold_may_be_removed_while_its_handle_is_collected(
     client: fencedlock.Client, name: str
 ) -> None:
     lock = client.Lock(name)
-    holds: dict[int, Any] = lock._settings.entry.holds
+    holds: dict[int, Any] = handle_of(lock).settings.entry.holds
 
     class RemovedWhenRead:
         """Does at the worst moment what the heartbeat does at any moment."""

@@ -12,6 +12,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken, LockLostError
+from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
 from tests.support.contenders import Contender
 from tests.support.fixture_types import Connect, NewContender
@@ -240,7 +241,7 @@ def test_a_pickled_handle_is_the_same_lock_and_carries_no_ownership(
     with lock:
         copy = pickle.loads(pickle.dumps(lock))
         assert type(copy) is fencedlock.FairLock
-        assert copy._client is client
+        assert handle_of(copy).client is client
         assert copy._recursion_count() == 1  # the same client: one lock
         # The other process made its client from a pickle.
         assert contender("process", client).ask("acquire", name, False) is False

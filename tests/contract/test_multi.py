@@ -19,6 +19,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio as tasks
 from fencedlock import ConfigurationError, MultiLock
+from fencedlock._api.handle import handle_of
 from fencedlock._platform.clock import Deadline
 from tests.support.fixture_types import NewContender, NewServer
 from tests.support.interrupts import Interrupt, TimeLimit
@@ -95,7 +96,7 @@ def test_one_that_is_lost_while_others_are_waited_for_is_acquired_anew(
     eventually(lambda: client.inspect(locks[0].name).waiters)
     first = locks[1].info().token
     assert of_server.force_release(locks[1].name)
-    eventually(lambda: locks[1]._settings.latest.state.name == "LOST")  # type: ignore[union-attr]
+    eventually(lambda: handle_of(locks[1]).settings.latest.state.name == "LOST")  # type: ignore[union-attr]
     other.ask("release", locks[0].name)
     thread.join()
     assert held[0][1] > (first or 0)
@@ -303,7 +304,7 @@ def test_locks_of_one_name_have_an_order_too(
     server: RedisServer, connect: Callable[..., Any], name: str
 ) -> None:
     two = [connect(server.url, namespace=each).Lock(name) for each in ("shop", "accounts")]
-    assert MultiLock(two)._in_order == MultiLock(reversed(two))._in_order
+    assert MultiLock(two)._group.in_order == MultiLock(reversed(two))._group.in_order
     with MultiLock(two):
         pass
     with server.client() as one, server.client() as other:

@@ -28,6 +28,7 @@ import psutil
 
 import fencedlock
 from fencedlock._api import connecting
+from fencedlock._api.handle import handle_of
 from tests.support.forks import FORKS, fork_in_c, fork_in_python, libc, settle
 from tests.support.waiting import eventually
 
@@ -173,11 +174,11 @@ def used(url: str, name: str, counter: str) -> None:
     def work(copy: Copy) -> None:
         own = client.RLock(f"{name}/{os.getpid()}")
         with own:
-            before = own._owned().deadline
+            before = handle_of(own).own_hold().deadline
             copy.hear()
             count_up(lock, path)
             # The copy's own heartbeat has renewed the lease.
-            eventually(lambda: own._owned().deadline > before)
+            eventually(lambda: handle_of(own).own_hold().deadline > before)
         copy.say(client.id)
 
     copies = [Copy(work) for _ in range(3)]

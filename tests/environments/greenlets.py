@@ -10,6 +10,8 @@ import os
 import sys
 import warnings
 
+from fencedlock._api.handle import handle_of
+
 LIBRARY, SCENARIO = sys.argv[1:3] if __name__ == "__main__" else ("", "")
 
 if LIBRARY == "gevent" and not SCENARIO.startswith("late"):
@@ -205,8 +207,10 @@ def lost(url: str, name: str) -> None:
     )
     lock = client.RLock(name)
     lock.acquire()
-    before = lock._owned().deadline
-    eventually(lambda: lock._owned().deadline > before)  # the heartbeat's greenlet runs
+    before = handle_of(lock).own_hold().deadline
+    eventually(
+        lambda: handle_of(lock).own_hold().deadline > before
+    )  # the heartbeat's greenlet runs
     ask_test("freeze")
     with green.timeout(PATIENCE_SECONDS):
         assert lock.lost.wait(PATIENCE_SECONDS)

@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._api.handle import handle_of
+from fencedlock._api.spec import spec_of
 from fencedlock._core.claims import Hold
 from tests.faults.history import NOTE, Recorder
 
@@ -48,7 +50,8 @@ def choose(client: fencedlock.Client, rng: random.Random, *, for_task: bool) -> 
     limit = rng.choice(LIMITS)
     semaphore = package.Semaphore(SEMAPHORE, limit, client=client)
     rw = package.RWLock(RWLOCK, client=client)
-    term = package.Election(ELECTION, client=client)._new_term()
+    election = package.Election(ELECTION, client=client)
+    term = election.campaign() if for_task else fencedlock.Term(spec_of(election), "")
     handle = rng.choice(
         [*map(semaphore.permit, (1, 1, 1, 2, limit)), rw.read, rw.read, rw.write, term]
     )
@@ -74,7 +77,7 @@ class Together:
         return all(lock.owned() for lock in self.locks)
 
     def holds(self) -> list[Hold]:
-        return [lock._owned() for lock in self.locks if lock.owned()]
+        return [handle_of(lock).own_hold() for lock in self.locks if lock.owned()]
 
 
 def probe(client: fencedlock.Client, name: str) -> fencedlock.Lock | fencedlock.FairLock:
@@ -106,7 +109,7 @@ def take_permits(semaphore: fencedlock.Semaphore, folder: Path) -> None:
         permit = semaphore.permit(random.choice([1] * 9 + [3]))
         with suppress(fencedlock.LockLostError):
             permit.acquire()
-            record(permit._owned(), 10, note, partial(time.sleep, 0.002))
+            record(handle_of(permit).own_hold(), 10, note, partial(time.sleep, 0.002))
             permit.release()
 
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._api.handle import handle_of
 from fencedlock._runtime.cancellation import subscribe, unsubscribe
 
 unanswered: Counter[str] = Counter()
@@ -102,7 +103,7 @@ class LockOfTask:
         self._task = task
         self._lock = lock
         self.name = lock.name
-        self._fair = lock._fair
+        self._handle = handle_of(lock)
 
     def again(self, client: fencedlock.Client) -> LockOfTask:
         """Return another handle of the same lock."""
@@ -158,8 +159,8 @@ class LockOfTask:
         depth: int = self._task.call(lambda: self._lock.depth)
         return depth
 
-    def _owned(self) -> Any:
-        return self._task.call(self._lock._owned)
+    def own_hold(self) -> Any:
+        return self._task.call(self._handle.own_hold)
 
     @property
     def token(self) -> Any:

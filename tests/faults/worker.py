@@ -32,6 +32,7 @@ from typing import Any, TypeAlias
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd import grpc_process
 from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import now_seconds
@@ -52,6 +53,10 @@ USED_SHARE = 0.3
 MAX_CHILD_LEASES = 8
 MAX_END_SECONDS = 5
 _local = threading.local()
+
+
+def _own_hold(lock: AnyLock) -> Any:
+    return lock.own_hold() if isinstance(lock, LockOfTask) else handle_of(lock).own_hold()
 
 
 class TimeLimit(Exception):  # noqa: N818 - job queues name theirs so
@@ -375,7 +380,7 @@ class Contender:
         def on_lost(lock: Any, reason: str) -> None:
             if "before its release" in reason:
                 return  # it is about an earlier hold of a batch
-            latest = lock._settings.latest
+            latest = handle_of(lock).settings.latest
             claim = latest.claim_id if latest and latest.state is LeaseState.LOST else ""
             self.worker.recorder.write(self.who, NOTE, "lost", name, reason=reason, claim=claim)
 
@@ -446,7 +451,7 @@ class Contender:
             cancel = fencedlock.Cancellation()
             timer = threading.Timer(self.random.uniform(0, self.lease_seconds), cancel.cancel)
         timeout = self._limited(timeout)
-        self.write(INVOKE, "acquire", lock, timeout=timeout, fair=lock._fair)
+        self.write(INVOKE, "acquire", lock, timeout=timeout, fair=handle_of(lock).spec.kind.fair)
         if timer is not None:
             timer.start()
         try:
@@ -477,7 +482,7 @@ class Contender:
 
     def write_hold(self, what: str, lock: AnyLock) -> None:
         """Write down that this operation has given the lock, and how it is held."""
-        hold = lock._owned()
+        hold = _own_hold(lock)
         self.write(
             OK,
             what,
@@ -517,7 +522,7 @@ class Contender:
         """Make sure that the lock is held, and write down its deadline."""
         asked_at = now_seconds()
         lock.ensure_held()
-        self.write(NOTE, "held", lock, asked_at=asked_at, deadline=lock._owned().deadline)
+        self.write(NOTE, "held", lock, asked_at=asked_at, deadline=_own_hold(lock).deadline)
 
     def ask(self, lock: AnyLock) -> None:
         """Ask the server for the state of the held lock, and write it down."""
@@ -567,15 +572,15 @@ class Contender:
         except fencedlock.BackendUnavailableError:
             outcome = UNKNOWN
         except (TimeLimit, TimeLimitError):  # the exception may have come just after the return
-            outcome = OK if what != "renew" and lock._owned().depth == given["depth"] else UNKNOWN
+            outcome = OK if what != "renew" and _own_hold(lock).depth == given["depth"] else UNKNOWN
         else:
             outcome = OK
-        hold = lock._owned()
+        hold = _own_hold(lock)
         self.write(outcome, what, lock, token=hold.token, depth=hold.depth, deadline=hold.deadline)
 
     def release(self, lock: AnyLock) -> None:
         """Release once. The last release frees the lock."""
-        hold = lock._owned()
+        hold = _own_hold(lock)
         depth = hold.depth - 1
         what: str = "unnest" if depth else "release"
         given: dict[str, Any] = {"depth": depth} if depth else {"claim": hold.claim_id}
@@ -588,7 +593,7 @@ class Contender:
             self.write(FAIL, what, lock, lost=True)
         except (TimeLimit, TimeLimitError):
             _local.answered = False
-            if lock._recursion_count() == depth + 1 and lock._owned() is hold:
+            if lock._recursion_count() == depth + 1 and _own_hold(lock) is hold:
                 self.write(
                     UNKNOWN, what, lock, depth=hold.depth, token=hold.token, deadline=hold.deadline
                 )
@@ -617,11 +622,11 @@ class Contender:
             return
         note = partial(self.worker.recorder.write, self.who)
         think = partial(self.think, self.random.choice([0.003] * 50 + [self.lease_seconds / 2]))
-        pools.record(self.call(handle._owned), limit, note, think)
+        pools.record(self.call(handle_of(handle).own_hold), limit, note, think)
         if rw is not None:
             with suppress(fencedlock.BackendError, fencedlock.LockLostError):
                 self.call(rw.downgrade)
-                pools.record(self.call(rw.read._owned), limit, note, think)
+                pools.record(self.call(handle_of(rw.read).own_hold), limit, note, think)
             self.give_back(rw.read)
         self.give_back(handle)
 
@@ -672,7 +677,7 @@ class Contender:
 
     def detach(self, lock: AnyLock) -> None:
         """Detach an outermost hold, and leave its secret for somebody else."""
-        hold = lock._owned()
+        hold = _own_hold(lock)
         self.write(
             INVOKE,
             "detach",

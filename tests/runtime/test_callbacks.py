@@ -14,6 +14,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._core.leases import CLOSED_REASON, LeaseEvent, LeaseState
 from fencedlock._runtime.callbacks import CallbackThreads
@@ -192,10 +193,10 @@ def test_a_loss_is_recorded_when_its_client_is_closed_and_its_handle_is_gone(
     client = connect(server.url, ttl=10, on_lost=lambda lock, reason: None)
     kept, lock = client.RLock(name), client.RLock(name)
     lock.acquire()
-    (hold,) = kept._settings.entry.holds.values()
+    (hold,) = handle_of(kept).settings.entry.holds.values()
     del lock
     gc.collect()
-    state = kept._settings.state
+    state = handle_of(kept).settings.state
     state.closed = True
     report_lost(state, hold, LeaseEvent.NOT_OURS, "it was taken")
     state.closed = False

@@ -21,6 +21,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._api.handle import Handle, handle_of
 from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
@@ -398,7 +399,7 @@ def test_ctrl_c_on_the_way_into_the_body_releases(
 ) -> None:
     lock = client.RLock(name)
     with monkeypatch.context() as patch:
-        patch.setattr(fencedlock.RLock, "_entered", _interrupt)
+        patch.setattr(Handle, "enter_thread", _interrupt)
         with pytest.raises(KeyboardInterrupt), lock:
             pass
     assert not lock._is_owned()
@@ -425,11 +426,11 @@ def test_locks_that_come_by_pickle_share_one_client(server: LockServer, name: st
     packed = pickle.dumps(client.RLock(name))
     client.close()
     copies = [pickle.loads(packed) for _ in range(5)]
-    assert len({id(copy._client) for copy in copies}) == 1
-    again = copies[0]._client
+    assert len({id(handle_of(copy).client) for copy in copies}) == 1
+    again = handle_of(copies[0]).client
     del copies
     gc.collect()
-    assert pickle.loads(packed)._client is again
+    assert handle_of(pickle.loads(packed)).client is again
     again.close()
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._core.leases import NOT_OURS_REASON
 from fencedlock._core.responses import Renewed
 from fencedlock._platform.clock import now_seconds
@@ -344,7 +345,7 @@ class TestRefusals:
         locks = [client.RLock(f"{name}/{number}") for number in range(3)]
         for lock in locks:
             lock.acquire()
-        holds = [hold for lock in locks if (hold := lock._hold())]
+        holds = [hold for lock in locks if (hold := handle_of(lock).hold())]
         with server.client() as raw:
             raw.script_flush()
         answers = client._state.backend.renew(holds, 5)
@@ -386,7 +387,7 @@ def test_a_lease_that_was_made_shorter_without_an_answer_is_undone_for_as_long_a
             lock.release()
     else:
         lock.release()
-        eventually(lambda: lock._settings.latest.deadline < now_seconds())  # type: ignore[union-attr]
+        eventually(lambda: handle_of(lock).settings.latest.deadline < now_seconds())  # type: ignore[union-attr]
     assert client.inspect(name).locked
     wire.rule = lambda request: None
     eventually(lambda: not client.inspect(name).locked, 10)

@@ -26,7 +26,7 @@ def client_of_child(parent: Client, make_backend: BackendFactory) -> tuple[Clien
     table: Any = copy.copy(parent._state)
     child._state = table
     table._make_backend = make_backend
-    table.make_handle = weakref.WeakMethod(child.RLock)
+    table.bind_to_new_lock = weakref.WeakMethod(child._bind_to_new_lock)
     table.backend = _memory_of(table.backend)
     table.claims = {id_: copy.copy(claim) for id_, claim in table.claims.items()}
     for claim in table.claims.values():

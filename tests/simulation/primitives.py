@@ -340,9 +340,9 @@ def system_of(*modules: Any) -> Iterator[Patches]:
                 patches.set(module, "secrets", _SECRETS)
             if getattr(module, "random", None) is random and module not in modules:
                 patches.set(module, "random", _RANDOM)
-        from fencedlock._api.locks import RLock
+        from fencedlock._api.handle import CallerOwned
 
-        patches.set(RLock, "_owner", staticmethod(current_owner))
+        patches.set(CallerOwned, "owner", staticmethod(current_owner))
         patches.set(blocking, "Wakeup", Wakeup)
         for module in library:
             if getattr(module, "Worker", None) is threads.Worker and module is not threads:

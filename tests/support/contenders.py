@@ -15,6 +15,7 @@ from typing import Any
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._api.handle import handle_of
 from fencedlock._platform.clock import now_seconds
 
 _processes = multiprocessing.get_context("forkserver")
@@ -153,7 +154,7 @@ class _Orders:
                     with self.lock(name) as token:
                         began = now_seconds()
                         time.sleep(0.001)
-                        ended = min(now_seconds(), self.lock(name)._owned().deadline)
+                        ended = min(now_seconds(), handle_of(self.lock(name)).own_hold().deadline)
                         written.write(f"{began} {ended} {int(token)}\n")
                 except (fencedlock.LockLostError, fencedlock.BackendUnavailableError):
                     pass

@@ -23,10 +23,11 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 def test_memory_needs_no_thread_and_no_heavy_import() -> None:
     program = """if True:
         import sys, threading, fencedlock.testing
-        lock = fencedlock.connect("memory://").RLock("x")
+        client = fencedlock.connect("memory://")
+        lock = client.RLock("x")
         with lock, lock:
             pass
-        assert not lock._client._state.scheduler.started and threading.active_count() == 1
+        assert not client._state.scheduler.started and threading.active_count() == 1
         assert not {"redis", "asyncio", "pytest"} & set(sys.modules)
     """
     assert subprocess.run([sys.executable, "-c", program]).returncode == 0

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import fencedlock.asyncio
+from fencedlock._api.spec import spec_of
 from fencedlock._backends.etcd import queues, shared_lock, turns, watcher
 from fencedlock._backends.etcd.connections import TXN
 from fencedlock._backends.etcd.keys import place_value
@@ -234,7 +235,7 @@ def test_a_thread_keeps_its_turn_while_a_task_of_its_client_is_far_back(
     crowd: Crowd, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     async def work_in_task() -> None:
-        async with fencedlock.asyncio.Semaphore(name, client=shared._handle._client):
+        async with fencedlock.asyncio.Semaphore(name, client=spec_of(shared).bind().client):
             crowd.served.append(CLIENTS - 1)
 
     def share_a_client(number: int) -> None:

@@ -13,6 +13,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.keys import lock_keys
 from fencedlock._backends.etcd.messages import messages
@@ -210,7 +211,7 @@ def test_holds_whose_keys_are_megabytes_are_renewed_and_listed(
     locks = [client.RLock(f"{name}/{number:05}" + "/" * 3900) for number in range(400)]
     for lock in locks:
         lock.acquire()
-    holds = [lock._owned() for lock in locks]
+    holds = [handle_of(lock).own_hold() for lock in locks]
     before = max(hold.deadline for hold in holds)
     client._state._switched()  # so that all renewals are due together
     eventually(lambda: min(hold.deadline for hold in holds) > before)
@@ -322,7 +323,7 @@ def test_a_grant_that_came_under_an_older_lease_is_tied_to_the_present_one(
     while not taken.wait(0.1):
         connections.keep_alive(first.lease, request.key, 5)
     (kv,) = connections.call(calls.RANGE, request, 5).kvs
-    (hold,) = lock._settings.entry.holds.values()
+    (hold,) = handle_of(lock).settings.entry.holds.values()
     assert kv.lease == hold.claim.backend_state.lease.id != first.lease
     let_go.set()
     waiter.join()

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, LeaseGoneError
 from fencedlock._backends.etcd.leases import Leases
 from fencedlock._backends.etcd.messages import messages
@@ -23,7 +24,7 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 
 def hold_of(lock: fencedlock.RLock) -> Any:
-    (hold,) = lock._settings.entry.holds.values()
+    (hold,) = handle_of(lock).settings.entry.holds.values()
     return hold
 
 

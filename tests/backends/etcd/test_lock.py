@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.keys import lock_keys
@@ -511,7 +512,7 @@ def test_what_depends_on_a_lease_is_not_forgotten_while_a_renewal_may_still_succ
     backend: Any = client._state.backend
     lock = client.RLock(name)
     lock.acquire()
-    hold = lock._owned()
+    hold = handle_of(lock).own_hold()
     lease, since = claim_state_of(hold).lease, now_seconds()
     asked, may_respond = threading.Event(), threading.Event()
     keep_alive = backend.connections.keep_alive

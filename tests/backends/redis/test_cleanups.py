@@ -8,6 +8,7 @@ import time
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._errors import BackendUnavailableError
 from tests.support.fixture_types import Connect, NewProxy
 from tests.support.proxy import LOSE
@@ -115,5 +116,5 @@ def test_a_cleanup_frees_no_newer_hold(
         wire.wait_for(
             lambda: any(wire.is_call(request, "release") for request in wire.requests[before:])
         )
-        eventually(lambda: not lock._client._state.scheduler.cleanups)
+        eventually(lambda: not handle_of(lock).client._state.scheduler.cleanups)
         assert client.inspect(name).token == int(token)

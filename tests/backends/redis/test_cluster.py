@@ -20,6 +20,7 @@ from redis.crc import key_slot
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import ConfigurationError
+from fencedlock._api.handle import handle_of
 from fencedlock._cli import main
 from fencedlock._cli.doctor import examine
 from fencedlock._errors import BackendUnavailableError
@@ -171,7 +172,7 @@ def test_a_silent_master_costs_no_lock_at_the_others(
 
 
 def lock_slot(lock: fencedlock.RLock) -> int:
-    bound: Any = lock._settings.entry.bound
+    bound: Any = handle_of(lock).settings.entry.bound
     slot: int = bound.slot
     return slot
 

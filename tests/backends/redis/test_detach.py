@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._runtime.detaching import detached_by
 from tests.support.servers import RedisServer, queue_entry
 from tests.support.waiting import eventually
@@ -30,7 +31,7 @@ def test_the_server_does_not_know_the_secret(
         assert not any(secret.encode() in value for value in found.values())
         assert 590 < client.inspect(name).remaining <= 600
         mine = client.attach(secret, name)
-        assert raw.hget(key_of(name), "owner").decode() == mine._owned().claim_id
+        assert raw.hget(key_of(name), "owner").decode() == handle_of(mine).own_hold().claim_id
         assert client.inspect(name).remaining <= 10
     mine.release()
 

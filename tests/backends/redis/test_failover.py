@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from fencedlock import FencingToken
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.redis.scripts import pack, scripts_of, with_text
 from fencedlock._platform.clock import now_seconds
 from tests.faults.clocks import WallClock, why_not
@@ -104,7 +105,7 @@ def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
             pass
     elif asks_first == "a beat":
         beats = len(wire.requests)
-        stays._state.scheduler.add(held._owned(), 0.0)
+        stays._state.scheduler.add(handle_of(held).own_hold(), 0.0)
         wire.wait_for(
             lambda: any(wire.is_call(request, "renew") for request in wire.requests[beats:])
         )

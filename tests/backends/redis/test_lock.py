@@ -9,6 +9,7 @@ import pytest
 
 import fencedlock
 from fencedlock import FencingToken
+from fencedlock._api.handle import handle_of
 from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.proxy import LOSE_REPLY
@@ -89,7 +90,7 @@ def test_tokens_rise_above_what_this_client_has_seen_when_the_servers_clock_goes
     lock = client.RLock(name)
     with lock:
         pass
-    seen = int(lock._settings.latest.token) + 10**12  # type: ignore[union-attr]
+    seen = int(handle_of(lock).settings.latest.token) + 10**12  # type: ignore[union-attr]
     client._state.backend.saw(name, seen, now_seconds())
     with lock as token:
         assert seen < int(token) < seen + MAX_TEST_US
@@ -200,7 +201,7 @@ def test_a_name_is_remembered_for_the_clients_own_time(
             now_us = 1_000_000 * raw.time()[0]
             raw.hset(key, mapping={"token": earlier, "beat": f"{earlier} {now_us} 30000"})
             if lock._is_owned():
-                lock._owned().granted = earlier
+                handle_of(lock).own_hold().granted = earlier
             raw.expire(key, 600)
             begin()
             assert is_remembered()
@@ -224,7 +225,7 @@ def test_a_hand_over_lets_the_token_be_remembered_for_another_week(
         pass
     lock.acquire()
     with server.client() as raw:
-        yesterday = lock._owned().granted = int(lock.token) - DAY_US
+        yesterday = handle_of(lock).own_hold().granted = int(lock.token) - DAY_US
         now = raw.time()[0]
         raw.hset(key, mapping={"token": yesterday, "beat": f"{yesterday} {now * 10**6} 30000"})
         raw.expire(key, 600)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import Gone, NotOurs
 from fencedlock._platform.clock import now_seconds
@@ -96,12 +97,14 @@ def test_an_old_answer_does_not_lengthen_a_shorter_lease(
         wire.reply_rule = lambda reply: (
             HOLD if b"renewed" in reply and not wire.held_replies else None
         )
-        remote._state.scheduler.add(lock._owned(), 0.0)  # a beat whose answer is held back
+        remote._state.scheduler.add(
+            handle_of(lock).own_hold(), 0.0
+        )  # a beat whose answer is held back
         wire.wait_for(lambda: bool(wire.held_replies))
         lock.renew(ttl=5)
         wire.reply_rule = lambda reply: HOLD if b"renewed" in reply else None
         wire.deliver_replies()
-        remote._state.scheduler.add(lock._owned(), 0.0)
+        remote._state.scheduler.add(handle_of(lock).own_hold(), 0.0)
         # The next beat has been sent, so the old answer has been read.
         wire.wait_for(lambda: bool(wire.held_replies))
         assert lock.remaining() <= 5

@@ -14,6 +14,7 @@ import redis
 
 import fencedlock
 from fencedlock import FencingToken
+from fencedlock._api.handle import handle_of
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.servers import REDIS_KINDS, RedisServer
 from tests.support.waiting import eventually
@@ -89,7 +90,7 @@ def test_they_are_enough(
                 assert [info.name for info in client.locks()] == ["x"]
                 lock.renew(20)
             client.raise_floor(FencingToken("x", int(token) + 10**6))
-            client._state.scheduler.add(lock._owned(), 0.0)
+            client._state.scheduler.add(handle_of(lock).own_hold(), 0.0)
             assert client.ping() > 0
             eventually(lambda: limited.hears(client.id, other.id))
             begun = time.monotonic()
@@ -107,7 +108,7 @@ def test_they_are_enough(
         with pytest.raises(fencedlock.LockLostError):
             while True:
                 lock.release()
-                client._state.scheduler.add(lock._owned(), 0.0)
+                client._state.scheduler.add(handle_of(lock).own_hold(), 0.0)
         assert client._state.backend.check_settings(4) == []
         client.close()
     assert not re.search("(?i)permission|refuse|NOPERM", caplog.text)

@@ -18,6 +18,7 @@ import redis
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.quorum import lock as quorum_lock
 from fencedlock._backends.redis.quorum.calls import _Calls
@@ -310,7 +311,7 @@ def test_a_renewal_by_a_token_that_is_being_replaced_loses_no_server(
     lock = connect(url_of(nodes), ttl=30).RLock("x")
     with lock:
         eventually(lambda: has_all(lock, nodes))
-        hold: Any = lock._owned()
+        hold: Any = handle_of(lock).own_hold()
         vote = hold.bound.ballot_of(hold.claim).votes[0]
         at_node, until = hold.bound.hold_at(hold, vote), vote.claim.grant[1]
         for lifts_to, token in ((at_node.token + 1, at_node.token), (0, at_node.token + 1)):
@@ -709,7 +710,7 @@ def test_a_response_from_before_a_message_takes_no_grant_away(
     """Otherwise another claim would get the server while this one counts on it."""
     lock = connect(url_of(nodes), ttl=TTL_SECONDS).RLock("x")
     with lock:
-        (hold,) = lock._settings.entry.holds.values()
+        (hold,) = handle_of(lock).settings.entry.holds.values()
         bound: Any = hold.bound
         vote = bound.ballot_of(hold.claim).votes[0]
         granted = vote.claim.grant
@@ -728,7 +729,7 @@ def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
     """The lease may have been over too early at one of the two others."""
     lock = connect(url_of(nodes), ttl=60).RLock("x")
     lock.acquire()
-    (hold,) = lock._settings.entry.holds.values()
+    (hold,) = handle_of(lock).settings.entry.holds.values()
     bound: Any = hold.bound
     ballot = bound.ballot_of(hold.claim)
     votes, now = ballot.votes, now_seconds()
@@ -758,7 +759,7 @@ def test_what_is_left_of_a_hold_ends_with_its_lease(
     lock = client.RLock("x")
     lock.acquire()
     eventually(lambda: has_all(lock, nodes))
-    (hold,) = lock._settings.entry.holds.values()
+    (hold,) = handle_of(lock).settings.entry.holds.values()
     hold.deadline = now_seconds()
     with pytest.raises(fencedlock.LockLostError):
         lock.ensure_held()
@@ -813,7 +814,7 @@ def test_the_first_claim_of_a_host_with_a_wrong_clock_has_its_right_place(
     monkeypatch.setattr(time, "time_ns", lambda: right() + 3600 * 10**9)
     lock = connect(url_of(nodes), ttl=TTL_SECONDS).RLock("x")
     with lock:
-        (hold,) = lock._settings.entry.holds.values()
+        (hold,) = handle_of(lock).settings.entry.holds.values()
         ahead_us = int(hold.claim.backend_state.key.split()[0], 16) - right() // 1000
         assert abs(ahead_us) < 60 * 10**6
 

@@ -18,6 +18,7 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.redis.refusals import Meaning, meaning_of
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.proxy import Proxy
@@ -173,7 +174,7 @@ def test_what_passes_is_waited_out(
         lock.release()
         eventually(lambda: client.inspect(name).count == 1)
         saying = _Says(wire, words, 3)
-        lock._client._state.scheduler.add(lock._owned(), 0.0)
+        handle_of(lock).client._state.scheduler.add(handle_of(lock).own_hold(), 0.0)
         eventually(lambda saying=saying: not saying.left and lock.remaining() > 2.5)  # type: ignore[misc]
         _Says(wire, words, 1)
         lock.release()

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._core.claims import Hold
 from tests.support.fixture_types import Connect, NewProxy
@@ -84,7 +85,7 @@ def test_a_beat_whose_response_is_read_after_a_renewal(
     remote = connect(wire.url, ttl=before)
     lock = remote.RLock(name)
     with lock:
-        remote._state.scheduler.add(lock._owned(), 0.0)
+        remote._state.scheduler.add(handle_of(lock).own_hold(), 0.0)
         assert gate.reached.wait(20)
         lock.renew(after)
         gate.opened.set()
@@ -115,7 +116,7 @@ def test_a_beat_that_is_packed_while_a_renewal_changes_the_lease(
     lock = remote.RLock(name)
     answered = _renewals(wire)
     with lock:
-        remote._state.scheduler.add(lock._owned(), 0.0)
+        remote._state.scheduler.add(handle_of(lock).own_hold(), 0.0)
         assert gate.reached.wait(20)
         lock.renew(after)
         answers = answered()

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._core.leases import LeaseState
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.proxy import HOLD_AND_CUT, LOSE, Proxy
@@ -88,7 +89,9 @@ def test_a_hold_survives_that_idle_connections_were_forgotten(
         assert time.monotonic() - begun < SOON_SECONDS
         eventually(lambda count=count: client.inspect(name).count == count)  # type: ignore[misc]
         if count:
-            assert lock._owned().state is LeaseState.HELD, "one silent connection is no outage"
+            assert handle_of(lock).own_hold().state is LeaseState.HELD, (
+                "one silent connection is no outage"
+            )
 
 
 @pytest.mark.usefixtures("rested")
@@ -101,7 +104,7 @@ def test_a_beat_survives_that_its_idle_connection_was_forgotten(
         for _ in range(3):
             before = len(wire.requests)
             wire.forget()
-            remote._state.scheduler.add(lock._owned(), 0.0)
+            remote._state.scheduler.add(handle_of(lock).own_hold(), 0.0)
             wire.wait_for(
                 lambda before=before: any(  # type: ignore[misc]
                     wire.is_call(request, "renew") for request in wire.requests[before:]
@@ -156,14 +159,14 @@ def test_one_half_open_connection_costs_no_other_lock_its_short_lease(
     with patient, hasty:
         wire.rule = rule
         for number in range(1, 6):
-            remote._state.scheduler.add(patient._owned(), 0.0)
+            remote._state.scheduler.add(handle_of(patient).own_hold(), 0.0)
             wire.wait_for(lambda number=number: lost >= number)  # type: ignore[misc]
-            before = hasty._owned().deadline
-            eventually(lambda before=before: hasty._owned().deadline > before)  # type: ignore[misc]
+            before = handle_of(hasty).own_hold().deadline
+            eventually(lambda before=before: handle_of(hasty).own_hold().deadline > before)  # type: ignore[misc]
             hasty.ensure_held()
         patient.ensure_held()
         wire.rule = lambda request: None
-        remote._state.scheduler.add(patient._owned(), 0.0)
+        remote._state.scheduler.add(handle_of(patient).own_hold(), 0.0)
         eventually(lambda: patient.remaining() > 29)
 
 
@@ -285,8 +288,8 @@ def test_a_new_connection_that_fails_costs_no_short_lease(
             )  # type: ignore[misc]
             wire.cut()
             eventually(lambda failures=failures: not failures)  # type: ignore[misc]
-            before = lock._owned().deadline
-            eventually(lambda before=before: lock._owned().deadline > before)  # type: ignore[misc]
+            before = handle_of(lock).own_hold().deadline
+            eventually(lambda before=before: handle_of(lock).own_hold().deadline > before)  # type: ignore[misc]
             lock.ensure_held()
 
 

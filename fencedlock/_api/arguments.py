@@ -1,0 +1,94 @@
+"""Checks of the arguments that all kinds of locks have in common."""
+
+from __future__ import annotations
+
+import functools
+import math
+import operator
+import threading
+from collections.abc import Callable
+from typing import ParamSpec
+
+from fencedlock._core.checks import refuse_unknown
+from fencedlock._errors import ConfigurationError
+
+_P = ParamSpec("_P")
+
+FOR_EVER = math.inf
+
+MAX_CLOCK_SECONDS = 2**63 / 1e9
+"""The longest time that CPython can count in nanoseconds.
+
+CPython refuses a longer timeout before it checks anything else about the timeout.
+"""
+
+
+def explaining_arguments(
+    *, limit_wait_by: str
+) -> Callable[[Callable[_P, None]], Callable[_P, None]]:
+    """Return a decorator for ``__init__`` that explains a wrong call of a public class.
+
+    The error names the class that the user called. For an argument that the locks of other
+    libraries have, it says what to write instead.
+
+    Args:
+        limit_wait_by: How the users of this class pass a timeout.
+    """
+    wait = f"to limit a wait, use {limit_wait_by}"
+    hold = "to limit how long the lock is held, use max_hold="
+    advice = {
+        "timeout": f"{wait}; {hold}",
+        "blocking_timeout": wait,
+        "blocking": wait,
+        "expire": hold,
+    }
+
+    def decorate(init: Callable[_P, None]) -> Callable[_P, None]:
+        code = init.__code__
+        known = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
+        others = "".join(f"its {name}, " for name in code.co_varnames[2 : code.co_argcount])
+
+        @functools.wraps(init)
+        def check_and_init(*args: _P.args, **kwargs: _P.kwargs) -> None:
+            cls = type(args[0]).__name__
+            names_given = (len(args) > 1) + ("name" in kwargs)
+            if names_given != 1 or len(args) > code.co_argcount:
+                raise TypeError(
+                    f"{cls}() takes the name by which processes share the lock, {others}and "
+                    f"keywords: {cls}('orders/42', client=...)"
+                )
+            refuse_unknown(cls, kwargs, known, advice)
+            init(*args, **kwargs)
+
+        return check_and_init
+
+    return decorate
+
+
+def seconds_to_wait(blocking: bool, timeout: float) -> float:
+    """Return the seconds that ``acquire`` may wait, which are infinite for a timeout of -1.
+
+    The checks and the texts of their errors are those of ``threading.RLock.acquire``.
+    """
+    if not isinstance(timeout, float):
+        timeout = operator.index(timeout)
+    if math.isnan(timeout):
+        raise ValueError("Invalid value NaN (not a number)")
+    if abs(timeout) > MAX_CLOCK_SECONDS:
+        raise OverflowError("timeout value is too large")
+    if not blocking and timeout != -1:
+        raise ValueError("can't specify a timeout for a non-blocking call")
+    if timeout < 0 and timeout != -1:
+        raise ValueError("timeout value must be a non-negative number")
+    if timeout > threading.TIMEOUT_MAX:
+        raise OverflowError("timeout value is too large")
+    if not blocking:
+        return 0.0
+    return FOR_EVER if timeout == -1 else float(timeout)
+
+
+def checked_count(what: str, count: int, least: int, most: int) -> int:
+    """Return ``count`` as an int, or raise ConfigurationError if it is outside these bounds."""
+    if not least <= operator.index(count) <= most:
+        raise ConfigurationError(f"{what} must be from {least} to {most}, not {count}")
+    return int(count)

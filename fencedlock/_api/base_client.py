@@ -1,0 +1,63 @@
+"""The part of a client that locks need, and the way to the default client.
+
+``Client`` creates locks, and every lock refers to its client. Locks depend on this module instead
+of ``client.py``, so that the imports go in one direction.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any
+
+from fencedlock._core.info import LockInfo
+from fencedlock._runtime.client_state import ClientState
+
+
+class BaseClient(ABC):
+    """A client as its locks see it. The only subclass is :class:`fencedlock.Client`."""
+
+    _state: ClientState
+
+    @property
+    @abstractmethod
+    def realm(self) -> str:
+        """Identifies the server and the namespace, in the same way in every process."""
+
+    @abstractmethod
+    def inspect(self, name: str) -> LockInfo:
+        """Return the holders and the waiters of a lock."""
+
+    @abstractmethod
+    def __reduce__(self) -> tuple[Any, ...]: ...
+
+
+def state_of(client: BaseClient) -> ClientState:
+    """Return the runtime state of a client. The rest of the package has no other way to it."""
+    return client._state  # noqa: SLF001 - this module defines the field
+
+
+class ClientForLock:
+    """Stands for the client in the pickle of a lock, and is unpickled as the client to use."""
+
+    def __init__(self, client: BaseClient, name: str) -> None:
+        self._client = client
+        self._name = name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        make, arguments = self._client.__reduce__()
+        return make, (*arguments, self._name)
+
+
+_find_default_client: Callable[[], BaseClient]
+
+
+def find_default_client_by(finder: Callable[[], BaseClient]) -> None:
+    """Register the function that returns the default client. ``connecting.py`` calls this."""
+    global _find_default_client
+    _find_default_client = finder
+
+
+def find_default_client() -> BaseClient:
+    """Return the default client of this process, or raise ConfigurationError if there is none."""
+    return _find_default_client()

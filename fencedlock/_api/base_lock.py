@@ -1,0 +1,149 @@
+"""The constructor and the methods that blocking locks and asyncio locks have in common."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self
+
+from fencedlock._api.arguments import explaining_arguments
+from fencedlock._api.base_client import BaseClient
+from fencedlock._api.handle import Handle
+from fencedlock._api.spec import LockKind, LockOptions, LockSpec
+from fencedlock._errors import ConfigurationError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.loss import raise_if_lost
+from fencedlock._token import FencingToken
+
+
+class BaseLock:
+    """The base class of all locks. None of its methods does network I/O."""
+
+    _kind: ClassVar[LockKind]
+    _handle_class: ClassVar[type[Handle]]
+    _handle: Handle
+
+    @explaining_arguments(limit_wait_by="acquire(timeout=...) or 'with lock.within(seconds):'")
+    def __init__(
+        self,
+        name: str,
+        *,
+        client: BaseClient | None = None,
+        ttl: float | None = None,
+        max_hold: float | None = None,
+        on_lost: LossCallback | None = None,
+        on_at_risk: RiskCallback | None = None,
+        on_safe: SafetyCallback | None = None,
+    ) -> None:
+        callbacks = Callbacks(on_lost, on_at_risk, on_safe)
+        spec = LockSpec(name, self._kind, client, ttl, max_hold, callbacks)
+        self._handle = self._handle_class(self, spec)
+
+    @property
+    def name(self) -> str:
+        """The name of the lock."""
+        return self._handle.name
+
+    def owned(self) -> bool:
+        """Return True if the caller holds the lock. Does no network I/O.
+
+        The caller is this thread or task. For a :class:`Lock`, it is the lock object itself.
+
+        The result stays True after the lease is lost, until the last release. Use
+        :meth:`ensure_held` to check that the lease is still valid.
+        """
+        return self._handle.depth() > 0
+
+    @property
+    def depth(self) -> int:
+        """How many times the caller has to release the lock, or 0 if it does not hold the lock."""
+        return self._handle.depth()
+
+    @property
+    def token(self) -> FencingToken:
+        """The fencing token of the caller's hold.
+
+        The token stays the same from the outermost acquire to the last release.
+
+        Raises:
+            NotOwnedError: The caller does not hold the lock.
+        """
+        return self._handle.usable_hold().fencing_token
+
+    @property
+    def abandoned(self) -> bool:
+        """True if the lease of the previous holder ended without a release.
+
+        In that case, repair whatever the previous holder may have left half done. On a quorum of
+        servers, the value may also be True if the holder before the previous one did not release
+        the lock.
+
+        Raises:
+            NotOwnedError: The caller does not hold the lock.
+        """
+        return self._handle.usable_hold().abandoned
+
+    def remaining(self) -> float:
+        """Return the seconds that are left of the lease, or 0 if the lease is lost.
+
+        The time is measured by the local clock, without network I/O.
+
+        Raises:
+            NotOwnedError: The caller does not hold the lock.
+        """
+        return self._handle.usable_hold().remaining(now_seconds())
+
+    def ensure_held(self) -> None:
+        """Check that the caller's lease is still valid. Does no network I/O.
+
+        Raises:
+            LockLostError: The lease has ended, according to the local clock or to the server.
+            NotOwnedError: The caller does not hold the lock.
+        """
+        handle = self._handle
+        raise_if_lost(handle.settings.state, handle.usable_hold())
+
+    def __repr__(self) -> str:
+        handle = self._handle
+        hold = handle.hold_in_process() if handle.is_bound else None
+        what = f"{handle.spec.kind.package}.{type(self).__qualname__} object name={self.name!r}"
+        if hold is None:
+            return f"<unlocked {what} owner=0 count=0 at {id(self):#x}>"
+        return f"<locked {what} owner={hold.claim_id} count={hold.depth} at {id(self):#x}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Options that are None are passed too, because a subclass may have other defaults.
+        options = dict.fromkeys(LockOptions.__annotations__) | self._handle.spec.pickled_options()
+        return _unpickle, (type(self), self.name, options)
+
+    def __copy__(self) -> Self:
+        return self  # all lock objects of one name and client are one lock anyway
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self  # the lock of a copied client would wait for what this lock holds
+
+    if not TYPE_CHECKING:  # so that a type checker reports the mistake too
+
+        def __call__(self, *_args: object, **_kwargs: object) -> NoReturn:
+            """Explain what to write instead of ``@lock``, which filelock supports."""
+            raise TypeError(
+                f"a lock is no decorator: write @fencedlock.exclusive({self.name!r}), or use "
+                "'with lock:' in the function"
+            )
+
+    # --- private methods of threading.RLock that the standard library calls
+
+    def _is_owned(self) -> bool:
+        return self._handle.depth() > 0
+
+    def _recursion_count(self) -> int:
+        return self._handle.depth()
+
+
+def _unpickle(cls: type[BaseLock], name: str, options: dict[str, Any]) -> BaseLock:
+    lock = cls(name, **options)
+    if lock.name != name:
+        raise ConfigurationError(
+            f"a pickled {cls.__qualname__} can't be made again by its name, because its __init__ "
+            f"makes {lock.name!r} of {name!r}: give the class a __reduce__"
+        )
+    return lock

@@ -1,0 +1,361 @@
+"""The machinery of leader election, for threads and for tasks.
+
+An election is a fair, exclusive lock whose holder has a label. Decision 23 gives the reasons. An
+``Election`` has a :class:`Candidacy`, and each of its terms is a Lock with a :class:`TermHandle`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Generic, NoReturn, TypeVar
+from urllib.parse import quote, unquote
+
+from fencedlock._api.base_lock import BaseLock
+from fencedlock._api.handle import ObjectOwned, handle_of
+from fencedlock._api.spec import LockSpec
+from fencedlock._core.capabilities import Feature
+from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
+from fencedlock._core.claims import KEPT, LOST, Hold
+from fencedlock._core.info import Detail, LockInfo
+from fencedlock._core.owners import Owner
+from fencedlock._core.waiting import pause_seconds
+from fencedlock._errors import (
+    BackendError,
+    BackendUnavailableError,
+    ConfigurationError,
+    FencedLockError,
+    KindConflictError,
+    LockLostError,
+    StaleTokenError,
+    WouldDeadlockError,
+)
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.interrupts import Event
+from fencedlock._platform.process import reset_if_forked
+from fencedlock._runtime.acquiring import raise_if_client_closed
+from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.loss import lost_error
+from fencedlock._runtime.notice import NoticeTimer
+from fencedlock._runtime.owners import CandidateOwner, current_owner
+from fencedlock._token import FencingToken
+
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+LABEL = "candidate="
+"""Marks a holder or a waiter as a candidate. It follows the host, process and thread."""
+
+FULL_LEASE_FRACTION = 5 / 6
+"""A grant with less than this fraction of its lease left is renewed before the term begins."""
+
+LOG_EVERY_SECONDS = 30.0
+"""How often a server error that persists is logged."""
+
+_terms_here: ContextVar[tuple[weakref.ref[TermHandle], ...]] = ContextVar("terms", default=())
+"""The terms in which the calling code works. Tasks inherit them from the task that starts them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """The current leader of an :class:`Election`."""
+
+    candidate: str
+    """The ``candidate`` argument of the leader, or the same as ``holder`` if it gave none."""
+    holder: str
+    """The host, process and thread of the leader."""
+    token: FencingToken
+    """The fencing token of its term."""
+
+    @classmethod
+    def of(cls, info: LockInfo) -> Leader | None:
+        """Return the leader of an election in this state, or None if there is none."""
+        if info.holder is None or info.token is None or info.owner in (KEPT, LOST):
+            return None
+        holder, _, label = info.holder.partition(" ")
+        candidate = unquote(label.removeprefix(LABEL))
+        return cls(candidate or holder, holder, FencingToken(info.name, info.token))
+
+
+def find_leader(spec: LockSpec) -> Leader | None:
+    """Ask the server who holds the lock. The queue is left out, because every candidate may ask."""
+    reset_if_forked()
+    entry = spec.bind().entry
+    entry.state.raise_if_closed()
+    info = entry.bound.inspect(entry.state.backend.request_timeout_seconds, Detail.LOCK_HOLDER)
+    return Leader.of(info) if info.kind == "lock" else None
+
+
+def label_as_candidate(handle: ObjectOwned, candidate: str) -> None:
+    """Make the later claims of a lock show this candidate to other processes."""
+    handle.label(LABEL + quote(candidate, safe="/:[]=,@", errors="backslashreplace"))
+
+
+class TermHandle(ObjectOwned):
+    """The handle of a term.
+
+    The thread or task that campaigns for the term, or enters it, sets the fields. They need no
+    mutex, because other threads only read them.
+    """
+
+    _owner_class = CandidateOwner
+    _timer: NoticeTimer | None = None
+    is_run: bool = False
+    """True if the term belongs to a call of ``run``, which releases it after its function."""
+    entered_by: Owner | None = None
+    """The thread or task whose ``with`` statement releases the term."""
+
+    def adopted_by_run(self) -> None:
+        """Record that a call of ``run`` will release the term."""
+        self.is_run = True
+
+    def has_short_lease(self) -> bool:
+        """Return True if the lease leaves too little time for a notice, as after a wait."""
+        return (
+            self.usable_hold().remaining(now_seconds())
+            < FULL_LEASE_FRACTION * self.settings.lease_seconds
+        )
+
+    def start_timer(self) -> None:
+        """Begin to watch for the moment at which the leader must be asked to stop."""
+        self._timer = NoticeTimer(self.settings.state, self.own_hold())
+        self._timer.start()
+
+    def stop_timer(self) -> None:
+        """Stop the timer of :meth:`start_timer`."""
+        if self._timer is not None:
+            self._timer.release()
+
+    def add_to_context(self) -> None:
+        """Record that the calling code, and the tasks that it starts, work in this term."""
+        terms = {*_held_terms_here(), self}
+        _terms_here.set(tuple(map(weakref.ref, terms)))
+
+    def begin_statement(self) -> None:
+        """Record that a ``with`` statement of the caller will release the term."""
+        self.entered_by = current_owner()
+        self.add_to_context()
+
+    def ask_to_stop(self) -> None:
+        """Set ``term.lost`` if the term is held."""
+        hold = self.hold()
+        if hold is not None:
+            hold.lost_event().set()
+
+    def was_deposed(self) -> bool:
+        """Return True if the term was ended by something other than its own candidate."""
+        hold = self.settings.latest
+        return hold is not None and hold.reason != ""
+
+    def explains(self, error: Exception) -> bool:
+        """Return True if the end of this term explains an error, or all errors of a group."""
+        hold = self.settings.latest
+        if hold is None or not hold.lost_event().is_set():
+            return False
+        kinds = (LockLostError, StaleTokenError, BackendError)
+        _, others = ExceptionGroup("", [error]).split(kinds)
+        return others is None
+
+    def was_refused(self, error: Exception) -> bool:
+        """Return True if an error, or each error of a group, says that this term's token is stale.
+
+        A store may learn of a successor before the leader learns of its loss.
+        """
+        hold = self.settings.latest
+        if hold is None:
+            return False
+
+        def is_refusal(each: Exception) -> bool:
+            return isinstance(each, StaleTokenError) and each.presented == hold.token
+
+        return ExceptionGroup("", [error]).split(is_refusal)[1] is None
+
+    def refuse_unless_plain(self, needs: Feature, what: str) -> NoReturn:  # noqa: ARG002
+        raise ConfigurationError(f"only RLock, FairLock and Lock have {what}")
+
+
+def _held_terms_here() -> list[TermHandle]:
+    terms = [reference() for reference in _terms_here.get()]
+    return [term for term in terms if term is not None and term.depth() > 0]
+
+
+class BaseTerm(BaseLock):
+    """The public methods in which a term differs from a Lock."""
+
+    _handle: TermHandle
+
+    def __init__(self, spec: LockSpec, candidate: str) -> None:
+        spec.bind().entry.state.raise_if_closed()
+        self._handle = TermHandle(self, spec)
+        label_as_candidate(self._handle, candidate)
+
+    def ensure_held(self) -> None:
+        """Check that this candidate may go on leading. Does no network I/O.
+
+        Raises:
+            LockLostError: The lease has ended, or could not be renewed and is about to end.
+            NotOwnedError: The term was released.
+        """
+        super().ensure_held()
+        hold = self._handle.usable_hold()
+        if hold.has_notice:
+            raise lost_error(hold)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("can't pickle a Term: pickle its Election, or its token")
+
+
+class Retries:
+    """Logs the server errors of a loop that keeps trying, and chooses its pauses."""
+
+    def __init__(self, name: str, report: Callable[[str], object] = logger.warning) -> None:
+        self._name = name
+        self._report = report
+        self.succeeded()
+
+    def succeeded(self) -> None:
+        """Forget the failures so far."""
+        self._failures = 0
+        self._quiet: dict[type[Exception], Deadline] = {}
+
+    def failed(self, error: Exception) -> float:
+        """Record a failure, and return the seconds to pause before the next attempt."""
+        self._failures += 1
+        quiet = self._quiet.get(type(error))
+        if quiet is None or not quiet.left():
+            self._quiet[type(error)] = Deadline(LOG_EVERY_SECONDS)
+            self._report(f"a request for election {self._name!r} failed; retrying: {error}")
+        return pause_seconds(self._failures)
+
+
+def can_pass(error: FencedLockError) -> bool:
+    """Return True if the error of a campaign is about the server, whose state may change."""
+    return isinstance(error, BackendError | KindConflictError)
+
+
+class Run:
+    """One call of ``run``.
+
+    Only that call changes the term, and anybody may call :meth:`stop`. There is no mutex, because a
+    signal handler may stop the run at any time.
+    """
+
+    def __init__(self) -> None:
+        self.pid: int = os.getpid()
+        self.stopped: Event = Event()
+        self.cancellation: Cancellation = Cancellation()
+        self._term: BaseTerm | None = None
+
+    def adopt(self, term: BaseTerm) -> None:
+        """Make this the term of the call, before the campaign for it begins."""
+        handle_of(term).adopted_by_run()
+        self._term = term
+
+    def stop(self) -> None:
+        """End the campaign or the pause, or ask the leader's function to return."""
+        self.stopped.set()
+        self.cancellation.cancel()
+        if self._term is not None:
+            handle_of(self._term).ask_to_stop()
+
+    def wake(self) -> None:
+        """Stop, because the caller's Cancellation was cancelled."""
+        self.stop()
+
+
+_Term = TypeVar("_Term", bound=BaseTerm)
+
+
+class Candidacy(Generic[_Term]):
+    """What one election object knows about its latest term and its calls of ``run``.
+
+    Any thread, task or signal handler changes the fields, in single operations. There is no mutex,
+    because a signal handler that resigns could never acquire a mutex that its own thread holds.
+    """
+
+    def __init__(self, spec: LockSpec) -> None:
+        self._spec = spec
+        self._term: _Term | None = None
+        self._runs: set[Run] = set()
+        self._resigned_pid: int | None = None
+        """The process in which a resignation waits for the next call of ``run``."""
+
+    def won(self, term: _Term) -> None:
+        """Record that the caller has won this term."""
+        self._term = term
+        handle_of(term).add_to_context()
+
+    def callers_holds(self) -> list[Hold]:
+        """Return the holds of this name that will not be released while the caller waits."""
+        latest = None if self._term is None else handle_of(self._term)
+        holds = [
+            term.hold()
+            for term in _held_terms_here()
+            if term.is_run or term is latest or term.entered_by is current_owner()
+        ]
+        return [each for each in holds if each and each.bound.name == self._spec.name]
+
+    def raise_if_leading(self, holds: list[Hold], info: LockInfo) -> None:
+        """Raise WouldDeadlockError if the server says that one of these holds is the leader's."""
+        if any(hold.is_active() and hold.claim_id == info.owner for hold in holds):
+            raise WouldDeadlockError(
+                f"this code runs as the leader of election {self._spec.name!r}, so its campaign "
+                "would wait for itself: use the current term, or end that term first",
+                lock=self._spec.name,
+                owner=info.owner,
+            )
+
+    def raise_if_closed(self) -> None:
+        """Raise AcquireCancelledError if the client is closed."""
+        raise_if_client_closed(self._spec.bind().entry.state, self._spec.name)
+
+    @contextmanager
+    def running(self) -> Iterator[Run]:
+        """Register a call of ``run`` for the duration of a ``with`` statement."""
+        run = Run()
+        try:
+            self._runs.add(run)
+            if self._resigned_pid == run.pid:
+                self._resigned_pid = None
+                logger.info("election %r: resign() was called before run()", self._spec.name)
+                run.stop()
+            yield run
+        finally:
+            self._runs.discard(run)
+
+    def resign(self) -> _Term | None:
+        """Stop all calls of ``run``. Return the term of ``campaign`` that has to be released."""
+        pid = os.getpid()
+        self._resigned_pid = pid  # first, so that a run that begins right now can't miss it
+        for run in self._runs.copy():
+            if run.pid == pid:  # a forked child does not have the threads of its parent
+                self._resigned_pid = None
+                run.stop()
+        term = self._term
+        if term is None or handle_of(term).is_run or not term.owned():
+            return None
+        self._resigned_pid = None
+        handle_of(term).ask_to_stop()
+        return term
+
+
+def lock_timeout(seconds: float | None) -> float:
+    """Return the ``timeout`` for ``Lock.acquire``, where -1 means no limit."""
+    return -1 if seconds is None or seconds in (-1, math.inf) else max(seconds, 0)
+
+
+def checked_interval(interval: float) -> float:
+    """Return the seconds between two requests of an observer. Raises ConfigurationError."""
+    return checked_seconds("interval", interval, 0.001, MAX_TTL_SECONDS)
+
+
+def may_campaign_again(error: BaseException, deadline: Deadline) -> bool:
+    """Return True if a campaign goes on after this error in the first renewal of a grant."""
+    if isinstance(error, BackendUnavailableError):
+        return deadline.left() > 0
+    return isinstance(error, LockLostError)

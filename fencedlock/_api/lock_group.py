@@ -1,0 +1,198 @@
+"""The part of a MultiLock that threads and tasks share: the order of its locks, and its holds."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Generic, NamedTuple, TypeVar
+
+from fencedlock._api.arguments import FOR_EVER
+from fencedlock._api.base_lock import BaseLock
+from fencedlock._api.handle import handle_of
+from fencedlock._core.claims import Hold
+from fencedlock._errors import (
+    AcquireTimeoutError,
+    ConfigurationError,
+    FencedLockError,
+)
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.bulk import (
+    MIN_LOCKS,
+    Wanted,
+    can_share_requests,
+    is_plain,
+)
+from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.owners import current_owner
+
+_Lock = TypeVar("_Lock", bound=BaseLock)
+
+FIRST_AT_ONCE = 100
+"""How many locks the first request tries. :func:`next_size` chooses the later numbers."""
+
+MAX_AT_ONCE = 1000
+"""The most locks that one request tries."""
+
+MAX_LISTED = 10
+"""How many names, or further errors, a message lists."""
+
+
+class HeldBefore(NamedTuple):
+    """What the caller held of one lock before an acquisition began."""
+
+    hold: Hold | None
+    depth: int
+
+
+class LockGroup(Generic[_Lock]):
+    """The locks of a MultiLock, and the order in which everybody acquires them.
+
+    Only ``_busy`` ever changes. It serves an error message, so any caller assigns it without a
+    mutex.
+
+    Args:
+        locks: The locks, in the order in which the user gave them.
+        plain: The classes whose locks may share a request. That bypasses their methods, so it is
+            not done for subclasses, which may have overridden them.
+
+    Raises:
+        ConfigurationError: A lock occurs twice, or the order of two locks is not defined.
+    """
+
+    def __init__(self, locks: tuple[_Lock, ...], plain: tuple[type[BaseLock], ...]) -> None:
+        self._locks = locks
+        self._plain = plain
+        self.in_order: list[_Lock] = _sorted(locks)
+        self._busy = self.in_order[0]
+        """The lock that was last found busy."""
+
+    def found_busy(self, lock: _Lock) -> None:
+        """Record which lock has made an acquisition fail."""
+        self._busy = lock
+
+    @property
+    def busy(self) -> _Lock:
+        """The lock that was last found busy."""
+        return self._busy
+
+    def held_before(self) -> list[HeldBefore]:
+        """Return what the caller holds of each lock now, with its depth.
+
+        Raises:
+            LockLostError: The caller still holds a lost lease, so it can't acquire that lock.
+        """
+        held = []
+        for lock in self.in_order:
+            hold = handle_of(lock).hold()
+            if hold is not None and hold.acquirer is None and lock.owned():
+                lock.ensure_held()
+            held.append(HeldBefore(hold, hold.depth if hold else 0))
+        return held
+
+    def acquired_since(self, before: list[HeldBefore]) -> Iterator[_Lock]:
+        """Yield each lock, the last one first, until the caller has released its new levels.
+
+        A hold that another caller has acquired through the same lock object is left alone.
+        """
+        for lock, (earlier, depth) in zip(reversed(self.in_order), reversed(before), strict=True):
+            while (hold := handle_of(lock).hold()) is not None and (
+                hold.depth > depth if hold is earlier else is_callers(hold)
+            ):
+                yield lock
+
+    def wanted_from(self, first: int, most: int) -> list[Wanted]:
+        """Return up to ``most`` locks from index ``first`` on, if one request can try them."""
+        state = handle_of(self.in_order[first]).settings.state
+        if len(self.in_order) - first < MIN_LOCKS or not can_share_requests(state):
+            return []
+        wanted = []
+        for lock in self.in_order[first : first + most]:
+            settings = handle_of(lock).settings
+            if type(lock) not in self._plain or settings.state is not state or settings.entry.holds:
+                break
+            wanted.append(Wanted(settings, handle_of(lock).acquiring_owner()))
+        return wanted if len(wanted) >= MIN_LOCKS else []
+
+    def releasable(self, locks: Iterable[_Lock]) -> dict[ClientState, dict[_Lock, Hold]]:
+        """Return the caller's holds of these locks that can be released together, by client."""
+        found: dict[ClientState, dict[_Lock, Hold]] = {}
+        for lock in locks:
+            handle = handle_of(lock)
+            hold = handle.hold() if type(lock) in self._plain else None
+            if hold and is_plain(hold) and handle.depth() and not handle.settings.superseded:
+                found.setdefault(handle.settings.state, {})[lock] = hold
+        return {
+            state: holds
+            for state, holds in found.items()
+            if len(holds) >= MIN_LOCKS and can_share_requests(state)
+        }
+
+    def timeout_error(self, timeout: float) -> AcquireTimeoutError:
+        """Return the error for locks that were not free in time. Asks the server for the holder."""
+        words = f"the locks {self.names()} were not all free within {timeout:g} s"
+        return handle_of(self._busy).timeout_error(timeout, words)
+
+    def names(self) -> str:
+        """Return the names of the locks, for a message."""
+        names = ", ".join(repr(lock.name) for lock in self._locks[:MAX_LISTED])
+        more = len(self._locks) - MAX_LISTED
+        return f"{names} and {more} more" if more > 0 else names
+
+
+def _sorted(locks: tuple[_Lock, ...]) -> list[_Lock]:
+    """Sort locks by name, and locks of the same name by their server."""
+    # Only equal names need their clients, which may not be configured yet.
+    names = Counter(lock.name for lock in locks)
+
+    def place(lock: BaseLock) -> tuple[str, str]:
+        return lock.name, handle_of(lock).client.realm if names[lock.name] > 1 else ""
+
+    in_order = sorted(locks, key=place)
+    for one, other in itertools.pairwise(in_order):
+        if place(one) == place(other):
+            if handle_of(one).client is handle_of(other).client:
+                count = names[one.name]
+                raise ConfigurationError(f"a MultiLock has lock {one.name!r} {count} times")
+            raise ConfigurationError(
+                f"there are two locks {one.name!r} of clients that look the same, and nothing "
+                "tells everybody which one to acquire first: take one client, name the locks "
+                "differently, or connect with URLs"
+            )
+    return in_order
+
+
+def is_callers(hold: Hold) -> bool:
+    """Return True if this thread or task has acquired the hold, even if a lock object owns it."""
+    return (hold.acquirer or hold.owner) is current_owner()
+
+
+def next_size(taken: int) -> int:
+    """Return how many locks to try together, after ``taken`` locks in a row were free."""
+    return min(MAX_AT_ONCE, max(2 * taken, 2 * MIN_LOCKS))
+
+
+def timeout_until(deadline: float, *, was_silent: bool) -> float:
+    """Return the timeout for the next lock.
+
+    After a request without a response it is never 0, which would wait for a whole request again.
+    """
+    if deadline == FOR_EVER:
+        return -1
+    return max(0.001 if was_silent else 0.0, deadline - now_seconds())
+
+
+def raise_first(errors: list[FencedLockError]) -> None:
+    """Raise the first of these errors, if there is one, with a note for each of the others."""
+    if errors:
+        first, *others = errors
+        for error in others[:MAX_LISTED]:
+            first.add_note(f"besides: {error}")
+        if others[MAX_LISTED:]:
+            first.add_note(f"and {len(others) - MAX_LISTED} more errors")
+        try:
+            raise first
+        finally:
+            # The traceback refers to this frame, so these variables would form a reference cycle.
+            del first, others
+            errors.clear()

@@ -1,0 +1,216 @@
+"""The handle of a permit, and the server's side of a semaphore, for threads and for tasks."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NoReturn, Protocol
+
+from fencedlock._api.arguments import checked_count, seconds_to_wait
+from fencedlock._api.base_lock import BaseLock
+from fencedlock._api.handle import Handle, ObjectOwned, handle_of
+from fencedlock._api.spec import LockKind, LockSpec
+from fencedlock._core.shared_locks import Limit, PermitRequest
+from fencedlock._errors import ConfigurationError, FencedLockError, NotOwnedError
+from fencedlock._platform.process import reset_if_forked
+from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.holding import sync_depth
+from fencedlock._runtime.loss import raise_if_lost
+from fencedlock._runtime.nesting import enclose
+from fencedlock._token import FencingToken
+
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+MAX_VALUE = 2**31
+"""The highest limit of a semaphore."""
+
+MAX_AT_ONCE = 1000
+"""The most permits that one acquisition may request, because its grant lists all their slots."""
+
+PERMIT = LockKind(mode="permit", permit_request=PermitRequest(1))
+
+
+class PermitHandle(ObjectOwned):
+    """The handle of a permit, which has at most one hold or one acquisition at a time.
+
+    The caller of ``acquire`` sets ``_is_acquiring`` under ``STATE_MUTEX``, and clears it again.
+    """
+
+    _is_acquiring = False
+
+    def acquire_once(self, blocking: bool, timeout: float, cancel: Cancellation | None) -> bool:
+        """Block until the permits are acquired, or raise ConfigurationError if they are in use."""
+        self.begin_acquiring()
+        try:
+            return self.acquire(seconds_to_wait(blocking, timeout), cancel)
+        finally:
+            self._is_acquiring = False  # not a call, which a signal handler could interrupt
+
+    def begin_acquiring(self) -> None:
+        """Record that ``acquire`` has begun, or raise ConfigurationError if it may not begin."""
+        with STATE_MUTEX:
+            if self._is_acquiring or self.depth() > 0:
+                raise ConfigurationError(
+                    f"this permit of {self.name!r} is in use: release it first, or call permit() "
+                    "for each statement"
+                )
+            self._is_acquiring = True
+
+    def end_acquiring(self) -> None:
+        """Record that the ``acquire`` of a task has ended."""
+        self._is_acquiring = False
+
+    def enter_thread(self) -> FencingToken:
+        enclose(self.latest_hold())
+        return super().enter_thread()
+
+    def enter_task(self) -> FencingToken:
+        enclose(self.latest_hold())
+        return super().enter_task()
+
+
+class BasePermit(BaseLock):
+    """The public methods that a permit has in addition to those of a Lock."""
+
+    _handle: PermitHandle
+
+    def __init__(self, spec: LockSpec, request: PermitRequest, timeout: float | None) -> None:
+        spec.bind()
+        self._handle = PermitHandle(self, spec, request)
+        self._timeout = -1 if timeout is None or timeout == -1 else max(0, timeout)
+
+    @property
+    def slots(self) -> tuple[int, ...]:
+        """The numbers of the permits. Each acquisition gets the lowest free numbers, from 0 on.
+
+        Raises:
+            NotOwnedError: The permits are not held.
+        """
+        return self._handle.usable_hold().slots
+
+    @property
+    def slot(self) -> int:
+        """The number of the first permit. Nobody else has this number while the lease is valid.
+
+        Raises:
+            NotOwnedError: The permit is not held.
+        """
+        return self.slots[0]
+
+    @property
+    def tokens(self) -> tuple[FencingToken, ...]:
+        """The fencing token of each slot, in the order of :attr:`slots`. Check all of them.
+
+        Raises:
+            NotOwnedError: The permits are not held.
+        """
+        return self._handle.usable_hold().fencing_tokens
+
+    @property
+    def token(self) -> FencingToken:
+        """The fencing token of the slot. A fence refuses it once it has seen the slot's next token.
+
+        Raises:
+            NotOwnedError: The permit is not held.
+            ConfigurationError: There are several permits. Use :attr:`tokens`.
+        """
+        tokens = self.tokens
+        if len(tokens) > 1:
+            raise ConfigurationError(
+                f"these {len(tokens)} permits of {self.name!r} have one token each: check every "
+                "token in permit.tokens",
+                lock=self.name,
+            )
+        return tokens[0]
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"can't pickle a {type(self).__name__}: pickle what it was made by")
+
+
+class _Releasable(Protocol):
+    def release(self) -> None: ...
+
+
+class Counter:
+    """The limit of one semaphore object, and the requests that concern the whole semaphore.
+
+    Any thread may replace the limit, which is a single assignment. Raising the limit reads it
+    first, so that happens under ``STATE_MUTEX``, which also guards ``_has_warned``.
+    """
+
+    def __init__(self, spec: LockSpec, value: int) -> None:
+        self._spec = spec
+        self._limit = Limit(checked_count("value", value, 0, MAX_VALUE))
+        self._request_for_one = PermitRequest(1, self._limit)
+        self._has_warned = False
+
+    @property
+    def limit(self) -> int:
+        """The current limit."""
+        return self._limit.value
+
+    def request(self, n: int) -> PermitRequest:
+        """Return the request for ``n`` permits. It follows later changes of the limit."""
+        if n == 1:
+            return self._request_for_one
+        return self._request_for_one._replace(permits=checked_count("n", n, 1, MAX_AT_ONCE))
+
+    def set_limit(self, limit: int) -> None:
+        """Change the limit, or raise ConfigurationError if the new limit is not valid."""
+        self._limit.set(checked_count("limit", limit, 0, MAX_VALUE))
+        self._notify_waiters()
+
+    def raise_limit(self, count: int) -> None:
+        """Add ``count`` to the limit, as ``threading.Semaphore`` does for surplus releases."""
+        with STATE_MUTEX:
+            self._limit.set(min(MAX_VALUE, self._limit.value + count))
+            is_first = not self._has_warned
+            self._has_warned = True
+        self._notify_waiters()
+        if is_first:
+            logger.warning(
+                "semaphore %r was released without a permit, so the limit of this object is now "
+                "%d. Use BoundedSemaphore to make that an error",
+                self._spec.name,
+                self._limit.value,
+            )
+
+    def _notify_waiters(self) -> None:
+        binding = self._spec.binding
+        if binding is not None:
+            reset_if_forked()
+            binding.entry.state.limit_changed(self._limit)
+
+    def free_permits(self) -> int:
+        """Ask the server how many permits are free under this limit."""
+        info = self._spec.bind().client.inspect(self._spec.name)
+        return max(0, self._limit.value - sum(len(each.slots) for each in info.holders))
+
+
+def give_back(whole: Iterable[_Releasable], partly: Iterable[BasePermit]) -> None:
+    """Send the releases that a ledger has decided on. The first error is raised at the end."""
+    errors = []
+    for permit in whole:
+        try:
+            permit.release()
+        except FencedLockError as error:
+            errors.append(error)
+    for shrunk in partly:
+        try:
+            _report_fewer_permits(handle_of(shrunk))
+        except FencedLockError as error:
+            errors.append(error)
+    if errors:
+        raise errors.pop(0)
+
+
+def _report_fewer_permits(handle: Handle) -> None:
+    """Send the new number of a hold's permits. If the server is down, a renewal sends it later."""
+    hold = handle.hold()
+    state = handle.settings.state
+    if hold is not None:
+        sync_depth(state, hold)
+        with suppress(NotOwnedError):  # another thread has released the remaining permits
+            raise_if_lost(state, hold)

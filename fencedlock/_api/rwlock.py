@@ -1,0 +1,210 @@
+"""RWLock for threads, and the rules for upgrades and downgrades that the asyncio RWLock shares.
+
+Each side of a read-write lock is a FairLock whose claims request its mode.
+"""
+
+from __future__ import annotations
+
+import weakref
+from functools import partial
+from typing import Any, Unpack
+
+from fencedlock._api.arguments import explaining_arguments, seconds_to_wait
+from fencedlock._api.base_client import BaseClient
+from fencedlock._api.handle import Handle, handle_of
+from fencedlock._api.locks import FairLock
+from fencedlock._api.spec import LockKind, LockOptions, Primitive
+from fencedlock._core.claims import Hold
+from fencedlock._core.shared_locks import READ, WRITE, PermitRequest
+from fencedlock._errors import ConfigurationError, WouldDeadlockError
+from fencedlock._runtime.callbacks import LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.owners import current_owner
+from fencedlock._token import FencingToken
+
+READ_REQUEST = PermitRequest(READ)
+WRITE_REQUEST = PermitRequest(WRITE)
+
+READER = LockKind(mode="read", permit_request=READ_REQUEST)
+WRITER = LockKind(mode="write", permit_request=WRITE_REQUEST)
+
+_downgraded: weakref.WeakSet[Hold] = weakref.WeakSet()
+"""The read holds that came from a downgrade, and that a release of the write lock may end.
+
+Only the owner of a hold adds or removes it, so the set needs no mutex.
+"""
+
+
+class Sides:
+    """The handles of the two sides of a read-write lock, and the rules that involve both."""
+
+    def __init__(self, read: Handle, write: Handle) -> None:
+        self._read = read
+        self._write = write
+
+    def raise_if_upgrade(self) -> None:
+        """Raise WouldDeadlockError if the caller asks to write while it only reads."""
+        if self._read_hold() is not None:
+            name = self._write.name
+            raise WouldDeadlockError(
+                f"a reader of {name!r} can't become its writer, because two that tried "
+                "would deadlock: release the read lock first, or take the write lock first",
+                lock=name,
+            )
+
+    def raise_if_not_downgradable(self) -> None:
+        """Raise an error unless the caller holds the write lock exactly once."""
+        if self._write.own_hold("cannot downgrade un-acquired lock").depth > 1:
+            raise ConfigurationError(
+                f"can't downgrade {self._write.name!r}: release its inner levels first"
+            )
+
+    def pass_lost_event(self) -> None:
+        """Make the caller's read hold set the ``lost`` event of its write hold."""
+        self._read.own_hold().inherit_lost_event(self._write.own_hold())
+
+    def downgraded(self) -> FencingToken:
+        """Record that the caller has downgraded, and return a token that fences its old token."""
+        hold = self._read.own_hold()
+        _downgraded.add(hold)
+        return hold.fencing_token
+
+    def end_downgrade(self) -> bool:
+        """Return True, once, if a release of the write lock has to release the read lock."""
+        hold = self._read_hold()
+        if hold is None or hold not in _downgraded:
+            return False
+        _downgraded.discard(hold)
+        return True
+
+    def _read_hold(self) -> Hold | None:
+        """Return the caller's read hold, unless the caller also writes."""
+        if self._write.hold() is not None:
+            return None
+        return self._read.settings.entry.holds.get(self._write.owner().id)
+
+
+class ReadLock(FairLock):
+    """The ``read`` side of an :class:`RWLock`."""
+
+    _kind = READER
+
+    def acquire(
+        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+    ) -> bool:
+        """Acquire the lock for reading. See :meth:`RLock.acquire`."""
+        # The server lets the writer's thread read, but that thread may be serving another request.
+        handle = self._handle
+        writers = handle.settings.state.entries.get((handle.name, WRITER.mode))
+        hold = writers.holds.get(current_owner().id) if writers and writers.holds else None
+        if writers and hold and not writers.is_callers(hold):
+            return handle.refuse_other_work(hold, seconds_to_wait(blocking, timeout))
+        return super().acquire(blocking, timeout, cancel=cancel)
+
+
+class WriteLock(FairLock):
+    """The ``write`` side of an :class:`RWLock`.
+
+    It has the ``read`` side, because its release ends the read hold after a downgrade.
+    """
+
+    _kind = WRITER
+
+    def __init__(
+        self, name: str, *, client: BaseClient | None = None, **options: Unpack[LockOptions]
+    ) -> None:
+        self._read = ReadLock(name, client=client, **options)
+        super().__init__(name, client=client, **options)
+        self._sides = Sides(handle_of(self._read), self._handle)
+
+    def acquire(
+        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+    ) -> bool:
+        """Acquire the lock for writing. See :meth:`RLock.acquire`.
+
+        Raises:
+            WouldDeadlockError: The caller holds the read lock, but not the write lock.
+        """
+        self._sides.raise_if_upgrade()
+        return super().acquire(blocking, timeout, cancel=cancel)
+
+    def release(self, *, keep: float = 0.0) -> None:
+        """Release one level, or after a downgrade the read lock. See :meth:`RLock.release`."""
+        if self._sides.end_downgrade():
+            self._read.release(keep=keep)
+        else:
+            super().release(keep=keep)
+
+
+class BaseRWLock(Primitive):
+    """What the read-write locks for threads and for tasks have in common."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial(type(self), **self._spec.pickled_options()), (self.name,)
+
+
+class RWLock(BaseRWLock):
+    """Lets in any number of readers or one writer: ``with rw.read:``, ``with rw.write as token:``.
+
+    ``read`` and ``write`` are reentrant, and have the methods of :class:`RLock` except ``detach``
+    and ``keep``. Their ``abandoned`` refers to the last writer. Waiters are served in the order in
+    which they came, and consecutive readers enter together, so neither side starves. A writer may
+    also read. A reader that asks to write gets WouldDeadlockError at once.
+
+    Readers that overlap share one token, which lies between the tokens of the previous writer and
+    the next writer. While a writer also reads, ``read.token`` is its write token. Tasks that a
+    reader has started read without waiting behind a writer, because the reader may be waiting for
+    them.
+
+    The arguments are those of :class:`RLock`.
+
+    Raises:
+        ConfigurationError: An argument is not valid, or the servers are a quorum.
+    """
+
+    @explaining_arguments(limit_wait_by="rw.write.acquire(timeout=...) or rw.write.within(seconds)")
+    def __init__(
+        self,
+        name: str,
+        *,
+        client: BaseClient | None = None,
+        ttl: float | None = None,
+        max_hold: float | None = None,
+        on_lost: LossCallback | None = None,
+        on_at_risk: RiskCallback | None = None,
+        on_safe: SafetyCallback | None = None,
+    ) -> None:
+        self.write: WriteLock = WriteLock(
+            name,
+            client=client,
+            ttl=ttl,
+            max_hold=max_hold,
+            on_lost=on_lost,
+            on_at_risk=on_at_risk,
+            on_safe=on_safe,
+        )
+        self.read: ReadLock = self.write._read  # noqa: SLF001 - a class of this module
+        super().__init__(handle_of(self.read).spec)
+
+    def downgrade(self) -> FencingToken:
+        """Turn the caller's write hold into a read hold, with no other writer in between.
+
+        The read hold ends with ``read.release()``, or with the ``with rw.write:`` statement around
+        this call.
+
+        Returns:
+            The token of the read hold.
+
+        Raises:
+            NotOwnedError: The caller does not hold the write lock.
+            ConfigurationError: The write lock is held more than once.
+            LockLostError: The lease of the write hold has ended.
+        """
+        sides = Sides(handle_of(self.read), handle_of(self.write))
+        sides.raise_if_not_downgradable()
+        with self.read:
+            self.write.renew()  # proves that the write lock was still held at the reader's grant
+            sides.pass_lost_event()
+            self.write.release()
+            self.read.acquire()
+        return sides.downgraded()

@@ -1,0 +1,175 @@
+"""What a lock was created with: its checked arguments, and the client that it uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, NamedTuple, Protocol, Self, TypedDict
+
+from fencedlock._api.base_client import BaseClient, ClientForLock, find_default_client, state_of
+from fencedlock._core.capabilities import Feature
+from fencedlock._core.checks import MIN_TTL_SECONDS, checked_max_hold, checked_name, checked_ttl
+from fencedlock._core.claims import Hold
+from fencedlock._core.shared_locks import PermitRequest
+from fencedlock._errors import ConfigurationError
+from fencedlock._platform.process import reset_if_forked
+from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime.callbacks import (
+    Callbacks,
+    LossCallback,
+    RiskCallback,
+    SafetyCallback,
+    finish_coroutine,
+)
+from fencedlock._runtime.client_state import LockEntry
+
+
+class LockOptions(TypedDict, total=False):
+    """The keyword arguments that all locks accept. :class:`fencedlock.RLock` describes them."""
+
+    ttl: float | None
+    max_hold: float | None
+    on_lost: LossCallback | None
+    on_at_risk: RiskCallback | None
+    on_safe: SafetyCallback | None
+
+
+class CallbackBinder(Protocol):
+    """Decides where the callbacks of a kind of lock run."""
+
+    def __call__(
+        self, lock: object, callback: Callable[..., object], hold: Hold, /, *, is_own: bool
+    ) -> Callable[..., object]:
+        """Return a function that calls ``callback`` with ``lock`` and its own arguments.
+
+        ``is_own`` is True for a callback of the lock, and False for a callback of its client.
+        """
+
+
+def bind_in_thread(
+    lock: object,
+    callback: Callable[..., object],
+    hold: Hold,
+    *,
+    is_own: bool,  # noqa: ARG001 - see CallbackBinder
+) -> Callable[..., object]:
+    """Return a function that runs a callback in the calling thread."""
+
+    def call(*arguments: object) -> None:
+        result = callback(lock, *arguments)
+        if isinstance(result, Coroutine):
+            loop = hold.claim.loop
+            finish_coroutine(result, None if loop is None else loop())
+
+    return call
+
+
+class LockKind(NamedTuple):
+    """What all locks of one class have in common."""
+
+    fair: bool = True
+    mode: str = ""
+    """``permit``, ``read`` or ``write`` for a shared lock. Each mode has its own ``LockEntry``."""
+    permit_request: PermitRequest | None = None
+    """What a shared lock requests. None for an exclusive lock."""
+    package: str = "fencedlock"
+    """The package from which users import the class."""
+    bind_callback: CallbackBinder = bind_in_thread
+
+
+class Binding(NamedTuple):
+    """The settings of a lock that depend on its client."""
+
+    client: BaseClient
+    entry: LockEntry
+    lease_seconds: float
+    max_hold_seconds: float | None
+
+
+class LockSpec:
+    """The checked arguments of a lock, a semaphore or an election.
+
+    The permits of a semaphore share its spec, and so do the terms of an election.
+
+    Only :attr:`binding` ever changes. A spec that was created without a client is bound to the
+    default client at its first use, by any thread, once and under ``STATE_MUTEX``.
+
+    Raises:
+        ConfigurationError: An argument is not valid, or the client is closed.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        kind: LockKind,
+        client: BaseClient | None,
+        ttl: float | None = None,
+        max_hold: float | None = None,
+        callbacks: Callbacks = Callbacks(),  # noqa: B008 - it is immutable
+    ) -> None:
+        if client is not None and not hasattr(client, "_state"):
+            raise ConfigurationError(
+                f"client must be what fencedlock.connect() returns, and not a "
+                f"{type(client).__name__}"
+            )
+        self.kind: LockKind = kind
+        self.name: str = checked_name(name)
+        self.ttl: float | None = None if ttl is None else checked_ttl(ttl)
+        self.callbacks: Callbacks = callbacks.checked()
+        self.max_hold: float | None = checked_max_hold(max_hold, self.ttl or MIN_TTL_SECONDS)
+        self.binding: Binding | None = None if client is None else self._binding_to(client)
+
+    def bind(self) -> Binding:
+        """Return the binding. A spec that has no client yet takes the default client."""
+        if self.binding is None:
+            reset_if_forked()
+            binding = self._binding_to(find_default_client())
+            with STATE_MUTEX:  # several threads may use the lock for the first time
+                self.binding = self.binding or binding
+        return self.binding
+
+    def _binding_to(self, client: BaseClient) -> Binding:
+        state = state_of(client)
+        lease_seconds = self.ttl or state.ttl
+        state.raise_if_forgotten(lease_seconds)
+        max_hold_seconds = checked_max_hold(self.max_hold, lease_seconds)
+        if self.kind.permit_request is not None:
+            state.backend.capabilities.require(Feature.SHARED_LOCKS, self.kind.permit_request.kind)
+        entry = state.entry(self.name, self.kind.mode)
+        return Binding(client, entry, lease_seconds, max_hold_seconds)
+
+    def options(self) -> dict[str, Any]:
+        """Return the :class:`LockOptions` that were given."""
+        options = {"ttl": self.ttl, "max_hold": self.max_hold, **self.callbacks._asdict()}
+        return {name: value for name, value in options.items() if value is not None}
+
+    def pickled_options(self) -> dict[str, Any]:
+        """Return the keyword arguments with which a pickle creates the lock again.
+
+        The length of the lease is always included, because the copy may get a client with a
+        different default.
+        """
+        binding = self.bind()
+        client = ClientForLock(binding.client, self.name)
+        return {**self.options(), "ttl": binding.lease_seconds, "client": client}
+
+
+class Primitive:
+    """The base class of the public classes that are not locks themselves, but hand out locks."""
+
+    def __init__(self, spec: LockSpec) -> None:
+        self._spec = spec
+        self.name: str = spec.name
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self
+
+    def __repr__(self) -> str:
+        return f"<{self._spec.kind.package}.{type(self).__name__} {self.name!r}>"
+
+
+def spec_of(primitive: Primitive) -> LockSpec:
+    """Return the spec of a semaphore, a read-write lock or an election."""
+    return primitive._spec  # noqa: SLF001 - this module defines the field

@@ -1,0 +1,234 @@
+"""The ``with`` statement of a blocking lock, which survives exceptions from signal handlers.
+
+A function that is written in Python can be interrupted at its very beginning, before it can catch
+anything. If that happened to an ordinary ``__exit__``, the thread would have left the statement,
+but the lock would stay held and its lease would be renewed for ever. ``threading.RLock`` does not
+have this problem, because it is written in C.
+
+Each statement therefore gets an ``__exit__`` of its own, which Python looks up before it enters the
+lock, and drops at the end of the statement whatever happens. If that ``__exit__`` is dropped
+without having run, a weak reference to it notifies the heartbeat, which releases the lock.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Protocol
+
+from fencedlock._api.handle import Handle, HasHandle, handle_of
+from fencedlock._core.claims import Hold
+from fencedlock._errors import FencedLockError, NotOwnedError
+from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.holding import raise_unless_none, unless_checked
+from fencedlock._runtime.loss import lost_error
+from fencedlock._runtime.owners import Dropped, current_owner
+from fencedlock._token import FencingToken
+
+
+class _BlockingLock(HasHandle[Handle], Protocol):
+    """The methods that a statement calls on the lock itself, because users may override them."""
+
+    def acquire(self, *, timeout: float) -> bool: ...
+
+    def attach(self, secret: str) -> None: ...
+
+    def release(self) -> None: ...
+
+
+class ExitWatch(Dropped):
+    """The weak reference to the ``__exit__`` of one statement.
+
+    The thread that runs the statement changes :attr:`hold`, without a mutex. The heartbeat takes
+    the hold only after the statement has ended.
+    """
+
+    __slots__ = ("hold",)
+
+    def entered(self, hold: Hold) -> None:
+        if self() is not None:  # otherwise this belongs to an earlier statement
+            self.hold = hold
+
+    def take_hold(self) -> Hold | None:
+        hold = self.hold
+        self.hold = None
+        return hold
+
+
+class _ExitOfWith:
+    """The descriptor that creates an ``__exit__`` for each statement."""
+
+    def __get__(self, manager: WithStatement | None, _cls: type) -> Callable[..., None]:
+        if manager is None:
+            return _exit_of_class  # contextlib.ExitStack looks it up in the class
+        watches: list[ExitWatch] = []
+        exit_ = partial(manager._leave, watches)  # noqa: SLF001 - a class of this module
+        watch = ExitWatch(exit_, manager._client_state().scheduler.dropped)  # noqa: SLF001 - ditto
+        watch.hold = None
+        watches.append(watch)
+        current_owner().expect_statement(watch)
+        return exit_
+
+
+def _exit_of_class(
+    manager: WithStatement,
+    kind: type[BaseException] | None,
+    error: BaseException | None,
+    trace: TracebackType | None,
+) -> None:
+    manager._leave([], kind, error, trace)  # noqa: SLF001 - a class of this module
+
+
+class WithStatement:
+    """The base class of context managers whose ``__exit__`` is watched by the heartbeat."""
+
+    def _client_state(self) -> ClientState:
+        """Return the state of the client whose heartbeat releases after an interrupt."""
+        raise NotImplementedError
+
+    def _leave(
+        self, watches: list[ExitWatch], _kind: object, error: BaseException | None, _trace: object
+    ) -> None:
+        """End the statement, and empty ``watches``.
+
+        ``watches`` contains the statement's :class:`ExitWatch`. It is empty if ``__exit__`` was
+        looked up in the class.
+        """
+        raise NotImplementedError
+
+    if TYPE_CHECKING:
+
+        def __exit__(
+            self,
+            kind: type[BaseException] | None,
+            error: BaseException | None,
+            trace: TracebackType | None,
+        ) -> None: ...
+
+    else:
+        __exit__ = _ExitOfWith()
+
+
+def leave(
+    lock: _BlockingLock,
+    watches: list[ExitWatch],
+    _kind: object,
+    error: BaseException | None,
+    _trace: object,
+) -> None:
+    """End the ``with`` statement of a lock. See :meth:`WithStatement._leave`."""
+    handle = handle_of(lock)
+    hold = None
+    depth = -1
+    owner = None
+    try:
+        entered = watches[0].hold if watches else None
+        owner = handle.owner()
+        hold = handle.settings.entry.holds.get(owner.id)
+        depth = 0 if hold is None else hold.depth
+        if hold is None and handle.was_detached(entered):
+            return
+        if entered is not None and entered is not hold:
+            if entered.is_detached:
+                return  # the current hold does not belong to this statement
+            if handle.was_replaced(entered):
+                hold = entered
+                raise_unless_none(unless_checked(entered, lost_error(entered)))
+                return
+        lock.release()
+    except BaseException as ours:
+        if depth < 0 or (hold is not None and handle.hold() is hold and hold.depth == depth):
+            lock.release()  # an interrupt came before the release began
+        if error is None or not isinstance(ours, FencedLockError):
+            raise
+        error.add_note(f"besides: {ours}")
+    finally:
+        # No call may come between the release and the assignment below. An interrupt there would
+        # make the heartbeat release a second level.
+        if watches:
+            watch = watches.pop()
+            if watch.hold is None or watch.hold.claim.owner is (owner or handle.owner()):
+                watch.hold = None
+            else:  # a generator was collected in another thread
+                handle.settings.state.scheduler.dropped(watch)
+
+
+class _Statement(WithStatement):
+    """A ``with`` statement that gets a lock in a special way, and releases it in the usual way."""
+
+    def __init__(self, lock: _BlockingLock) -> None:
+        self._lock = lock
+        self._state = handle_of(lock).settings.state
+
+    def _begin(self) -> None:
+        """Get the lock."""
+        raise NotImplementedError
+
+    def __enter__(self) -> FencingToken:
+        self._begin()
+        try:
+            return handle_of(self._lock).enter_thread()
+        except BaseException:  # an interrupt, after which Python does not call __exit__
+            self._lock.release()
+            raise
+
+    def _client_state(self) -> ClientState:
+        return self._state
+
+    def _leave(
+        self, watches: list[ExitWatch], _kind: object, error: BaseException | None, _trace: object
+    ) -> None:
+        handle_of(self._lock).take_over(watches[0].hold if watches else None)
+        leave(self._lock, watches, _kind, error, _trace)
+
+
+class Within(_Statement):
+    """The context manager that :meth:`fencedlock.RLock.within` returns."""
+
+    def __init__(self, lock: _BlockingLock, timeout: float) -> None:
+        super().__init__(lock)
+        self._timeout = timeout
+
+    def _begin(self) -> None:
+        if not self._lock.acquire(timeout=self._timeout):
+            raise handle_of(self._lock).timeout_error(self._timeout)
+
+
+class Attaching(_Statement):
+    """The context manager that :meth:`fencedlock.RLock.attaching` returns."""
+
+    def __init__(self, lock: _BlockingLock, secret: str, fallback: Within | None) -> None:
+        super().__init__(lock)
+        self._secret = secret
+        self._fallback = fallback
+
+    def _begin(self) -> None:
+        try:
+            self._lock.attach(self._secret)
+        except NotOwnedError:
+            if self._fallback is None:
+                raise
+            self._fallback._begin()  # noqa: SLF001 - a class of this module
+
+
+def leave_condition() -> None:
+    """Remove a thread whose ``Condition.wait()`` fails from the condition's list of waiters.
+
+    ``wait()`` adds the thread to that list before it releases the lock. It does not remove the
+    thread if the release raises an error, or if the lock can't be acquired again, and the next
+    ``notify()`` would be spent on a thread that no longer waits. The caller of this function must
+    be the method that ``wait()`` has called.
+
+    This is the only use of the private names of ``threading.Condition``. If a version of Python
+    drops them, this function does nothing.
+    """
+    frame = sys._getframe(2)  # noqa: SLF001 - documented in spite of its underscore
+    condition = frame.f_locals.get("self")
+    waiter = frame.f_locals.get("waiter")
+    if isinstance(condition, threading.Condition) and waiter is not None:
+        with suppress(ValueError):  # the thread has already been notified
+            getattr(condition, "_waiters", []).remove(waiter)

@@ -1,0 +1,142 @@
+"""What the asyncio classes do with a handle or a spec: requests in threads, and callbacks."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Generator
+from functools import partial
+from typing import Any, Generic, NoReturn, TypeVar
+
+from fencedlock._api.handle import Handle
+from fencedlock._api.spec import LockKind, LockSpec, bind_in_thread
+from fencedlock._core.claims import Hold
+from fencedlock._errors import ConfigurationError
+from fencedlock._platform.interrupts import Event
+from fencedlock._runtime.client_state import ClientState
+from fencedlock.asyncio._operations import (
+    Release,
+    release,
+)
+from fencedlock.asyncio._session import Session, call_soon, session_of
+
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+_T = TypeVar("_T")
+
+LOOP_CHECK_SECONDS = 0.05
+"""How often a thread that has passed a callback to a loop checks that the loop still runs."""
+
+
+class Answer(Generic[_T]):
+    """The result of a request that is sent when this object is awaited.
+
+    Unlike a coroutine, it refuses to be used as a bool, so ``if lock.locked():`` fails clearly.
+    """
+
+    def __init__(self, coroutine: Coroutine[Any, Any, _T]) -> None:
+        self._coroutine = coroutine
+
+    def __await__(self) -> Generator[Any, Any, _T]:
+        return self._coroutine.__await__()
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("this is not the answer yet: await it")
+
+
+def for_tasks(kind: LockKind) -> LockKind:
+    """Return the asyncio variant of a kind of lock."""
+    return kind._replace(package="fencedlock.asyncio", bind_callback=_bind_in_loop)
+
+
+async def in_thread(spec: LockSpec, function: Callable[..., _T], *arguments: object) -> _T:
+    """Call a function that blocks on the server of this lock, without blocking the event loop."""
+    entry = spec.bind().entry
+    result: _T = await session_of(entry.state).in_thread(entry.bound, function, *arguments)
+    return result
+
+
+def session_or_none(state: ClientState) -> Session | None:
+    """Return the session of the running loop, or None if no loop runs or the client is closed."""
+    try:
+        return session_of(state)
+    except (RuntimeError, ConfigurationError):
+        return None
+
+
+def end_hold(handle: Handle, hold: Hold, keep: float) -> Release:
+    """Begin the last release of a hold."""
+    keep_seconds = 0.0 if keep == 0 else handle.checked_keep(keep)
+    state = handle.settings.state
+    return release(state, session_or_none(state), hold, keep_seconds)
+
+
+def raise_if_whole_task(handle: Handle, method: Callable[..., object]) -> None:
+    """Raise ConfigurationError if the task that would own the lock ends with this method."""
+    task = asyncio.current_task()
+    code = getattr(task and task.get_coro(), "cr_code", None)
+    if handle.owner().kind == "task" and code in (method.__code__, asyncio.wait_for.__code__):
+        raise ConfigurationError(
+            f"lock {handle.name!r} would belong to a task that ends as soon as it has it: "
+            "acquire and release it in one coroutine, or use fencedlock.asyncio.Lock, which "
+            "belongs to its handle"
+        )
+
+
+def _bind_in_loop(
+    lock: object, callback: Callable[..., object], hold: Hold, *, is_own: bool
+) -> Callable[..., object]:
+    """Return a function that runs a callback in the event loop of the holder.
+
+    A plain function that was given to the client runs in the calling thread instead, as it does for
+    blocking locks. So does any callback whose loop has ended.
+    """
+    loop = None if hold.claim.loop is None else hold.claim.loop()
+    call_here = bind_in_thread(lock, callback, hold, is_own=is_own)
+    if loop is None or not (is_own or inspect.iscoroutinefunction(callback)):
+        return call_here
+
+    def call(*arguments: object) -> None:
+        turn = threading.Lock()  # whoever acquires it, the loop or this thread, makes the call
+        begun = Event()
+
+        def call_in_loop() -> None:
+            if turn.acquire(blocking=False):
+                begun.set()
+                _call_in_loop(hold.bound.name, partial(callback, lock, *arguments))
+
+        if call_soon(loop, call_in_loop):
+            # The callback may report the end of a task, and a loop often ends with its task.
+            while loop.is_running() and not begun.wait(LOOP_CHECK_SECONDS):
+                pass
+            may_go_on = hold.owner.alive() and not loop.is_closed()
+            if may_go_on or not turn.acquire(blocking=False):
+                return
+        call_here(*arguments)
+
+    return call
+
+
+_callbacks: set[asyncio.Task[None]] = set()
+"""The tasks that run callbacks. The event loop refers to its tasks only weakly."""
+
+
+def _call_in_loop(name: str, call: Callable[[], object]) -> None:
+    try:
+        result = call()
+    except Exception:
+        logger.exception("a callback of lock %r failed", name)
+        return
+    if asyncio.iscoroutine(result):
+        task = asyncio.get_running_loop().create_task(_finish(name, result))
+        _callbacks.add(task)
+        task.add_done_callback(_callbacks.discard)
+
+
+async def _finish(name: str, coroutine: Coroutine[Any, Any, object]) -> None:
+    try:
+        await coroutine
+    except Exception:
+        logger.exception("a callback of lock %r failed", name)

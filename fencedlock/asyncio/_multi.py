@@ -1,0 +1,177 @@
+"""MultiLock for tasks. ``fencedlock/_api/lock_group.py`` has the parts shared with threads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from types import TracebackType
+from typing import Any
+
+from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
+from fencedlock._api.handle import handle_of
+from fencedlock._api.lock_group import (
+    FIRST_AT_ONCE,
+    HeldBefore,
+    next_size,
+    raise_first,
+    timeout_until,
+)
+from fencedlock._api.multi import BaseMultiLock
+from fencedlock._core.claims import Hold
+from fencedlock._errors import FencedLockError, LockLostError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.owners import Caller, acting_for, current_owner
+from fencedlock._token import FencingToken
+from fencedlock.asyncio._handles import in_thread, raise_if_whole_task
+from fencedlock.asyncio._locks import FairLock, Lock, RLock, TaskLock
+from fencedlock.asyncio._operations import (
+    Release,
+    release_together,
+    try_together,
+)
+from fencedlock.asyncio._statements import leave
+
+
+class MultiLock(BaseMultiLock[TaskLock]):
+    """Several locks of ``fencedlock.asyncio`` that a task holds together, or not at all.
+
+    ``async with MultiLock([a, b]) as (token_a, token_b):`` acquires both locks. The class behaves
+    like :class:`fencedlock.MultiLock`. A task that is cancelled while it waits holds no lock.
+    """
+
+    _package = "fencedlock.asyncio"
+    _lock_class = TaskLock
+    _plain = (RLock, FairLock, Lock)
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> Coroutine[Any, Any, bool]:
+        """Acquire all locks for the calling task. Await the result.
+
+        If the call fails, raises an error or is cancelled, none of the locks is held.
+
+        Args:
+            blocking: If False, make one attempt and do not wait.
+            timeout: The longest wait in seconds, for all locks together. -1 waits for ever.
+
+        Returns:
+            True if all locks are now held, and False if one of them was not free in time.
+        """
+        deadline = now_seconds() + seconds_to_wait(blocking, timeout)
+        return self._acquire(current_owner(), deadline)
+
+    async def _acquire(self, caller: Caller, deadline: float) -> bool:
+        if caller.kind != "task":
+            for lock in self.locks:
+                raise_if_whole_task(handle_of(lock), self._acquire)
+        if caller.kind != "task" or caller is current_owner():
+            return await self._acquire_here(deadline)
+        with acting_for(caller):  # asyncio.wait_for() of Python 3.11 awaits in a task of its own
+            return await self._acquire_here(deadline)
+
+    async def _acquire_here(self, deadline: float) -> bool:
+        while True:
+            before = self._group.held_before()
+            try:
+                acquired = await self._acquire_by(deadline)
+                if acquired:
+                    return True
+                self._return_to(before)
+            except BaseException:
+                self._return_to(before)
+                raise
+            if acquired is False:
+                return False
+
+    async def _acquire_by(self, deadline: float) -> bool | None:
+        """Try once. Return None if a lease has ended during the wait for the other locks."""
+        try:
+            count = 0
+            size = FIRST_AT_ONCE
+            while count < len(self._group.in_order):
+                was_silent = False
+                if wanted := self._group.wanted_from(count, size):
+                    taken, was_silent = await try_together(wanted, deadline)
+                    count += taken
+                    size = next_size(taken)
+                    if taken == len(wanted):
+                        continue
+                lock = self._group.in_order[count]
+                left = timeout_until(deadline, was_silent=was_silent)
+                if not await lock.acquire(timeout=left):
+                    self._group.found_busy(lock)
+                    return False
+                count += 1
+            for lock in self._group.in_order:
+                lock.ensure_held()
+        except LockLostError:
+            return None if now_seconds() < deadline else False
+        return True
+
+    def _return_to(self, before: list[HeldBefore]) -> None:
+        """Release what this call has acquired. Nothing waits for the releases."""
+        for lock in self._group.acquired_since(before):
+            lock.release()
+
+    async def release(self) -> None:
+        """Release all locks. The first error is raised after all locks have been released."""
+        together = self._group.releasable(self._group.in_order)
+        await self._end(together, [lock.release for lock in self._others_than(together)])
+
+    def _others_than(self, together: dict[ClientState, dict[TaskLock, Hold]]) -> list[TaskLock]:
+        locks = set[TaskLock]().union(*together.values())
+        return [lock for lock in self._group.in_order if lock not in locks]
+
+    @staticmethod
+    async def _end(
+        together: dict[ClientState, dict[TaskLock, Hold]], ends: list[Callable[[], Release]]
+    ) -> None:
+        """Begin to end all holds, the last one first, and then wait for the responses."""
+        shared = [release_together(state, list(each.values())) for state, each in together.items()]
+        releases: list[Release] = []
+        errors: list[FencedLockError] = []
+        for end in reversed(ends):
+            try:
+                releases.append(end())
+            except FencedLockError as error:
+                errors.append(error)
+        for begun in releases:
+            try:
+                await begun
+            except FencedLockError as error:
+                errors.append(error)
+        for sent in shared:
+            errors += await asyncio.shield(sent)
+        raise_first(errors)
+
+    async def __aenter__(self) -> tuple[FencingToken, ...]:
+        if not await self.acquire(timeout=-1 if self._timeout == FOR_EVER else self._timeout):
+            raise await in_thread(
+                handle_of(self._group.busy).spec, self._group.timeout_error, self._timeout
+            )
+        for lock in self._group.in_order:
+            handle_of(lock).enter_task()
+        return self.tokens
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        caller = current_owner()
+        unchanged = [
+            lock for lock in self._group.in_order if handle_of(lock).is_innermost_statement(caller)
+        ]
+        together = self._group.releasable(unchanged)
+        for holds in together.values():
+            for lock in holds:
+                handle_of(lock).leave_task()
+        try:
+            await self._end(
+                together, [partial(leave, lock) for lock in self._others_than(together)]
+            )
+        except FencedLockError as ours:
+            if error is None:
+                raise
+            error.add_note(f"besides: {ours}")

@@ -1,0 +1,202 @@
+"""The ``async with`` statements of the asyncio locks, and the event that reports a lost lease."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from types import TracebackType
+from typing import Any, Protocol
+
+from fencedlock._api.handle import Handle, HasHandle, handle_of
+from fencedlock._errors import LockLostError, NotOwnedError
+from fencedlock._platform.interrupts import Event
+from fencedlock._runtime.holding import unless_checked
+from fencedlock._runtime.loss import lost_error
+from fencedlock._token import FencingToken
+from fencedlock.asyncio._handles import in_thread
+from fencedlock.asyncio._operations import (
+    Release,
+)
+from fencedlock.asyncio._session import call_soon, finish
+
+
+class _TaskLock(HasHandle[Handle], Protocol):
+    """The methods that a statement calls on the lock itself, because users may override them."""
+
+    def acquire(self, *, timeout: float) -> Coroutine[Any, Any, bool]: ...
+
+    def attach(self, secret: str) -> Coroutine[Any, Any, None]: ...
+
+    def release(self) -> Release: ...
+
+    async def __aenter__(self) -> FencingToken: ...
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None: ...
+
+
+def leave(lock: _TaskLock) -> Release:
+    """Begin to release the hold that an ``async with`` statement has entered."""
+    handle = handle_of(lock)
+    entered = handle.leave_task()
+    if entered is not None and handle.hold() is not entered:
+        if entered.is_detached:
+            return Release.ended(None)  # the current hold does not belong to this statement
+        if handle.was_replaced(entered):
+            return Release.ended(unless_checked(entered, lost_error(entered)))
+    return lock.release()
+
+
+class _Statement:
+    """An ``async with`` that gets a lock in a special way, and releases it in the usual way."""
+
+    def __init__(self, lock: _TaskLock) -> None:
+        self._lock = lock
+
+    async def _begin(self) -> None:
+        """Get the lock."""
+        raise NotImplementedError
+
+    async def __aenter__(self) -> FencingToken:
+        await self._begin()
+        return handle_of(self._lock).enter_task()
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        await self._lock.__aexit__(kind, error, trace)
+
+
+class Within(_Statement):
+    """The context manager that :meth:`fencedlock.asyncio.Lock.within` returns."""
+
+    def __init__(self, lock: _TaskLock, timeout: float) -> None:
+        super().__init__(lock)
+        self._timeout = timeout
+
+    async def _begin(self) -> None:
+        if not await self._lock.acquire(timeout=self._timeout):
+            handle = handle_of(self._lock)
+            raise await in_thread(handle.spec, handle.timeout_error, self._timeout)
+
+
+class Attaching(_Statement):
+    """The context manager that :meth:`fencedlock.asyncio.Lock.attaching` returns."""
+
+    def __init__(self, lock: _TaskLock, secret: str, fallback: Within | None) -> None:
+        super().__init__(lock)
+        self._secret = secret
+        self._fallback = fallback
+
+    async def _begin(self) -> None:
+        try:
+            await self._lock.attach(self._secret)
+        except NotOwnedError:
+            if self._fallback is None:
+                raise
+            await self._fallback._begin()  # noqa: SLF001 - a class of this module
+
+
+class _Call:
+    """Waits for an event in place of a sleeping thread, and then calls a function in a loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+        self._loop = loop
+        self._function = function
+
+    def release(self) -> None:
+        call_soon(self._loop, self._function)
+
+
+class LostEvent:
+    """The ``lost`` event of an asyncio lock."""
+
+    def __init__(self, event: Event | None) -> None:
+        self._event = event
+
+    def is_set(self) -> bool:
+        """Return True once the lease is lost."""
+        return self._event is not None and self._event.is_set()
+
+    async def wait(self) -> bool:
+        """Wait until the lease is lost, and return True. Without a hold, this waits for ever."""
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[None] = loop.create_future()
+        if self._event is None:
+            await waiter
+        else:
+            call = _Call(loop, partial(finish, waiter))
+            self._event.call(call)
+            try:
+                await waiter
+            finally:
+                self._event.call_no_more(call)
+        return True
+
+
+class Cancelling:
+    """An ``async with`` whose body is cancelled when the lease is lost."""
+
+    def __init__(self, lock: _TaskLock) -> None:
+        self._lock = lock
+        self._task: asyncio.Task[Any] | None = None
+        self._is_cancelled = False
+        self._cancellations = 0
+
+    async def __aenter__(self) -> FencingToken:
+        if self._task is not None:
+            raise RuntimeError("this cancelling() was entered already: call it for each statement")
+        token = await self._lock.__aenter__()
+        task = asyncio.current_task()
+        assert task is not None
+        cancellations = task.cancelling()
+        self._task = task
+        self._cancellations = cancellations
+        self._hold = handle_of(self._lock).own_hold()
+        self._event = self._hold.lost_event()
+        self._call = _Call(asyncio.get_running_loop(), self._cancel)
+        self._event.call(self._call)
+        return token
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._is_cancelled = True
+            self._task.cancel(msg="the lock was lost")
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        task = self._task
+        self._task = None
+        assert task is not None
+        self._event.call_no_more(self._call)
+        if not self._is_cancelled:
+            await self._lock.__aexit__(kind, error, trace)
+            return
+        is_ours = (
+            task.uncancel() <= self._cancellations
+            and kind is not None
+            and issubclass(kind, asyncio.CancelledError)
+        )
+        try:
+            await self._lock.__aexit__(None, None, None)
+        except LockLostError as lost:
+            if error is None:
+                raise
+            if is_ours:
+                raise lost from error
+            error.add_note(f"besides: {lost}")
+            return
+        if is_ours:
+            raise lost_error(self._hold) from error
