@@ -151,11 +151,11 @@ class Scripts:
 
 
 class SharedLockScripts:
-    """The scripts of semaphores and read-write locks. All of them are built from lua/pool.lua."""
+    """The scripts of semaphores and read-write locks, all built from lua/shared_lock.lua."""
 
     def __init__(self, constants: Mapping[str, object], keys: int) -> None:
         def script(operation: str, arguments: int, keys: int = keys) -> Script:
-            return Script("pool", arguments, {**constants, "operation": operation}, keys)
+            return Script("shared_lock", arguments, {**constants, "operation": operation}, keys)
 
         self.acquire: Script = script("acquire", 6)
         self.renew: Script = script("renew", 7, keys=1)

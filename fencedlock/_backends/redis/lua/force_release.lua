@@ -2,7 +2,7 @@
 --
 -- KEYS: see keys.lua
 -- ARGV: 1 token, 2 channels (see hand_off.lua)
--- Answers: forced | lost | pool (pool.lua has to do it)
+-- Answers: forced | lost | pool (shared_lock.lua has to do it)
 -- The token makes it safe to repeat the call: a copy never takes the lock from the next holder.
 --@include keys
 --@include now

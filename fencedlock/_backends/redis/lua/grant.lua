@@ -31,7 +31,7 @@ end
 -- abandoned       the same for the next hold
 -- more            see keys.lua
 -- uses            the number of grants of a young name (see forgetting.lua), else nil
--- kind            nil, unless the name is that of a pool (see pool.lua)
+-- kind            nil, unless the name is that of a pool (see shared_lock.lua)
 local function read_lock()
   local owner, token, holder, beat, abandoned, ahead, more, kind, uses, last =
     unpack(call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'abandoned', 'ahead', 'more', 'kind', 'uses', 'last'))

@@ -1,6 +1,6 @@
 -- The function that lets a name change its kind. A script includes this file after queue.lua.
 --
--- KEYS: see keys.lua. For the fields of a pool, see pool.lua.
+-- KEYS: see keys.lua. For the fields of a pool, see shared_lock.lua.
 
 -- Removes what is left of a pool and returns true, unless somebody holds it or waits for it.
 local function forget_idle_pool()

@@ -13,7 +13,7 @@
 local was = read_lock()
 local holder, count = unpack(call('HMGET', lock, 'holder', 'count'))
 if was.kind then
-  return { was.kind } -- pool.lua knows more
+  return { was.kind } -- shared_lock.lua knows more
 end
 local line = ARGV[1] and {} or living_waiters()
 if was.left_ms == 0 then
