@@ -21,9 +21,9 @@ _start_at_import = _thread.start_new_thread
 def raise_if_patched_too_late() -> None:
     """Raise ConfigurationError if gevent or eventlet patched the standard library after our import.
 
-    If they patch it before the import, this library uses their ``threading.local`` and their locks,
-    and each greenlet is an owner of its own. If they patch it after the import, all greenlets of a
-    thread would be one owner and could enter each other's locks.
+    If the patch comes before the import, this library uses the patched ``threading.local`` and
+    locks, and each greenlet is a separate owner. If the patch comes after the import, all greenlets
+    of a thread would count as one owner and could enter each other's locks.
     """
     if (
         socket.socket is not _socket_at_import

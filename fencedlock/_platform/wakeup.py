@@ -9,10 +9,12 @@ from collections.abc import Callable
 class Wakeup:
     """Wakes one sleeping thread.
 
-    A wake-up before the sleep is not lost, and several count as one.
+    A wake-up that arrives before the sleep is not lost, and several wake-ups count as one. The
+    class uses a bare lock, because a lock wakes its waiter with less work than ``threading.Event``
+    does.
 
-    The wakeup is a bare lock, because that wakes its waiter with less work than
-    ``threading.Event``.
+    No mutex protects the fields. Any thread or signal handler may call :meth:`wake` and
+    :meth:`nudge`. The other methods are for the thread that sleeps.
     """
 
     __slots__ = ("_lock", "alarm", "woken")
@@ -23,15 +25,15 @@ class Wakeup:
         self.woken: bool = False
         """True from a wake-up until the sleep that it interrupts has ended."""
         self.alarm: Callable[[], object] | None = None
-        """A function that wakes the thread if it sleeps by other means than :meth:`sleep`."""
+        """A function that wakes the thread while it blocks somewhere other than :meth:`sleep`."""
 
     def wake(self) -> None:
-        """Wake the thread. If it does not sleep now, its next sleep ends at once."""
+        """Wake the thread. If the thread is not sleeping, its next sleep returns at once."""
         self.woken = True
         self.nudge()
 
     def nudge(self) -> None:
-        """Wake the thread without a wake-up, so that it checks the state of its claim."""
+        """End the sleep without setting :attr:`woken`, so that the thread checks its claim."""
         try:
             self._lock.release()
         except RuntimeError:

@@ -1,11 +1,11 @@
 -- Issues a fencing token to the holder of another library's lock.
 --
--- KEYS: 1 the key of the lock; 2 the key that remembers the last token, unless it can't be used
--- ARGV: 1 the value that the holder wrote, 2 a token that it has from a native lock, or 0,
---       3 for how many ms the last token is remembered
--- Returns: the token, or 0 if the key has another value
--- Tokens are times in µs, like those of native locks. So they rise even if the server loses its
--- data, and the remembered token makes them rise if its clock is set back.
+-- KEYS: 1 the key of the lock, 2 the key that stores the last token (omitted if it cannot be used)
+-- ARGV: 1 the value that the holder wrote, 2 the holder's token from a native lock, or 0,
+--       3 how long the last token is stored, in ms
+-- Returns: the token, or 0 if the lock's key has another value
+-- Tokens are times in µs, like those of native locks, so they increase even if the server loses its
+-- data. The stored token keeps them increasing if the server's clock is set back.
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then
   return 0
 end

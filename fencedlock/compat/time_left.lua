@@ -1,8 +1,8 @@
--- Tells how long the holder of another library's lock still has it, and can renew the lock.
+-- Returns the remaining time of another library's lock, and optionally renews that lock.
 --
 -- KEYS: 1 the key of the lock
--- ARGV: 1 the value that the holder wrote, 2 the ms that have to be left at least, or 0
--- Returns: the ms that are left; -1 if the key does not expire; -2 if it has another value
+-- ARGV: 1 the value that the holder wrote, 2 the minimum time that must remain, in ms, or 0
+-- Returns: the remaining ms, or -1 if the key does not expire, or -2 if the key has another value
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then
   return -2
 end

@@ -1,17 +1,17 @@
--- The guard is put before a user's script, into its first line and without these comments.
+-- This guard is prepended to the first line of a user's script, without these comments.
 --
 -- KEYS[1] is the resource's fence, a hash with the fields token and lock. The user's keys follow.
--- ARGV[1] is the token and ARGV[2] its lock. ARGV[3] is the time in ms for which a fence lives at
--- least after its last use, or 0 for ever. The user's arguments follow.
+-- ARGV[1] is the token and ARGV[2] is its lock. ARGV[3] is the minimum time in ms that a fence
+-- lives after its last use, or 0 if the fence never expires. The user's arguments follow.
 --
--- If the token is refused, the guard returns the error FENCEDLOCKSTALE <token> or FENCEDLOCKOTHER
--- <lock in hex>, and changes nothing. A hash with a token and without a lock is that of a lock
--- itself: FENCEDLOCKSAMEKEY <key>. Otherwise the script runs, as a function, and sees only its own
--- keys and arguments.
+-- If the token is refused, the guard changes nothing and returns the error FENCEDLOCKSTALE <token>
+-- or FENCEDLOCKOTHER <lock in hex>. A hash that has a token but no field 'lock' belongs to a lock
+-- and is not a fence, so the guard returns FENCEDLOCKSAMEKEY <key>. Otherwise the user's script
+-- runs as a function and sees only its own keys and arguments.
 --
--- The fence's life is prolonged in big steps, because each change of the key breaks the WATCH of
--- another thread, even if the token does not rise.
--- Tokens are compared as decimal text, because Lua's numbers are not exact enough.
+-- The fence's TTL is extended in large steps, because each change of the key breaks the WATCH of
+-- another thread, even if the token does not increase.
+-- Tokens are compared as decimal strings, because Lua's numbers are not precise enough.
 do
     local token, lock = unpack(redis.call('HMGET', KEYS[1], 'token', 'lock'));
     if lock and lock ~= ARGV[2] then return redis.error_reply('FENCEDLOCKOTHER ' .. string.gsub(lock, '.', function(byte) return string.format('%02x', string.byte(byte)) end)) end;

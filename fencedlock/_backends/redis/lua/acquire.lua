@@ -1,19 +1,23 @@
--- Asks for the lock, takes a place in its queue, or keeps the place.
--- A replay of a packet gets the same grant and the same place.
+-- Acquires the lock, adds the claim to the lock's queue, or keeps the claim's place in the queue. A
+-- repeated request gets the same grant and the same place.
 --
 -- KEYS: see keys.lua
--- ARGV: 1 claim, 2 floor, 3 not_after_us, 4 holder (see keys.lua; it tells the length of the lease),
---       5 'mf channels': m is the mode: t (try), q (take a place in the queue), a (the same, in the
---         order of arrivals, see below) or b (a beat, which keeps a place and never takes one);
---         f is 1 if the claim is fair and 0 if not; channels are described in hand_off.lua
---       6 the entry of the claim in the queue, or '' if it has never asked for a place. A claim that
---         knows the secret of a detached hold sends a beat with the owner of that hold here.
--- Answers: a number: the lock is granted for the whole lease, and the hold before was released.
+-- ARGV: 1 claim, 2 floor, 3 not_after_us, 4 holder (see keys.lua; it includes the lease's length),
+--       5 'mf channels', where f is 1 if the claim is fair and 0 if not, channels is described in
+--         queue.lua, and m is one of these modes:
+--           t  try, without joining the queue
+--           q  join the queue if the lock is not available
+--           a  like q, but the claim's id determines its place (used by a quorum, see below)
+--           b  a keepalive, which keeps a place in the queue but never takes one
+--       6 the claim's entry in the queue, or '' if the claim has never asked for a place. To attach a
+--         detached hold, a claim that knows its secret uses mode b and passes that hold's owner here.
+-- Replies: a number: the lock is granted for the whole lease, and the previous hold was released.
 --            The number is both the token and the server's time.
 --          granted now_us token lease_ms abandoned
 --          waiting issued remaining_ms owner
 --          busy owner | gone | late now_us | refused kind
--- Raises an error, before anything is written, if Lua can't count the floor or a token exactly.
+-- Raises an error, before anything is written, if the floor or a token is too large for Lua to
+-- represent exactly.
 --@include keys
 local claim, floor, holder, options, place = ARGV[1], ARGV[2], ARGV[4], ARGV[5], ARGV[6]
 
@@ -26,9 +30,9 @@ local mode = string.sub(options, 1, 1)
 local state = mode == 'q' and call('HMGET', lock, 'owner', 'token', 'more', 'holder', 'beat') or call('HMGET', lock, 'owner', 'token', 'more')
 local owner, token, more = state[1], state[2], state[3]
 if token and not owner and not more and mode ~= 'b' then
-  -- The ordinary case, spelt out: the last hold was released, nobody waits, the last grant was in
-  -- this period, and the next token is the time. The functions below do the same for every case,
-  -- but making and calling them takes longer than their work.
+  -- The ordinary case is a fast path: the last hold was released, nobody waits, the last grant was
+  -- in this period, and the next token is the current time. The functions below handle every case,
+  -- but defining and calling them takes longer than the work itself.
   local issued = tonumber(token)
   if issued + BATCH <= now_us and floor + BATCH <= now_us and now_us < issued - issued % PERIOD_US + PERIOD_US then
     call('HSET', lock, 'owner', claim, 'token', now, 'holder', holder)
@@ -38,7 +42,8 @@ end
 
 --@include lease
 if mode == 'q' and owner and owner ~= claim and more ~= 'a' then
-  -- The ordinary wait, spelt out, too: nobody has sent a beat, and no claim was withdrawn.
+  -- The ordinary wait is a fast path too: no waiter has sent a keepalive, and no claim has been
+  -- withdrawn.
   local left_ms, whole_ms = left_of_lease(token, state[4], state[5])
   local last = more and tonumber(call('ZRANGE', queue, '-1', '-1', 'WITHSCORES')[2]) or 0
   if left_ms > 0 and left_ms <= whole_ms and last < now_us then
@@ -64,7 +69,8 @@ if was.kind then
   was = read_lock()
 end
 if was.owner == claim then
-  -- This writes in any case, because a client may ask whether replicas have what it has written.
+  -- This branch always writes, because the client may go on to ask whether the replicas have
+  -- received its writes.
   was.left_ms = math.max(was.left_ms, lease_ms)
   set_lease(token, now, was.left_ms)
   return answer('granted', now, token, was.left_ms, was.hold_abandoned)
@@ -78,7 +84,7 @@ if mode == 'b' and not ticket then
   if was.left_ms == 0 or was.owner ~= place then
     return answer('gone')
   end
-  call('PEXPIRE', lock, MEMORY_MS) -- first, because it is allowed at maxmemory
+  call('PEXPIRE', lock, MEMORY_MS) -- first, because PEXPIRE is allowed at maxmemory
   call('HSET', lock, 'owner', claim, 'holder', holder)
   set_lease(token, now, lease_ms)
   return answer('granted', now, token, lease_ms, was.hold_abandoned)
@@ -91,13 +97,13 @@ end
 local is_held = was.left_ms > 0
 if (ticket or mode == 'q' or mode == 'a') and (is_held or fair and others) then
   if mode == 'a' and not ticket then
-    -- The servers of a quorum need one order. So the id of the claim tells when it arrived, and the
-    -- waiter counts as alive from now on, as after a beat.
+    -- All servers of a quorum must order the waiters alike, so the arrival time is taken from the
+    -- claim's id. The waiter counts as alive from now on, as it does after a keepalive.
     ticket = string.format('%.0f', tonumber(string.match(claim, '%.(%x+)%.'), 16))
     call('ZADD', queue, ticket, place)
   end
   if ticket then
-    -- The first write is one that is allowed at maxmemory, so that waiters keep their places then.
+    -- HDEL comes first because it is allowed at maxmemory, so waiters keep their places even then.
     call('HDEL', waiters, claim)
     call('HSET', waiters, claim, now .. ' ' .. floor)
     call('PEXPIRE', waiters, QUEUE_TTL_MS)

@@ -1,9 +1,9 @@
--- Sets the time that is left of the detached hold with this token, or releases that hold.
+-- Sets the remaining time of the detached hold with this token, or releases that hold.
 --
 -- KEYS: see keys.lua
--- ARGV: 1 token, 2 lease_ms (0: release it), 3 channels (see hand_off.lua)
--- Answers: done | lost
--- The token makes it safe to repeat the call: a copy never changes the hold of the next holder.
+-- ARGV: 1 token, 2 lease_ms (0 releases the hold), 3 channels (see queue.lua)
+-- Replies: done | lost
+-- The token makes the request safe to repeat: a duplicate never changes the next holder's hold.
 --@include keys
 --@include now
 --@include lease
@@ -19,7 +19,7 @@ if lease_ms == 0 then
   settle(was)
   return answer('done')
 end
-call('PEXPIRE', lock, MEMORY_MS) -- first, because it is allowed at maxmemory
+call('PEXPIRE', lock, MEMORY_MS) -- first, because PEXPIRE is allowed at maxmemory
 set_lease(was.token, now, ARGV[2])
 if lease_ms < was.left_ms then
   ask_first_to_look(channels)

@@ -1,9 +1,9 @@
--- Takes the lock from the hold with this token. The next holder learns that it was abandoned.
+-- Ends the hold with this token by force. The next holder learns that the lock was abandoned.
 --
 -- KEYS: see keys.lua
--- ARGV: 1 token, 2 channels (see hand_off.lua)
--- Answers: forced | lost | pool (shared_lock.lua has to do it)
--- The token makes it safe to repeat the call: a copy never takes the lock from the next holder.
+-- ARGV: 1 token, 2 channels (see queue.lua)
+-- Replies: forced | lost | pool (the name is a shared lock, so the client must use shared_lock.lua)
+-- The token makes the request safe to repeat: a duplicate never ends the next holder's hold.
 --@include keys
 --@include now
 --@include lease

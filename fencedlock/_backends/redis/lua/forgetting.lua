@@ -1,27 +1,28 @@
--- The functions by which a name that was used only a few times is forgotten soon after its release.
--- A script includes this file after now.lua. Decision 27 has the reasons.
+-- Functions that let the server forget a young name soon after its release. A name is young while
+-- it has been granted only a few times. Include this file after now.lua. Decision 27 gives the
+-- reasons.
 --
--- KEYS: see keys.lua. The hash <namespace>:high-water has the greatest token of all names that may
--- be forgotten early. It is not declared, because it is in another slot. Where it can't be used, as
--- in a cluster, every name is remembered for MEMORY_MS.
-local YOUNG_USES = 100 -- a name is young for so many grants, which take the general path
+-- KEYS: see keys.lua. The hash <namespace>:high-water stores the greatest token of all names that
+-- may be forgotten early. That key is not declared, because it is in another slot. Where the key
+-- cannot be used, as in a cluster, every name is remembered for MEMORY_MS.
+local YOUNG_USES = 100 -- a name is young for this many grants, which skip the fast paths
 local IDLE_MS = math.min(@idle_ms@, MEMORY_MS)
 local high_water = string.match(lock, '^[^{]*') .. 'high-water'
 
--- Returns the number above which the tokens of a new name have to be, or nil if there is none.
+-- Returns the number that the tokens of a new name must exceed, or nil if it is not available.
 local function read_high_water(channels)
   if string.sub(channels, 1, 1) == '0' then -- a cluster
     return nil
   end
   local mark = redis.pcall('HGET', high_water, 'token')
-  if type(mark) == 'table' then -- an error, as from an ACL
+  if type(mark) == 'table' then -- an error, for example from an ACL
     return nil
   end
   return tonumber(mark) or 0
 end
 
--- Notes a grant of a young name, which is remembered for long while it is held, in case its holder
--- dies. Returns the number of its grants, or nil if it is not young any more.
+-- Counts a grant of a young name. While the lock is held, its hash gets the long TTL, in case the
+-- holder dies. Returns the number of grants, or nil if the name is no longer young.
 local function count_use(uses)
   call('PEXPIRE', lock, MEMORY_MS)
   if uses + 1 >= YOUNG_USES then
@@ -32,10 +33,11 @@ local function count_use(uses)
   return uses + 1
 end
 
--- Lets the hash of a young name, which has nothing to tell but its token, expire soon. Returns true
--- if it does. A token that is ahead of the clock stays, or it would lift the tokens of all new names.
--- The token moves to the field last. So a client from before this file sees a new name, and gives it
--- the long TTL when it takes the lock.
+-- Gives the short TTL to the hash of a young name that stores nothing of value except its token.
+-- Returns true if the TTL was set. A token that is ahead of the clock is kept, because it would
+-- otherwise raise the tokens of all new names.
+-- The token moves to the field 'last'. A client that predates this file therefore sees a new name,
+-- and restores the long TTL when it acquires the lock.
 local function forget_soon(token, channels)
   local mark = string.sub(channels, 1, 1) == '1' and read_high_water(channels)
   if not mark or token - now_us >= 1000000 then
@@ -52,7 +54,7 @@ local function forget_soon(token, channels)
   return true
 end
 
--- Returns the last token of a name from its fields token and last, or false if there is none.
+-- Returns a name's last token, given its fields 'token' and 'last', or false if it has none.
 local function last_token(token, last)
   return (not token or token == '0') and last or token
 end

@@ -1,9 +1,9 @@
--- The functions that read the lock's hash as a whole and grant the lock, which most scripts need.
--- A script includes this file after keys.lua, now.lua and lease.lua.
+-- Functions that read the lock's whole hash and grant the lock. Most scripts need them. Include
+-- this file after keys.lua, now.lua and lease.lua.
 --
 -- KEYS: see keys.lua
--- Except for inspect.lua and list.lua, every script answers with one line, of words or of a number,
--- because a client parses a single line fastest.
+-- Except for inspect.lua and list.lua, every script replies with a single line of words or with a
+-- number, because a client parses a single line fastest.
 
 --@include forgetting
 
@@ -11,27 +11,27 @@ local function answer(...)
   return { ok = table.concat({ ... }, ' ') }
 end
 
--- Notes that the lease of the hold with this token lasts for span_ms from since_us on.
--- The lock must not be forgotten before.
+-- Records that the lease of the hold with this token lasts for span_ms, starting at since_us. The
+-- lock's hash must not expire before the lease does.
 local function set_lease(token, since_us, span_ms)
   call('HSET', lock, 'beat', token .. ' ' .. since_us .. ' ' .. span_ms)
-  -- What is left of the TTL is at least its length less a period.
+  -- The remaining TTL is at least the full TTL minus one period.
   if tonumber(span_ms) > MEMORY_MS - PERIOD_US / 1000 and tonumber(span_ms) > call('PTTL', lock) then
     call('PEXPIRE', lock, span_ms)
   end
 end
 
--- Returns what the lock's hash tells:
--- owner           the claim that has the lock, or that had it when its lease ended; nil after a release
--- token           the last token as text, or nil
--- issued          the same as a number, or 0
--- left_ms         what is left of the owner's lease, 0 if it has ended or there is no owner
+-- Returns the state of the lock as a table with these fields:
+-- owner           the claim that holds the lock, or held it when the lease ended; nil after a release
+-- token           the last token as a string, or nil
+-- issued          the last token as a number, or 0
+-- left_ms         the remaining time of the owner's lease; 0 if it has ended or there is no owner
 -- ahead_us        how many µs tokens are ahead of the clock
--- hold_abandoned  '1' if the hold before the present one ended without a release, else '0'
--- abandoned       the same for the next hold
+-- hold_abandoned  '1' if the hold before the current one ended without a release, otherwise '0'
+-- abandoned       the value of hold_abandoned for the next hold
 -- more            see keys.lua
--- uses            the number of grants of a young name (see forgetting.lua), else nil
--- kind            nil, unless the name is that of a pool (see shared_lock.lua)
+-- uses            the number of grants of a young name (see forgetting.lua), otherwise nil
+-- kind            nil, unless the name is a shared lock (see shared_lock.lua)
 local function read_lock()
   local owner, token, holder, beat, abandoned, ahead, more, kind, uses, last =
     unpack(call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'abandoned', 'ahead', 'more', 'kind', 'uses', 'last'))
@@ -40,8 +40,8 @@ local function read_lock()
   if owner then
     left_ms, whole_ms = left_of_lease(token, holder, beat)
     if left_ms > whole_ms then
-      -- The server's clock was set back. A holder that has died must not keep the lock for as long
-      -- as that step.
+      -- The server's clock was set back. Restart the lease, so that the step does not prolong the
+      -- hold of a holder that has died.
       left_ms = whole_ms
       set_lease(token, now, whole_ms)
     end
@@ -65,8 +65,8 @@ local function read_lock()
   }
 end
 
--- Returns the highest token of which it is known that its hold was released, or '0', for a claim
--- that does not have the lock.
+-- Returns the highest token whose hold is known to have been released, or '0'. The result is meant
+-- for a claim that does not hold the lock.
 local function ended_of(was)
   if was.owner and was.owner ~= 'kept' then
     return was.hold_abandoned == '0' and string.format('%.0f', was.issued - 1) or '0'
@@ -74,8 +74,8 @@ local function ended_of(was)
   return was.abandoned == '0' and was.token or '0'
 end
 
--- Removes what belongs to the last hold alone.
--- was: see read_lock. was.abandoned tells what the next holder has to learn.
+-- Removes the fields that belong only to the last hold.
+-- was: see read_lock. was.abandoned is the value that the next holder must receive.
 local function forget_hold(was)
   if was.more == 'a' then
     call('HDEL', lock, 'count', 'operation', was.abandoned == '0' and 'abandoned' or 'count')
@@ -86,12 +86,12 @@ local function forget_hold(was)
   was.changed = true
 end
 
--- Makes the claim the owner, with a lease of span_ms from since_us on, and returns the token.
--- Tokens follow the server's clock, so that they rise even if the lock's hash was lost. The floor is
--- the highest token that the claiming client has seen, in case the clock was set back. The tokens
--- of a lock whose floor was raised follow the clock, too, but are ahead of it by a constant.
--- was.high_water is set for a name that the server does not know, which it may have forgotten.
--- The owner is written first. So if memory or a permission is missing, nothing has changed.
+-- Makes the claim the owner, with a lease of span_ms starting at since_us, and returns the token.
+-- Tokens follow the server's clock, so they increase even if the lock's hash was lost. The floor is
+-- the highest token that the claiming client has seen, and protects against a clock that was set
+-- back. After raise_floor.lua, tokens still follow the clock but are ahead of it by a constant.
+-- was.high_water is set if the server does not know the name, which it may have forgotten.
+-- The owner is written first, so nothing has changed if memory or a permission is missing.
 local function grant(was, claim, holder, since_us, span_ms, floor)
   local above = math.max(math.max(was.issued, floor, was.high_water or 0) + BATCH - 1, now_us + was.ahead_us - 1)
   -- The number is formatted, because Lua would print one of this size as 1.79e+15.
@@ -109,8 +109,8 @@ local function grant(was, claim, holder, since_us, span_ms, floor)
   return token
 end
 
--- Notes whether there is more to look at than the ordinary fields. Every script that has changed
--- the queue, or that has used grant or free, calls this at its end.
+-- Updates the field 'more', which says whether the fast paths apply (see keys.lua). Every script
+-- that has changed the queue, or has called grant or hand_off, calls this function at its end.
 local function settle(was)
   local more
   if not queue or was.uses or not was.changed and was.more == 'a' or call('EXISTS', waiters, withdrawn) > 0

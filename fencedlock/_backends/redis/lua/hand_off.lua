@@ -1,18 +1,18 @@
--- The functions for the hand-off of a lock. A script includes this file after grant.lua.
+-- Functions that hand off a lock to its next waiter. Include this file after grant.lua.
 --
 -- KEYS: see keys.lua. For channels, see queue.lua.
 --@include queue
 
--- Grants the free lock to the first waiter that is alive and can be reached. Returns its claim and
--- its token, or nil if there is none, after which the lock has no owner.
--- Places of waiters that are not alive any more are dropped. A grant lasts for as long as the
--- waiter still counts as alive, and its heartbeat extends it.
--- If nobody listens to a waiter's inbox, its process is gone or cut off. This waiter keeps its
--- ticket until its deadline, and the next waiter is served at once, except after a failover (see
--- awaits). The caller needs no notification, because it reads the answer.
+-- Grants the free lock to the first waiter that is alive and reachable. Returns that waiter's claim
+-- and token. If there is no such waiter, leaves the lock without an owner and returns nil.
+-- Entries of expired waiters are removed. The grant lasts for the rest of the waiter's TTL, and the
+-- waiter's heartbeat then extends it.
+-- If a waiter's client is not subscribed to its channel, the process is gone or disconnected. That
+-- waiter keeps its place until its TTL ends, and the next waiter is served at once, except after a
+-- failover (see awaits). The caller needs no notification, because it reads the reply.
 -- was: see read_lock.
--- first: the result of ZPOPMIN, if the script has called it already.
--- caller, caller_lease_ms: the claim that asks for the lock by this script, and its lease, or nil.
+-- first: the result of ZPOPMIN, if the script has already called it.
+-- caller, caller_lease_ms: the claim that requests the lock with this script and its lease, or nil.
 local function hand_off(was, channels, first, caller, caller_lease_ms)
   local winner, winner_span_ms, token
   local passed_over, next_place = 0, queue_reader()
@@ -49,8 +49,8 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
       token = grant(was, claim, holder, now, caller_lease_ms, floor)
       break
     elseif is_winner then
-      -- The grant comes before the message, because a notification must never tell of a grant that a
-      -- missing permission prevented.
+      -- Grant before publishing, so that a notification never announces a grant that a missing
+      -- permission has prevented.
       winner, winner_span_ms = claim, span_ms
       token = grant(was, claim, holder, since_us, span_ms, floor)
       publish(channels, string.match(claim, '^[^/]*'), claim .. ' ' .. token .. ' ' .. was.abandoned)
@@ -69,8 +69,8 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
   end
   call('HDEL', waiters, winner)
   if winner_span_ms < MAX_SPAN_MS then
-    -- The next waiter only knows when the lease of the holder before would have ended. If the new
-    -- holder's lease is shorter than that waiter's time between beats, the waiter must look again.
+    -- The next waiter knows only when the previous holder's lease would have ended. If the new
+    -- holder's lease is shorter than that waiter's keepalive interval, the waiter must poll again.
     -- Otherwise it would learn too late that the new holder has died.
     local following = call('ZRANGE', queue, '0', '0', 'WITHSCORES')
     if following[1] then
@@ -83,9 +83,9 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
   return winner, token
 end
 
--- Ends a script that could not end a hold, because its lease had ended. Returns the answer.
--- If nobody has had the lock since, it is handed on now. Otherwise a late packet of the claim would
--- find its owner there, and get the lock again.
+-- Finishes a script that could not end a hold because the lease had expired. Returns the reply.
+-- If nobody has held the lock since, the lock is handed off now. Otherwise a delayed request of the
+-- claim would find the claim still recorded as the owner, and would get the lock again.
 local function lost(was, claim, token, channels)
   local ended = ended_of(was)
   if was.owner == claim and was.token == token then

@@ -1,8 +1,9 @@
--- The function that lets a name change its kind. A script includes this file after queue.lua.
+-- The function that lets a name change its kind. Include this file after queue.lua.
 --
--- KEYS: see keys.lua. For the fields of a pool, see shared_lock.lua.
+-- KEYS: see keys.lua. For the fields of a shared lock, see shared_lock.lua.
 
--- Removes what is left of a pool and returns true, unless somebody holds it or waits for it.
+-- Removes the remaining fields of a shared lock and returns true. Returns false, and removes
+-- nothing, if the shared lock has a holder or a waiter.
 local function forget_idle_pool()
   local fields, expired = call('HGETALL', lock), {}
   for at = 1, #fields, 2 do

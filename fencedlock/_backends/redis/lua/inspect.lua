@@ -1,10 +1,10 @@
 -- Reports the state of one lock.
 --
 -- KEYS: see keys.lua
--- ARGV: none, or any one to leave the queue out
+-- ARGV: none, or one argument with any value to omit the queue
 -- Returns: {owner, holder, token, count, remaining_ms, issued, ahead_us,
 --           {claim, remaining_ms, holder, claim, ...}}
--- A text that is not there is ''. The inner list has three entries for each living waiter.
+-- A missing string is returned as ''. The inner list has three entries for each live waiter.
 --@include keys
 --@include now
 --@include lease
@@ -13,7 +13,7 @@
 local was = read_lock()
 local holder, count = unpack(call('HMGET', lock, 'holder', 'count'))
 if was.kind then
-  return { was.kind } -- shared_lock.lua knows more
+  return { was.kind } -- the client must ask shared_lock.lua for the details
 end
 local line = ARGV[1] and {} or living_waiters()
 if was.left_ms == 0 then

@@ -1,45 +1,57 @@
--- The keys of every script. All belong to one lock and are in one slot. Each has a TTL.
--- docs/protocol.rst describes them for people, and says what other versions may assume.
+-- The keys of every script. They all belong to one lock, are in one cluster slot, and have a TTL.
+-- docs/protocol.rst documents the keys and says what other versions may assume about them.
+--
+-- The scripts and the stored data use a few short names:
+-- beat    the last renewal of a hold, or the last keepalive of a waiter
+-- span    the length of a hold's lease, or the TTL of a waiter
+-- place   a waiter's entry in the queue
+-- ticket  the score of that entry, which is the waiter's arrival time in µs
+-- inbox   the Pub/Sub channel on which a client receives notifications (see queue.lua)
+-- look    a notification that asks a waiter to poll the server
+-- pool    a shared lock, that is, a semaphore or a read-write lock (see shared_lock.lua)
 --
 -- KEYS:
--- 1 lock       hash, which stays after a hold and remembers the last one:
+-- 1 lock       A hash that outlives a hold and remembers the last one. Its fields are:
 --              token     the last token that was issued
---              owner     the claim that holds the lock, or its successor (see release.lua). It is deleted
---                        by a release, and stays if the lease ends without one.
+--              owner     the claim that holds the lock, or its successor (see release.lua). A release
+--                        deletes this field. The field stays if the lease ends without a release.
 --              holder    'lease_msms host/pid/thread'
 --              beat      'token since_us span_ms': the lease of the hold with this token lasts for
---                        span_ms from since_us on. If the hold has no beat, its lease began at its
---                        token, which is a time, and is as long as the holder says.
---              more      there may be more to look at than token, owner, holder and beat. 'q': only
---                        waiters, none of which has sent a beat. 'a': anything of what follows.
---              and if they matter: count (if not 1) and operation; abandoned (1: the hold before
---              ended without a release); ahead (how many µs tokens are ahead of the clock, see
---              raise_floor.lua); uses and last (of a young name, see forgetting.lua)
--- 2 queue      sorted set: 'claim span_ms floor holder' of waiting claims by ticket, which is the
---              time of their arrival, and rises in any case
--- 3 waiters    hash: claim -> 'since_us floor' of its last beat. Before the first beat, a waiter
---              counts as alive for span_ms after its ticket. A third number is the time at which the
---              waiter was missed after a failover (see queue.lua).
--- 4 withdrawn  sorted set: claims that were given up, by the server's time until which their
---              packets may still arrive
+--                        span_ms, starting at since_us. If this field does not name the hold's token,
+--                        the lease began at the token, which is a time, and holder gives its length.
+--              more      set if the four fields above may not be the whole state. 'q' means that
+--                        there are only waiters, none of which has sent a keepalive. 'a' means that
+--                        any of the following fields and keys may exist.
+--              These fields exist only when needed: count (if not 1) and operation; abandoned (1 if
+--              the previous hold ended without a release); ahead (how many µs tokens are ahead of the
+--              clock, see raise_floor.lua); uses and last (for a young name, see forgetting.lua).
+-- 2 queue      A sorted set with an entry 'claim span_ms floor holder' for each waiting claim. The
+--              score is the arrival time, raised if necessary so that scores always increase.
+-- 3 waiters    A hash from each claim to 'since_us floor' of its last keepalive. Before its first
+--              keepalive, a waiter counts as alive for span_ms after its arrival. A third number is
+--              the time at which the waiter was found missing after a failover (see queue.lua).
+-- 4 withdrawn  A sorted set of tombstones of claims that were given up. The score is the server time
+--              until which requests of the claim may still arrive.
 local lock, queue, waiters, withdrawn = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local MAX_TOKEN = 9007199254740991 - 2 * @batch@ -- Lua counts the batch after it exactly
--- scripts.py fills in both values. The TTL is set on the first grant of each period, which is an
--- eighth of the TTL. So at least seven eighths are left after the last use.
+local MAX_TOKEN = 9007199254740991 - 2 * @batch@ -- so that the next batch is exact in Lua
+-- scripts.py fills in both values. The TTL is set on the first grant of each period, and a period
+-- is an eighth of the TTL. So at least seven eighths of the TTL remain after the last use.
 local MEMORY_MS = '@memory_ms@'
 local PERIOD_US = @period_us@
--- Two grants differ by at least this much, because a client may hand the lock to its other threads,
--- each with a token of its own.
+-- The tokens of two grants differ by at least this much, because a client may pass the lock on to
+-- its other threads, each of which gets its own token.
 local BATCH = @batch@
 
--- The queue lives for the longest possible span of a waiter, counted from the last write. If its
--- TTL were the span of the last writer, a short lease would delete the place of a longer one.
+-- The queue expires after the longest possible waiter TTL, counted from the last write. If the
+-- queue used the TTL of the last waiter that wrote, a waiter with a short TTL would make the entry
+-- of a waiter with a longer TTL expire.
 local QUEUE_TTL_MS = '10000'
 local MAX_SPAN_MS = 10000
 
 local call = redis.call
 if #KEYS == 1 then
-  -- While a slot is half moved, a cluster runs scripts with one key only. The others count as empty.
+  -- While a slot is being migrated, a cluster runs only scripts with a single key. The other keys
+  -- then count as empty.
   call = function(command, key, ...)
     if key then
       return redis.call(command, key, ...)

@@ -1,13 +1,13 @@
--- The functions that read the lease of a hold. A script includes this file after keys.lua and now.lua.
+-- Functions that read the lease of a hold. Include this file after keys.lua and now.lua.
 
--- Returns the length of the lease, in ms, that this holder asks for. Returns nil for the holder of a
--- client of the first format, whose lease is the TTL of the lock's hash (see docs/protocol.rst).
+-- Returns the lease length in ms that this holder requests. Returns nil for a client of the first
+-- format, whose lease is the TTL of the lock's hash (see docs/protocol.rst).
 local function lease_of(holder)
   return tonumber(string.match(holder or '', '^(%d+)ms '))
 end
 
--- Returns how many ms are left of the lease of the hold with this token, and how long the lease is.
--- More is left than that if the server's clock was set back.
+-- Returns the remaining time and the full length of the lease of the hold with this token, in ms.
+-- The remaining time can exceed the full length if the server's clock was set back.
 local function left_of_lease(token, holder, beat)
   local of, since_us, span_ms = string.match(beat or '', '^(%S+) (%S+) (%d+)$')
   if of ~= token then

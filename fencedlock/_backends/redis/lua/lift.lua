@@ -1,9 +1,9 @@
--- Gives a hold another token, so that the servers of a quorum agree on it.
+-- Changes the token of a hold, so that all servers of a quorum agree on the token.
 --
 -- KEYS: 1 lock (see keys.lua)
--- ARGV: 1 claim, 2 token that it has, 3 token that it gets
--- Answers: lifted | lost
--- A repeated call gets the same answer. The lease stays as it is.
+-- ARGV: 1 claim, 2 current token, 3 new token
+-- Replies: lifted | lost
+-- A repeated request gets the same reply. The end of the lease does not change.
 --@include keys
 --@include now
 --@include lease

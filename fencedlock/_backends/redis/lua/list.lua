@@ -1,8 +1,8 @@
--- Looks through a part of the server's keys for locks that are held or waited for now.
--- The server does this, because it remembers far more locks than are in use.
+-- Scans a part of the server's keys for locks that currently have a holder or a waiter. The
+-- filtering happens on the server, because the server remembers far more locks than are in use.
 --
 -- KEYS: none
--- ARGV: 1 cursor of SCAN, 2 pattern, 3 how many keys to look at
+-- ARGV: 1 cursor of SCAN, 2 pattern, 3 number of keys to scan
 -- Returns: {next cursor, key, key, ...}, each the key of a lock's hash or queue
 --@include keys
 --@include now

@@ -1,21 +1,27 @@
--- The functions that read the queue and reach its waiters. A script includes this file after now.lua.
+-- Functions that read the queue and notify its waiters. Include this file after now.lua.
 --
 -- KEYS: see keys.lua
--- A claim's id begins with its client's id and a slash. The client's inbox is the channel
--- <inbox prefix><client id>.
--- channels: 'alone inbox_prefix' in one string. alone is 0 if other servers pass messages on to those
--- who listen there (in a cluster), else 1. It is 2 if the caller has seen signs of a failover or of a
--- moved slot, after which living waiters may not listen here yet.
-local RECONNECT_US = 1000000 -- how long such a waiter keeps its turn
-local MAX_PLACES = 10000 -- one hand-off looks at no more places, so that loops are bounded
+-- A claim's id begins with its client's id and a slash. The client subscribes to the channel <inbox
+-- prefix><client id>.
+-- channels is the string 'alone inbox_prefix', where alone is one of these:
+--   0  Other servers forward messages to their own subscribers, as in a cluster.
+--   1  No other servers do that.
+--   2  The caller has seen signs of a failover or of a moved slot, so live waiters may not have
+--      subscribed on this server yet.
+local RECONNECT_US = 1000000 -- how long a waiter that has not subscribed yet keeps its turn
+local MAX_PLACES = 10000 -- the most entries that one hand-off reads, so that loops are bounded
 local PAGE_PLACES = 128
-local MAX_LOOKED_AT = 100 -- places, where one waiter is looked for that can be reached
+local MAX_LOOKED_AT = 100 -- the most entries that are searched for one reachable waiter
 
--- Returns what an entry of the queue and the last beat of its waiter tell: the claim, for how many
--- µs more it counts as alive (at most its span, even if the clock was set back), since when it does,
--- its span, its floor, its holder, and when it was missed (see awaits), if it was.
--- Returns nil for an entry of the first format.
--- beat: the waiter's entry in the hash of waiters, or '', if that was read already.
+-- Parses a queue entry and its waiter's last keepalive. Returns nil for an entry of the first
+-- format. Otherwise returns, in this order:
+-- - the claim
+-- - for how many more µs the waiter counts as alive (at most its TTL, even if the clock was set back)
+-- - the time at which that TTL started
+-- - the waiter's TTL, floor and holder
+-- - the time at which the waiter was found missing (see awaits), or nil
+-- beat: if the hash of waiters has already been read, the waiter's value in it or ''. Otherwise
+-- nil.
 local function waiter(place, ticket, beat)
   local claim, span_ms, floor, holder = string.match(place, '^(%S+) (%d+) (%d+) (.*)$')
   if claim then
@@ -28,9 +34,10 @@ local function waiter(place, ticket, beat)
   end
 end
 
--- Returns a function that returns the next entry of the queue, its ticket, and perhaps its beat.
--- Its argument is the number of entries that were passed over. All others must have been removed.
--- Behind one that was passed over, whole pages are read, because a dead client has many entries.
+-- Returns a function that returns the next queue entry, its score and, if it was read, its last
+-- keepalive. That function takes the number of entries that were skipped. All other earlier entries
+-- must have been removed. After a skipped entry it reads whole pages, because a dead client can
+-- have many entries.
 local function queue_reader()
   local page, beats, at = {}, {}, 0
   return function(passed_over)
@@ -47,28 +54,28 @@ local function queue_reader()
       end
     end
     local place, ticket = page[2 * at - 1], page[2 * at]
-    local has_beats = page[3] -- they are read only for a page of several entries
+    local has_beats = page[3] -- keepalives are read only for a page of several entries
     return place, ticket, has_beats and (beats[at] or '')
   end
 end
 
--- Sends a message to a client's inbox. A missing permission costs only latency.
+-- Publishes a message on a client's channel. A missing permission only adds latency.
 local function publish(channels, client, message)
   redis.pcall('PUBLISH', string.sub(channels, 3) .. client, message)
 end
 
--- Has a waiter ask the server again.
--- The message does not contain the whole claim, because its readers could forge a grant.
+-- Asks a waiter to poll the server. The message omits part of the claim's id, because anyone who
+-- reads the whole id could forge a grant.
 local function ask_to_look(channels, claim)
   local owner, client = string.match(claim, '^(([^/]*)/[^/]*)')
   publish(channels, client, owner .. ' look')
 end
 
--- Returns false if nobody listens to this waiter's inbox here. Then it may not be told of a grant,
--- because the message would travel to the replicas, where an inbox that a failover left behind may
--- hear of a grant that was given to somebody else.
--- In a cluster, the lock's slot may have moved here. So the waiter is asked to look.
--- The server is asked once for each client.
+-- Returns false if the waiter's client is not subscribed on this server. Such a waiter must not be
+-- notified of a grant. The message would propagate to the replicas, where a subscriber that a
+-- failover left behind could receive a grant that was given to somebody else.
+-- In a cluster, the lock's slot may have moved to this server, so the waiter is asked to poll.
+-- The subscription is checked only once for each client.
 local listening = {}
 local function listens(channels, claim)
   local client = string.match(claim, '^[^/]*')
@@ -81,8 +88,9 @@ local function listens(channels, claim)
   return listening[client]
 end
 
--- Has the first waiter that can be reached ask the server again, because the lock opens sooner than
--- it knows. Others learn that by their beats. The caller, if there is one, reads it in the answer.
+-- Asks the first reachable waiter to poll, because the lock will be free sooner than that waiter
+-- expects. The other waiters find out with their keepalives. The caller, if there is one, finds out
+-- from the reply.
 local function ask_first_to_look(channels, caller)
   local line = call('ZRANGE', queue, 0, MAX_LOOKED_AT - 1, 'WITHSCORES')
   for at = 1, #line, 2 do
@@ -96,8 +104,8 @@ local function ask_first_to_look(channels, caller)
   end
 end
 
--- Notes the time at which a waiter was first found not to listen. Its next beat removes the note.
--- The message reaches an inbox that was left at a replica or at another node, and grants nothing.
+-- Records when a waiter was first found to be unsubscribed. Its next keepalive removes the record.
+-- The message reaches a subscriber that was left on a replica or another node, and grants nothing.
 local function note_if_missing(channels, place, ticket)
   local claim, left_us, since_us, _, floor, _, missed_us = waiter(place, ticket)
   if claim and left_us > 0 and not missed_us and not listens(channels, claim) then
@@ -107,15 +115,16 @@ local function note_if_missing(channels, place, ticket)
   end
 end
 
--- Set by awaits: the time after which the waiters behind an awaited one have to ask again.
+-- Set by awaits: the time after which the waiters behind an awaited waiter must poll again.
 local awaited_ms
 
--- Returns true if this living waiter, which does not listen, keeps its turn because it may be
--- reconnecting after a failover. Nobody behind it may be served then.
+-- Returns true if this live but unsubscribed waiter keeps its turn, because it may be reconnecting
+-- after a failover. No waiter behind it may be served in that case.
 -- left_us, missed_us: see waiter.
 local function awaits(channels, place, ticket, left_us, missed_us, caller)
   if not missed_us and string.sub(channels, 1, 1) == '2' then
-    -- All are noted at once, so that many dead waiters cost no more time than one.
+    -- Record all missing waiters at once, so that many dead waiters delay the lock no longer than
+    -- one.
     note_if_missing(channels, place, ticket)
     local line = call('ZRANGE', queue, 0, MAX_PLACES, 'WITHSCORES')
     for at = 1, #line, 2 do

@@ -1,12 +1,11 @@
--- Raises the floor, so that no token up to this one is issued any more.
+-- Raises the floor, so that all future tokens are greater than this token.
 --
 -- KEYS: see keys.lua
 -- ARGV: 1 token
--- Answers: raised
--- The last token issued does not change, because a gap must be taken neither for a hold that was
--- abandoned nor for one that was released. What is stored is how far the floor is ahead of the
--- clock. So tokens still follow the clock, and even one that was lost with its server is not
--- repeated.
+-- Replies: raised
+-- The last issued token does not change, because the gap must not be mistaken for a hold, whether
+-- abandoned or released. The script stores how far the floor is ahead of the clock. Tokens
+-- therefore still follow the clock, and even a token that was lost with its server is not repeated.
 --@include keys
 --@include now
 --@include lease

@@ -1,20 +1,20 @@
--- Ends a hold and hands the lock to the first waiter that can be reached, in one step.
--- With a successor, the lock stays closed for a time, and belongs to the successor meanwhile: to
--- 'kept', which is nobody, or to 'detached:<digest>', which is whoever knows the secret with this
--- digest (see acquire.lua).
+-- Ends a hold and atomically hands off the lock to the first reachable waiter.
+-- If a successor is given, the lock instead stays locked for a time and belongs to the successor.
+-- The successor is either 'kept', which stands for nobody, or 'detached:<digest>', which stands for
+-- whoever knows the secret with this digest (see acquire.lua).
 --
 -- KEYS: see keys.lua
--- ARGV: 1 claim, 2 token, 3 tombstone_until_us (0: no packet of this claim is unanswered),
---       4 channels (see hand_off.lua); and with a successor, for which 3 is not 0:
---       5 successor, 6 lease_ms, 7 the token that it gets: one of the batch, or a bridge's
--- Answers: released | lost ended
--- Both claim and token must match. HDEL or ZPOPMIN comes first, so that the script also works at
--- maxmemory.
+-- ARGV: 1 claim, 2 token, 3 tombstone_until_us (0 if no request of this claim is outstanding),
+--       4 channels (see queue.lua). With a successor, argument 3 is not 0 and these follow:
+--       5 successor, 6 lease_ms, 7 the successor's token, which comes from the batch or from a bridge
+-- Replies: released | lost ended
+-- Both the claim and the token must match. HDEL or ZPOPMIN is the first write, so that the script
+-- also works at maxmemory.
 --@include keys
 local claim, token, channels = ARGV[1], ARGV[2], ARGV[4]
 local held = call('HMGET', lock, 'owner', 'token', 'more')
 local ours, more = held[1] == claim and held[2] == token, held[3]
--- The ordinary case, without functions: nobody waits.
+-- The ordinary case is a fast path that defines no functions: nobody waits.
 if ours and not more and ARGV[3] == '0' then
   call('HDEL', lock, 'owner')
   return { ok = 'released' }
@@ -28,8 +28,8 @@ if ours and more == 'q' and ARGV[3] == '0' then
     call('HDEL', lock, 'owner', 'more')
     return { ok = 'released' }
   end
-  -- The ordinary hand-over, spelt out as in acquire.lua: the successor has the longest span and
-  -- listens, and its token is the time.
+  -- The ordinary hand-over is a fast path, as in acquire.lua: the next waiter has the longest
+  -- waiter TTL and is subscribed, and its token is the current time.
   local issued, ticket = tonumber(token), first[2]
   local successor, span_ms, floor, holder = string.match(first[1], '^(%S+) (%d+) (%d+) (.*)$')
   local left_us = successor and ticket - now_us + span_ms * 1000 or 0
@@ -48,7 +48,7 @@ end
 --@include hand_off
 local was, successor = read_lock(), ARGV[5]
 if successor and was.owner == successor and was.token == ARGV[7] then
-  return answer('released') -- by an earlier copy of this packet
+  return answer('released') -- by an earlier copy of this request
 end
 if ARGV[3] ~= '0' then
 --@include tombstone

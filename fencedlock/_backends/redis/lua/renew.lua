@@ -1,14 +1,15 @@
--- Extends the lease of a hold and stores its depth.
--- It serves a beat, a manual renewal, a nested acquire and a nested release.
+-- Extends the lease of a hold and stores the hold's depth. The script serves automatic and manual
+-- renewals, nested acquisitions and nested releases.
 --
 -- KEYS: 1 lock (see keys.lua)
 -- ARGV: 1 claim, 2 token, 3 lease_ms, 4 not_after_us, 5 operation, 6 count
--- Answers: renewed now_us lease_ms | lost now_us | late now_us
--- Each change of the depth or of the lease's length has a higher operation number. A packet of the
--- latest operation sets the lease that it asks for, even a shorter one. An older packet, which
--- comes late, shortens nothing and stores nothing. PEXPIRE comes first, so that the script also
--- works at maxmemory. Only the lock's hash is declared, because a cluster that moves the slot
--- refuses a script one of whose keys is on neither node.
+-- Replies: renewed now_us lease_ms | lost now_us | late now_us
+-- Each change of the depth or of the lease's length has a higher operation number. A request of the
+-- latest operation sets the lease that it asks for, even a shorter one. A delayed request of an
+-- older operation neither shortens the lease nor stores its depth.
+-- PEXPIRE is the first write, so that the script also works at maxmemory. Only the lock's hash is
+-- declared as a key, because a cluster that is migrating the slot refuses a script if one of its
+-- keys is on neither node.
 --@include keys
 --@include now
 --@include lease

@@ -1,32 +1,37 @@
--- All operations on a pool: a semaphore or a read-write lock. core/pools.py has its rules.
--- scripts.py makes one script of this text for each operation. It has the KEYS, ARGV and answers of
--- the lock's script of that name, with these differences:
--- - a holder is 'lease_msms permits,limit,sponsor,parent... host/pid/thread', where permits is 0 to
---   read and -1 to write;
--- - a grant, also by a message, is followed by its share: 'joined,limit,slot,slot...';
--- - busy and waiting name the clients that may hold, in place of the owner;
--- - granted, busy and waiting end with the limit of the latest grant, or 0 if nobody held;
--- - the count of renew is the number of permits that the hold keeps;
--- - 'refused kind' answers a claim on a name that is in use as another kind.
+-- All operations on a shared lock, that is, a semaphore or a read-write lock. The rules are defined
+-- in _core/shared_locks.py. scripts.py builds one script from this file for each operation. Each
+-- script has the KEYS, ARGV and replies of the exclusive lock's script of the same name, with these
+-- differences:
+-- - A holder is 'lease_msms permits,limit,sponsor,parent... host/pid/thread', where permits is 0 for
+--   a reader and -1 for a writer. The pattern DEMAND parses this permit request.
+-- - A grant, whether in a reply or in a notification, is followed by its allocation, which the code
+--   calls share: 'joined,limit,slot,slot...'.
+-- - busy and waiting list the clients that may hold the lock, instead of the owner.
+-- - granted, busy and waiting end with the limit of the latest grant, or 0 if there was no holder.
+-- - The count argument of renew is the number of permits that the hold keeps.
+-- - 'refused kind' is the reply to a claim on a name that is in use as another kind.
 --
--- Fields of the lock's hash besides token, ahead, uses, last and abandoned (which is about the last writer):
---   kind            of the latest claims. It counts only while somebody holds or waits.
---   'held <claim>'  'grant share permits until_us operation host/pid/thread'
---   readers         the token that the present readers share
---   lost            the last grant that has ended without a release
---   pool            a summary, so that few calls have to read all holds. Its words are:
+-- The lock's hash has the fields token, ahead, uses, last and abandoned (which refers to the last
+-- writer), and also these:
+--   kind            the kind of the latest claims. It applies only while there are holders or waiters.
+--   'held <claim>'  'grant allocation permits until_us operation host/pid/thread'
+--   readers         the token that the current readers share
+--   lost            the last grant that ended without a release
+--   pool            a summary, which saves most calls from reading all holds. Its words are:
 --     at_us         the time of the last call
 --     soonest_us    a time before which no lease ends
---     count, used   the numbers of holds and of held permits
+--     count, used   the number of holds and the number of held permits
 --     last_limit    the limit of the latest grant
---     widest        a limit that no waiter's exceeds
+--     widest        an upper bound on the limits of all waiters
 --     writer        the writer's claim, or ''
---     slots         a character for each of the first PAGE slots: 0 is free and 1 is held. If the previous holder of
---                   the slot did not release it, a is free and A is held.
---     clients       the last clients that have had a grant since all holds were read, with commas
---   'slots <n>'     the same as slots for each further page, so that a call rewrites only one
---   full            a character for each further page: 1 if it has no free slot, else 0
--- The hash of waiters also has 'limit <claim>' if a waiter's limit has changed since it arrived.
+--     slots         one character for each of the first PAGE slots: 0 is free and 1 is held. If the
+--                   slot's previous holder did not release it, a is free and A is held.
+--     clients       the most recent clients that got a grant since all holds were last read,
+--                   separated by commas
+--   'slots <n>'     like slots, for each further page, so that a call rewrites only one page
+--   full            one character for each further page: 1 if it has no free slot, otherwise 0
+-- The hash of waiters also has a field 'limit <claim>' if a waiter's limit has changed since the
+-- waiter arrived.
 --@include keys
 --@include now
 local OPERATION, claim, format = '@operation@', ARGV[1], string.format
@@ -52,7 +57,7 @@ local function summary()
   return now .. format(' %d %d %d %d %d ', soonest_us, count, used, last_limit, widest) .. writer .. ' ' .. slots .. ' ' .. clients
 end
 
--- Returns the text with another character at this offset, which may be its end.
+-- Returns the text with the character at this offset replaced. An offset at the end appends.
 local function with(text, offset, character)
   return string.sub(text, 1, offset) .. character .. string.sub(text, offset + 2)
 end
@@ -61,14 +66,15 @@ local function note_client(owner)
   local client = string.match(owner, '^[^/-]*') .. ','
   if not string.find(clients, ',' .. client, 1, true) then
     if #clients >= MAX_CLIENT_BYTES then
-      clients = string.match(clients, '^,[^,]*(.*)') -- without the oldest one
+      clients = string.match(clients, '^,[^,]*(.*)') -- drop the oldest client
     end
     clients = clients .. client
   end
 end
 
--- The ordinary grant and release of one permit or a reader, spelt out as in acquire.lua: nobody waits
--- or writes, the name is not young, no lease has ended, and the last call was in this period.
+-- The ordinary grant and release of one permit or of a reader is a fast path, as in acquire.lua. It
+-- applies if there is no waiter or writer, the name is not young, no lease has ended, and the last
+-- call was in this period.
 if writer == '' and #slots <= PAGE and not uses and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and (count == 0 or now_us < tonumber(soonest_us)) then
   if is_acquire and not (own or ahead_us) and string.sub(ARGV[5], 1, 1) ~= 'b'
     and (wanted == '0' or wanted == '1' and used + 1 <= tonumber(limit) and not string.find(slots, 'a', 1, true)
@@ -135,7 +141,7 @@ issued, ahead_us = issued or '0', tonumber(ahead_us) or 0
 wanted, limit = tonumber(wanted), tonumber(limit)
 soonest_us, used, widest = tonumber(soonest_us), tonumber(used), tonumber(widest)
 
--- What the state of a slot becomes, by the way in which its hold ends.
+-- The next state of a slot, for each way in which its hold can end.
 local RELEASED = { ['1'] = '0', A = '0' }
 local ABANDONED = { ['1'] = 'a', A = 'a' }
 local UNUSED = { ['1'] = '0', A = 'a' }
@@ -169,7 +175,7 @@ local function set_slot(slot, state)
   end
 end
 
-if #slots > PAGE then -- an earlier version has kept all slots in the summary
+if #slots > PAGE then -- an earlier version stored all slots in the summary
   local all = slots
   slots = string.sub(all, 1, PAGE)
   for slot = PAGE, #all - 1 do
@@ -185,7 +191,7 @@ local function lowest_free_slot()
   return number * PAGE + (string.find(page_of(number), '[0a]') or #page_of(number) + 1) - 1
 end
 
--- Frees all but the first slots of a share, and returns what is left of the share.
+-- Frees all but the first `kept` slots of an allocation, and returns the remaining allocation.
 local function keep_slots(share, kept, ending)
   local head, taken = string.match(share, '^(%d+,%d+)(.*)')
   return head .. string.gsub(taken, ',(%d+)', function(slot)
@@ -242,7 +248,7 @@ local function is_full()
   return writer ~= '' or used > 0 and used >= math.max(widest, limit or 0)
 end
 
--- Makes the claim a holder, and returns the number of the grant (see grant.lua) and its share.
+-- Makes the claim a holder. Returns the number of the grant (see grant.lua) and its allocation.
 local function grant(owner, who, permits, limit, until_us, floor)
   local above = math.max(math.max(issued, floor, mark or 0) + BATCH - 1, now_us + ahead_us - 1)
   issued = above < now_us and now or format('%d', above + 1)
@@ -273,8 +279,8 @@ local function leave_queue(owner, place)
   call('HDEL', waiters, owner, 'limit ' .. owner)
 end
 
--- Returns the number of permits of the holds that began before the waiter with this ticket arrived,
--- or more than LONG_HOLD_SECONDS ago (see core/pools.py).
+-- Returns the number of permits in holds that began before the waiter with this arrival time, or
+-- more than LONG_HOLD_SECONDS ago (see _core/shared_locks.py).
 local function used_before(ticket)
   local before_us = math.max(ticket, now_us - @long_hold_us@)
   local fields, sum = call('HGETALL', lock), 0
@@ -287,8 +293,9 @@ local function used_before(ticket)
   return sum
 end
 
--- Grants to waiters in their order, as hand_off does. Returns true if the caller, unless it has a
--- place, has to stay behind a waiter. Only a larger limit overtakes: see may_overtake in core/pools.py.
+-- Grants to waiters in queue order, as hand_off does. Returns true if a caller that is not in the
+-- queue must stay behind a waiter. Only a claim with a larger limit overtakes a waiter: see
+-- may_overtake in _core/shared_locks.py.
 local function serve(channels)
   local passed_over, widest_passed = 0, 0
   local blocked_limit = -1 -- claims with a limit up to this one stay behind an earlier waiter
@@ -305,7 +312,7 @@ local function serve(channels)
     if not permits or (permits > 0) ~= (kind == 'semaphore') then
       leave_queue(owner or '', place)
     elseif shortest_ms == MAX_SPAN_MS and is_full() then
-      return true -- so the renewals and beats of a busy pool do not walk past a dead client's places
+      return true -- so that renewals and keepalives of a full lock skip a dead client's entries
     elseif owner ~= claim and not listens(channels, owner) then
       if blocked_limit < 0 and awaits(channels, place, ticket, left_us, missed_us, claim) then
         return true
@@ -321,7 +328,7 @@ local function serve(channels)
         shortest_ms = math.min(shortest_ms, span_ms)
       else
         if has_turn then
-          if span_ms > shortest_ms then -- a new holder's lease may end before this waiter's next beat
+          if span_ms > shortest_ms then -- a new lease may end before this waiter's next keepalive
             ask_to_look(channels, owner)
           end
           local is_useful = math.max(widest, limit or 0) > math.max(its_limit, used)
@@ -339,7 +346,7 @@ local function serve(channels)
   return true
 end
 
--- Lets the caller's hold last until this time. Returns its token and its share.
+-- Extends the caller's hold until this time. Returns the hold's token and allocation.
 local function extend(until_us, operation, kept)
   local token, share, permits, before_us, stored, who = string.match(own, HOLD)
   if operation < tonumber(stored) then
@@ -461,7 +468,7 @@ elseif OPERATION == 'withdraw' then
   end
   reply, channels = 'withdrawn', ARGV[3]
 end
-if not kind then -- the server has lost its data, or the name is that of a lock
+if not kind then -- the server has lost its data, or the name is an exclusive lock
   return { ok = reply }
 end
 serve(channels)

@@ -1,7 +1,7 @@
--- A function for the scripts that include this file: add_tombstone(claim, until_us).
--- KEYS: see keys.lua. It needs now.lua, and returns nothing.
+-- Defines add_tombstone(claim, until_us). Include this file after now.lua.
+-- KEYS: see keys.lua
 --
--- Refuses packets of a claim that may still arrive, until the time after which none can arrive.
+-- Makes the server refuse delayed requests of a claim until until_us, after which none can arrive.
 local function add_tombstone(claim, until_us)
   if until_us > now_us then
     call('ZREMRANGEBYSCORE', withdrawn, '-inf', now)

@@ -1,11 +1,11 @@
--- Forgets a claim that nobody waits for any more.
--- It removes its place and its grant, and has its packets refused that are still under way.
+-- Withdraws a claim that nobody waits for any more. The script removes the claim's queue entry and
+-- its grant, and leaves a tombstone so that requests still in flight are refused.
 --
 -- KEYS: see keys.lua
--- ARGV: 1 claim, 2 tombstone_until_us (0: no packet of this claim is unanswered),
---       3 channels (see hand_off.lua), 4 the claim's entry in the queue, or '', or the owner of the
---       detached hold that the claim has asked for, which others can attach then
--- Answers: withdrawn
+-- ARGV: 1 claim, 2 tombstone_until_us (0 if no request of this claim is outstanding),
+--       3 channels (see queue.lua), 4 the claim's entry in the queue, or '', or the owner of the
+--       detached hold that the claim tried to attach, so that others can attach that hold again
+-- Replies: withdrawn
 -- ZREM comes first, so that the script also works at maxmemory.
 --@include keys
 --@include now
@@ -22,8 +22,8 @@ local was = read_lock()
 if was.owner == claim and string.sub(ARGV[4], 1, 9) == 'detached:' then
   call('HSET', lock, 'owner', ARGV[4])
 elseif was.owner == claim then
-  -- Nobody worked under this grant. If the hold before it was abandoned, the next holder still has
-  -- to learn of that.
+  -- No work was done under this grant. If the previous hold was abandoned, the next holder must
+  -- still learn of that.
   was.abandoned = was.hold_abandoned
   hand_off(was, channels)
 end
