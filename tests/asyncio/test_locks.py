@@ -325,7 +325,7 @@ def test_a_timeout_and_a_try_leave_nothing(
 def test_a_wait_in_the_queue_ends_with_its_timeout(
     cls: type[Any], client: fencedlock.Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
-    """Whatever else the waiter has to do comes later: its first beat is due after 3.3 s."""
+    """Whatever else the waiter has to do comes later: its first keepalive is due after 3.3 s."""
 
     async def main() -> None:
         lock = cls(name, client=patient)

@@ -134,9 +134,11 @@ def test_the_waiters_of_a_blocked_loop_are_passed_over(
     other.join()
     waited = time.monotonic() - begun
     assert got == ["other"]
-    # Its grant lasts until the server counts it as dead: one span after its last beat.
+    # Its grant lasts until the server counts it as dead: one waiter TTL after its last keepalive.
     assert waited < 20
-    print(f"the next waiter had the lock after {waited:.2f} s, with a span of {TTL_SECONDS} s")
+    print(
+        f"the next waiter had the lock after {waited:.2f} s, with a waiter TTL of {TTL_SECONDS} s"
+    )
     go_on.set()
     loop.join()
     assert got == ["other", "blocked"]
@@ -395,7 +397,7 @@ print("done")
 def test_a_closed_client_leaves_nothing_of_busy_tasks(
     client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
-    """Neither of questions and releases that are under way, nor of releases that nobody awaits."""
+    """Neither of acquisitions and releases under way, nor of releases that nobody awaits."""
 
     async def work(lock: Any) -> None:
         while True:

@@ -168,7 +168,7 @@ def test_what_a_crashed_server_has_granted_is_known_to_a_server_of_another_versi
     folder: Path, connect: Connect, monkeypatch: pytest.MonkeyPatch, binary: str, other: str
 ) -> None:
     after = find_redis_server(other)
-    # With this ttl the holder's next beat is far away. It would start a server of the old kind.
+    # With this ttl the holder's next renewal is far away. It would start a server of the old kind.
     holder = connect(f"embedded://{folder}", ttl=600)
     with holder.RLock("x") as token:
         with redis.Redis(unix_socket_path=str(folder / "redis.sock")) as raw:

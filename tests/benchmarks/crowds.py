@@ -140,7 +140,7 @@ def killed_worker(library: Path) -> Figures:
             return float(raw.info()["total_commands_processed"] - before)
 
         time.sleep(2)
-        calm = commands_in(10 / 3)  # one round of beats
+        calm = commands_in(10 / 3)  # one round of keepalives
         workers[0].kill()
         after = commands_in(10 / 3)
         print("release", file=holder.stdin, flush=True)

@@ -146,11 +146,11 @@ def ping_pong(port: int, seconds: float) -> float:
 def _player(
     port: int, listen: bytes, answer: bytes, seconds: float, results: Connection | None
 ) -> None:
-    inbox, wire = (socket.create_connection(("127.0.0.1", port)) for _ in range(2))
-    for each in (inbox, wire):
+    subscriber, wire = (socket.create_connection(("127.0.0.1", port)) for _ in range(2))
+    for each in (subscriber, wire):
         each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    inbox.sendall(b"SUBSCRIBE %b\r\n" % listen)
-    inbox.recv(1024)
+    subscriber.sendall(b"SUBSCRIBE %b\r\n" % listen)
+    subscriber.recv(1024)
     ball = b"PUBLISH %b x\r\n" % answer
     if results is not None:
         reply = b""
@@ -159,10 +159,10 @@ def _player(
             reply = wire.recv(1024)
     count, begun = 0, time.perf_counter()
     end = begun + seconds
-    inbox.settimeout(1)
+    subscriber.settimeout(1)
     try:
         while time.perf_counter() < end:
-            inbox.recv(1024)
+            subscriber.recv(1024)
             wire.sendall(ball)
             wire.recv(1024)
             count += 2

@@ -4,8 +4,8 @@ A process of its own holds each packet back for half a round trip. It never slee
 system wakes nobody as exactly as that, and has a CPU for itself.
 
 The servers share the other CPU with the client, and servers of a quorum would wait for each other
-there. At the end of a real network they do not. So an answer arrives one round trip after its
-question, and what the server took for it is a part of that.
+there. At the end of a real network they do not. So a response arrives one round trip after its
+request, and what the server took for it is a part of that.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ class Scene:
     def renew(self, hold: Hold) -> None:
         self._clients[0]._state.backend.renew([hold], _TIMEOUT_SECONDS)
 
-    def beat(self, claim: Claim) -> None:
+    def keep_alive(self, claim: Claim) -> None:
         self._clients[0]._state.backend.keep_alive([claim], _TIMEOUT_SECONDS)
 
     def close(self) -> None:
@@ -141,17 +141,17 @@ def of_a_queue(port: int, times: int, others: int = 0) -> dict[str, Cost]:
     """Measure hand-offs of one lock, while this many other claims wait for it."""
     meter, scene = Meter(port), Scene(port, "server/queue")
     holder = scene.hold(scene.claim())
-    line = deque(scene.claim() for _ in range(others))
-    for claim in line:
+    queue = deque(scene.claim() for _ in range(others))
+    for claim in queue:
         ask(claim)
     for _ in range(times):
         claim = scene.claim()
         meter.of("acquire, and wait", partial(ask, claim))
-        line.append(claim)
-        meter.of("beat of a waiter", partial(scene.beat, claim))
+        queue.append(claim)
+        meter.of("beat of a waiter", partial(scene.keep_alive, claim))
         meter.of("one try at a held lock", partial(ask, scene.claim(), queue=False))
         meter.of("release, and hand over", partial(release, holder))
-        holder = scene.hold(line.popleft())
+        holder = scene.hold(queue.popleft())
     scene.close()
     meter.raw.flushall()
     return meter.costs

@@ -147,7 +147,7 @@ async def fifo_lock(path: str) -> Make:
 
 
 class _Wire(asyncio.Protocol):
-    """A bare connection, for one question at a time."""
+    """A bare connection, for one request at a time."""
 
     def __init__(self) -> None:
         self.transport: Any = None

@@ -63,7 +63,7 @@ def _row(port: int, server_pid: int, count: int, seconds: float) -> list[str]:
         crowd.append((process, ours))
     for _, ours in crowd:
         ours.recv()
-    # Wait until all waiters have come, idle connections are closed and only beats go on.
+    # Wait until all waiters have come, idle connections are closed and only keepalives go on.
     time.sleep(LEASE_SECONDS / 3)
     connections = (len(raw.client_list()) - strangers) / PROCESSES
     processes = [psutil.Process(process.pid) for process, _ in crowd]

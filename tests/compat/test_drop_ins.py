@@ -35,11 +35,11 @@ ISSUE_TOKEN = redis.Redis().register_script(_ISSUE_TOKEN).sha.encode()
 @each_of(*ALL)
 def test_old_and_new_workers_exclude_each_other(cls: type, locks: Locks) -> None:
     old, new = locks(original_of(cls)), locks(cls)
-    for holder, rival in ((old, new), (new, old)):
+    for holder, competitor in ((old, new), (new, old)):
         assert holder.acquire()
-        assert rival.locked()
-        assert not rival.acquire()
-        locks(type(rival.lock)).adopt(holder).release()
+        assert competitor.locked()
+        assert not competitor.acquire()
+        locks(type(competitor.lock)).adopt(holder).release()
         assert not holder.owned()
 
 

@@ -53,7 +53,7 @@ class Watch:
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
 @pytest.mark.parametrize("whose", ["handle", "client"])
-def test_a_holder_hears_that_beats_fail_and_that_they_are_answered_again(
+def test_a_holder_hears_that_renewals_fail_and_that_they_are_answered_again(
     cls: str, whose: str, new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
@@ -142,10 +142,10 @@ def test_a_nested_acquire_that_is_not_answered_tells_of_the_risk(
     new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
-    # The first beat is due in 20 s.
+    # The first renewal is due in 20 s.
     lock = connect(server.url, ttl=60, socket_timeout=0.5, **watch.callbacks).RLock(name)
     with lock:
-        time.sleep(0.1)  # on etcd, a beat follows the grant
+        time.sleep(0.1)  # on etcd, a renewal follows the grant
         server.freeze()
         with lock:
             eventually(lambda: watch.told == [f"at risk {name}"])

@@ -22,7 +22,7 @@ from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
-LineUp = Callable[..., Contender]
+JoinCohort = Callable[..., Contender]
 
 
 @pytest.fixture(params=["valkey", "sentinel", "cluster/valkey", "quorum"])
@@ -37,7 +37,7 @@ def _long_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def line_up(client: Client, name: str, contender: NewContender) -> LineUp:
+def join_cohort(client: Client, name: str, contender: NewContender) -> JoinCohort:
     def make(**options: float) -> Contender:
         before, made = len(client.inspect(name).waiters), contender("thread", client)
         made.ask("make", name, **options)
@@ -67,13 +67,13 @@ def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
 
 @pytest.mark.parametrize("why", ["time", "ttl", "renewed", "depth"])
 def test_anything_unusual_goes_by_the_server(
-    why: str, client: Client, name: str, line_up: LineUp, monkeypatch: pytest.MonkeyPatch
+    why: str, client: Client, name: str, join_cohort: JoinCohort, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if why == "time":
         monkeypatch.setattr(cohort, "BATCH_SECONDS", 0)
     lock = client.RLock(name)
     with lock as first:
-        following = line_up(ttl=9) if why == "ttl" else line_up()
+        following = join_cohort(ttl=9) if why == "ttl" else join_cohort()
         if why == "renewed":
             lock.renew()
         if why == "depth":
@@ -83,9 +83,11 @@ def test_anything_unusual_goes_by_the_server(
     assert int(following.ask("token", name)) >= int(first) + 16
 
 
-def test_a_passed_hold_is_like_any_other(client: Client, name: str, line_up: LineUp) -> None:
+def test_a_passed_hold_is_like_any_other(
+    client: Client, name: str, join_cohort: JoinCohort
+) -> None:
     with client.RLock(name) as first:
-        following = line_up()
+        following = join_cohort()
     assert following.answer()
     following.ask("renew", name)
     following.ask("acquire", name)
@@ -97,25 +99,25 @@ def test_a_passed_hold_is_like_any_other(client: Client, name: str, line_up: Lin
 
 @pytest.mark.needs(Feature.DETACH)
 def test_a_passed_hold_is_attached_with_its_own_token(
-    client: Client, name: str, line_up: LineUp
+    client: Client, name: str, join_cohort: JoinCohort
 ) -> None:
     with client.RLock(name) as first:
-        following = line_up()
+        following = join_cohort()
     assert following.answer()
     with client.Lock(name).attaching(following.ask("detach", name)) as token:
         assert int(token) == int(first) + 1
 
 
 def test_all_holders_of_a_lost_batch_are_told(
-    client: Client, name: str, line_up: LineUp, caplog: pytest.LogCaptureFixture
+    client: Client, name: str, join_cohort: JoinCohort, caplog: pytest.LogCaptureFixture
 ) -> None:
     told = threading.Event()
     lock = client.RLock(name, on_lost=lambda *_: told.set())
     with lock as first:
-        following = line_up()
+        following = join_cohort()
         client._state.scheduler.discard(
             handle_of(lock).own_hold()
-        )  # no beat falls into a real batch
+        )  # no renewal falls into a real batch
         client.force_release(name)
     assert following.answer()
     assert int(visit(client.FairLock(name))) >= int(first) + 16
@@ -124,12 +126,12 @@ def test_all_holders_of_a_lost_batch_are_told(
     eventually(lambda: f"one batch: {int(first)}, {int(first) + 1}" in caplog.text)
 
 
-def test_force_release_serves_the_line_behind_a_thread_that_hangs(
-    client: Client, name: str, line_up: LineUp
+def test_force_release_serves_the_cohort_behind_a_thread_that_hangs(
+    client: Client, name: str, join_cohort: JoinCohort
 ) -> None:
     lock = client.RLock(name)
     with pytest.raises(fencedlock.LockLostError), lock:
-        following = line_up()
+        following = join_cohort()
         cohort._membership(handle_of(lock).own_hold().claim).batch_until = 0
         client._state.scheduler.discard(handle_of(lock).own_hold())
         client.force_release(name)
@@ -149,7 +151,7 @@ def test_no_token_is_below_a_raised_floor(
     assert following.result() > floor
 
 
-def test_all_in_a_line_learn_of_an_outage(connect: Connect, own_server: NewRedis) -> None:
+def test_all_in_a_cohort_learn_of_an_outage(connect: Connect, own_server: NewRedis) -> None:
     """One after another, they would need longer than the test may take."""
     server = own_server()
     lock = connect(server.url, outage_timeout=3).RLock("x")

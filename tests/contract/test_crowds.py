@@ -186,7 +186,7 @@ def test_a_thousand_waiters_meet_a_server_that_fails(
     handle_of(holder).client.close()  # type: ignore[attr-defined]
 
 
-def test_the_line_of_an_rlock_does_not_flood_the_server_after_an_outage(
+def test_the_cohort_of_an_rlock_does_not_flood_the_server_after_an_outage(
     new_server: NewServer, connect: Connect, name: str
 ) -> None:
     server = new_server()

@@ -541,7 +541,7 @@ class TestPackets:
         assert not client.inspect(name).locked
 
     @pytest.mark.slow
-    def test_a_beat_comes_after_it_was_detached(
+    def test_a_renewal_comes_after_it_was_detached(
         self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> None:
         lost: list[str] = []
@@ -549,16 +549,16 @@ class TestPackets:
         lock.acquire()
         token = lock.token
         (hold,) = remote._state.entry(name).holds.values()
-        hold.operation += 1  # so that the beat writes the depth
+        hold.operation += 1  # so that the renewal writes the depth
         wire.rule = lambda request: HOLD if wire.is_operation(request) else None
-        beat = threading.Thread(target=remote._state.backend.renew, args=([hold], 5))
-        beat.start()
+        renewal = threading.Thread(target=remote._state.backend.renew, args=([hold], 5))
+        renewal.start()
         eventually(lambda: wire.held)
         wire.rule = lambda request: None
         secret = lock.detach(ttl=60)
         with client.Lock(name).attaching(secret) as same:
             wire.deliver()
-            beat.join(60)
+            renewal.join(60)
             info = client.inspect(name)
             assert same == token
             assert (info.detached, info.token) == (False, int(token))
@@ -623,7 +623,7 @@ class TestPackets:
                 assert same == token
             assert client.inspect(f"{name}/other").token == int(other)
 
-    def test_a_late_question_of_the_hold_that_was_detached_takes_nothing(
+    def test_a_late_request_of_the_hold_that_was_detached_takes_nothing(
         self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> None:
         lock = remote.FairLock(name)

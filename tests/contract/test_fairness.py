@@ -13,7 +13,7 @@ from tests.support.servers import LockServer
 from tests.support.waiting import eventually, queue_up
 
 PROMPT_SECONDS = 1.5
-"""How soon a waiter gets a free lock on a busy machine. By its next beat, it would take 3.3 s."""
+"""How soon a waiter gets a free lock on a busy machine. A keepalive would take 3.3 s."""
 
 
 @pytest.fixture(autouse=True)
@@ -54,12 +54,12 @@ def test_fifty_waiters_in_five_processes_are_served_in_the_order_of_the_queue(
 def test_waiters_are_served_in_order(
     kind: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
-    line = [contender(kind, client) for _ in range(4)]
+    waiters = [contender(kind, client) for _ in range(4)]
     with client.FairLock(name):
-        queue_up(client, name, *line)
-    for served, each in enumerate(line):
+        queue_up(client, name, *waiters)
+    for served, each in enumerate(waiters):
         assert each.answer() is True
-        assert not any(later.answered() for later in line[served + 1 :])
+        assert not any(later.answered() for later in waiters[served + 1 :])
         each.ask("release", name)
 
 

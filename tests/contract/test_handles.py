@@ -179,7 +179,7 @@ def test_a_condition_works_on_it(client: fencedlock.Client, name: str) -> None:
 def test_a_thread_whose_hold_was_forgotten_does_not_release_that_of_another(
     client: fencedlock.Client, backend: LockServer, other: Contender, name: str
 ) -> None:
-    """The server has lost its data, and no beat has told the first thread yet."""
+    """The server has lost its data, and no renewal has told the first thread yet."""
     lock, left = client.Lock(name), threading.Event()
     with pytest.raises(fencedlock.LockLostError), lock:
         backend.wipe(name)

@@ -190,7 +190,7 @@ def test_a_lost_lock_is_not_kept(
 
 
 @pytest.mark.slow
-def test_a_beat_that_comes_late_does_not_lengthen_the_time(
+def test_a_renewal_that_comes_late_does_not_lengthen_the_time(
     client: fencedlock.Client,
     connect: Callable[..., Any],
     backend: LockServer,
@@ -203,15 +203,15 @@ def test_a_beat_that_comes_late_does_not_lengthen_the_time(
     lock.acquire()
     lock.renew()  # so that the server has loaded the script
     (hold,) = remote._state.entry(name).holds.values()
-    hold.operation += 1  # so that the beat writes the depth
+    hold.operation += 1  # so that the renewal writes the depth
     wire.rule = lambda request: HOLD if wire.is_operation(request) else None
-    beat = threading.Thread(target=lambda: remote._state.backend.renew([hold], 5))
-    beat.start()
+    renewal = threading.Thread(target=lambda: remote._state.backend.renew([hold], 5))
+    renewal.start()
     eventually(lambda: wire.held)
     wire.rule = lambda request: None
     lock.release(keep=KEEP_SECONDS)
     wire.deliver()
-    beat.join(60)
+    renewal.join(60)
     assert client.inspect(name).remaining <= max(KEEP_SECONDS, 2)  # etcd's least lease is longer
     with client.RLock(name):
         pass

@@ -437,7 +437,7 @@ def test_a_shorter_lease_whose_answer_is_lost_is_believed(
         wire.rule = lambda request: None
 
 
-class TestBeatsGoOn:
+class TestRenewalsGoOn:
     """A healthy hold is renewed, whatever else goes wrong."""
 
     def survives(self, lock: fencedlock.RLock, seconds: float) -> None:

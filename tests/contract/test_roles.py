@@ -19,7 +19,7 @@ from fencedlock import FencingToken, LockLostError
 from fencedlock._core.capabilities import Feature
 from fencedlock._platform import liveness
 from fencedlock._runtime import client_state, owners
-from tests.support.actors import RIVAL, ROLES, Actor, NewActor
+from tests.support.actors import CONFLICTING_ROLE, ROLES, Actor, NewActor
 from tests.support.proxy import LOSE, LOSE_REPLY
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
@@ -42,10 +42,10 @@ def test_two_copies_of_one_process_exclude_each_other(
     token = first.get(held, "token")
     monkeypatch.setattr(owners, "_numbers", itertools.count(10**9))
     for timeout in (0, 0.1):
-        assert copy.take(RIVAL[role], name, timeout) is None
+        assert copy.take(CONFLICTING_ROLE[role], name, timeout) is None
     first.do(held.renew)
     first.do(held.release)
-    assert copy.get(copy.take(RIVAL[role], name), "token") > token
+    assert copy.get(copy.take(CONFLICTING_ROLE[role], name), "token") > token
 
 
 def test_waiters_are_served_in_order_with_rising_tokens(
@@ -62,7 +62,7 @@ def test_waiters_are_served_in_order_with_rising_tokens(
     tokens = [holder.get(held, "token")]
     with ThreadPoolExecutor() as threads:
         visits = []
-        for each in (RIVAL[role], role, RIVAL[role]):
+        for each in (CONFLICTING_ROLE[role], role, CONFLICTING_ROLE[role]):
             visits.append(threads.submit(visit, actor(), each))
             eventually(lambda: len(holder.client.inspect(name).waiters) == len(visits))
         holder.do(held.release)
@@ -78,7 +78,7 @@ def test_a_loss_reaches_the_holder_and_its_successor(role: str, actor: NewActor,
     assert successor.client.force_release(name) == token
     floor = FencingToken(token.lock, token.value + 10**9)
     successor.client.raise_floor(floor)
-    following = successor.take(RIVAL[role], name)
+    following = successor.take(CONFLICTING_ROLE[role], name)
     assert successor.get(following, "token") > floor
     assert successor.get(following, "abandoned") == (role != "reader")
     with pytest.raises(LockLostError):
@@ -91,7 +91,7 @@ def test_closing_the_client_releases(role: str, actor: NewActor, name: str) -> N
     holder, successor = actor(), actor()
     held = holder.take(role, name)
     holder.client.close()
-    assert not successor.get(successor.take(RIVAL[role], name), "abandoned")
+    assert not successor.get(successor.take(CONFLICTING_ROLE[role], name), "abandoned")
     assert held is not None
 
 
@@ -99,7 +99,7 @@ def test_closing_the_client_releases(role: str, actor: NewActor, name: str) -> N
 def test_max_hold_ends_a_hold(role: str, actor: NewActor, name: str) -> None:
     holder = actor()
     held = holder.take(role, name, ttl=2, max_hold=2)
-    assert actor().take(RIVAL[role], name) is not None
+    assert actor().take(CONFLICTING_ROLE[role], name) is not None
     with pytest.raises(LockLostError, match="max_hold"):
         holder.do(held.release)
 
@@ -130,8 +130,8 @@ def killed_afterwards(backend: LockServer, role: str, name: str, **settings: Any
 def test_a_try_takes_over(role: str, backend: LockServer, actor: NewActor, name: str) -> None:
     successor = actor()
     with killed_afterwards(backend, role, name, ttl=600):
-        assert successor.take(RIVAL[role], name, 0) is None
-    held = successor.take(RIVAL[role], name, 0)
+        assert successor.take(CONFLICTING_ROLE[role], name, 0) is None
+    held = successor.take(CONFLICTING_ROLE[role], name, 0)
     assert successor.get(held, "abandoned") == (role != "reader")
 
 
@@ -189,5 +189,5 @@ def test_a_lost_packet_leaves_nothing_held(
     ]
     pending = lose_next()
     remote.do(held.release)
-    assert not other.get(other.take(RIVAL[role], name), "abandoned")
+    assert not other.get(other.take(CONFLICTING_ROLE[role], name), "abandoned")
     assert not pending

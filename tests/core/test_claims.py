@@ -70,7 +70,7 @@ class TestMessagesOfGrants:
         claim.notified(9, abandoned=True, now=12.0)
         assert claim.grant == (6, 50.0, False, False)
 
-    def test_a_waiter_counts_as_alive_for_its_span_at_most(self, claim: Claim) -> None:
+    def test_a_waiter_counts_as_alive_for_its_ttl_at_most(self, claim: Claim) -> None:
         vars(claim)["lease_seconds"] = 60.0
         waits(claim, 10.0, issued=5)
         assert claim.alive_until == 10.0 + MAX_WAITER_TTL_SECONDS

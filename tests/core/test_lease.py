@@ -14,7 +14,7 @@ def test_nothing_leaves_lost_and_only_a_refusal_leaves_released() -> None:
     assert leaving == {(LeaseState.RELEASED, LeaseEvent.RELEASE_REFUSED)}
 
 
-def test_a_failed_beat_never_loses_the_lease() -> None:
+def test_a_failed_renewal_never_loses_the_lease() -> None:
     for state in (LeaseState.HELD, LeaseState.UNKNOWN):
         assert LEASE_TRANSITIONS[state, LeaseEvent.RENEWAL_FAILED] is LeaseState.UNKNOWN
 

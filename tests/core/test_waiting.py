@@ -22,7 +22,7 @@ from tests.support.claims import LEASE_SECONDS
 
 FOR_EVER = float("inf")
 OUTAGE_SECONDS = 5.0
-BEAT_SECONDS = LEASE_SECONDS / 3
+KEEPALIVE_SECONDS = LEASE_SECONDS / 3
 
 
 class Driver:
@@ -114,11 +114,11 @@ def test_a_message_of_a_grant_ends_the_sleep(kept: Claim) -> None:
     assert driver.end(1) == (6, LEASE_SECONDS, True, True)
 
 
-def test_the_heartbeat_learns_of_a_claim_when_its_first_beat_is_due(claim: Claim) -> None:
+def test_the_heartbeat_learns_of_a_claim_when_its_first_keepalive_is_due(claim: Claim) -> None:
     driver = Driver(claim, waiting(0))
-    assert driver.step(0) == Sleep(BEAT_SECONDS)
-    assert driver.step(BEAT_SECONDS) == KeepPlace()
-    assert driver.step(BEAT_SECONDS) == Sleep(SLOW_SECONDS)
+    assert driver.step(0) == Sleep(KEEPALIVE_SECONDS)
+    assert driver.step(KEEPALIVE_SECONDS) == KeepPlace()
+    assert driver.step(KEEPALIVE_SECONDS) == Sleep(SLOW_SECONDS)
 
 
 def test_a_long_wait_is_told_once(kept: Claim) -> None:
@@ -128,9 +128,9 @@ def test_a_long_wait_is_told_once(kept: Claim) -> None:
     assert driver.step(SLOW_SECONDS) == Sleep(100.0)
 
 
-def test_a_long_wait_counts_from_the_question(kept: Claim) -> None:
+def test_a_long_wait_counts_from_the_request(kept: Claim) -> None:
     driver = Driver(kept, waiting(0))
-    assert driver.step(BEAT_SECONDS) == Sleep(SLOW_SECONDS)
+    assert driver.step(KEEPALIVE_SECONDS) == Sleep(SLOW_SECONDS)
 
 
 def test_a_claim_that_lost_its_place_is_spent(kept: Claim) -> None:
@@ -187,7 +187,7 @@ def test_a_claim_that_may_not_wait_raises_at_once(claim: Claim) -> None:
         driver.step(2)
 
 
-def test_the_error_is_that_of_the_last_question_that_had_time(claim: Claim) -> None:
+def test_the_error_is_that_of_the_last_request_that_had_time(claim: Claim) -> None:
     told, later, late = (BackendUnavailableError(text) for text in ("refused", "loading", "late"))
     driver = Driver(claim, told, deadline=1.0)
     assert isinstance(driver.step(0), Pause)

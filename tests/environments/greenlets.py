@@ -267,7 +267,7 @@ class _Cuts(logging.Handler):
 
 @contextmanager
 def _events_of(client: fencedlock.Client) -> Iterator[list[str]]:
-    """Record the notifications of this client's waiters, and their questions, in order."""
+    """Record the notifications of this client's waiters, and their requests, in order."""
     table: Any = client._state
     bound_class: Any = type(table.backend.bind_lock("x"))
     events: list[str] = []

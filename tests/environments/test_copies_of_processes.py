@@ -87,7 +87,7 @@ def test_a_copy_does_not_wait_for_mutexes_of_threads_that_it_does_not_have(
     finished(program("copying", "mutexes", server.url, name), server, name)
 
 
-def test_a_copy_of_a_process_that_waits_has_a_place_and_an_inbox_of_its_own(
+def test_a_copy_of_a_process_that_waits_has_a_place_and_a_subscriber_of_its_own(
     server: RedisServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "waiting", server.url, name), server, name)

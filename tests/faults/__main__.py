@@ -92,7 +92,7 @@ def main() -> int:
                     stores,
                     plant=options.plant,
                     threads=options.threads,
-                    pools=options.pools,
+                    shared_locks=options.pools,
                 )
                 if options.model:
                     run.compare_with_model()

@@ -29,7 +29,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             plant: str = "",
             *,
             model: bool = False,
-            pools: bool = False,
+            shared_locks: bool = False,
         ) -> Report:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flrun")))
             target = TARGETS[kind](folder)
@@ -42,7 +42,9 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             if not possible:
                 pytest.skip("; ".join(reason for reason in reasons.values() if reason))
             stores = prepared_stores(folder, database_server("postgresql").new_database())
-            run = Run(target, possible, seed, folder, stores, plant=plant, pools=pools)
+            run = Run(
+                target, possible, seed, folder, stores, plant=plant, shared_locks=shared_locks
+            )
             if model:
                 run.compare_with_model()
             return run.last(seconds)

@@ -211,7 +211,7 @@ class History:
 
     @property
     def grants(self) -> int:
-        """The number of holds of locks and of pools."""
+        """The number of holds of locks and of shared locks."""
         return len(self.holds) + sum(event.what == "share" for event in self.notes)
 
     def _note(

@@ -100,7 +100,7 @@ def retry_counts_twice() -> None:
 
 
 def depth_of_another() -> None:
-    """A beat writes its depth down whoever holds the lock, also if it comes late."""
+    """A renewal writes its depth down whoever holds the lock, also if it comes late."""
     _rewrite(
         SCRIPTS.renew,
         "held[1] == claim and held[2] == token and left_of_lease(token, held[4], held[5])",
@@ -165,7 +165,7 @@ def token_twice() -> None:
 
 
 def batch_without_end() -> None:
-    """A hold is passed on for as long as anybody waits in the line."""
+    """A hold is passed on for as long as anybody waits in the cohort."""
     cohort.BATCH_SECONDS = cohort.BATCH_TOKENS = 10**6
 
 
@@ -177,8 +177,8 @@ def past_the_deadline() -> None:
     )
 
 
-def asks_from_the_line() -> None:
-    """A claim stays in the line while it asks the server."""
+def asks_from_the_cohort() -> None:
+    """A claim stays in the cohort while it asks the server."""
     cohort.Cohorts.should_wait = lambda self, claim, now, deadline: False  # type: ignore[method-assign]
     cohort.Cohorts.stop_following = lambda self, claim, now, deadline: None  # type: ignore[method-assign]
 
@@ -224,7 +224,7 @@ PLANTS: dict[str, Plant] = {
     "past the deadline": Plant(
         past_the_deadline, ("freeze-client",), ("deadlines", "exclusion"), threads=6
     ),
-    "asks from the line": Plant(asks_from_the_line, ("delay",), ("batches",), threads=6),
+    "asks from the cohort": Plant(asks_from_the_cohort, ("delay",), ("batches",), threads=6),
     "no quarantine": Plant(no_quarantine, ("wipe-some",), ("exclusion",), "quorum"),
     "one server is enough": Plant(one_server_is_enough, ("cut",), ("exclusion",), "quorum"),
     "check after the read": Plant(

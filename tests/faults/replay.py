@@ -158,8 +158,8 @@ class Replay(Comparison):
         states = {at_us: lock_of(self._store, keys, at_us) for at_us in times_us}
         self._carry_out(done)
         # A waiter that this script has missed is awaited, however late the script read the clock.
-        beats = [command[2:] for command in done if command[:2] == ["HSET", keys[2]]]
-        noted = [claim for claim, beat in beats if len(beat.split()) == 3]
+        keepalives = [command[2:] for command in done if command[:2] == ["HSET", keys[2]]]
+        noted = [claim for claim, keepalive in keepalives if len(keepalive.split()) == 3]
         possible = []
         for at_us, state in states.items():
             before = state._replace(awaited=(*noted, *awaited_in(self._store, keys, at_us)))

@@ -37,7 +37,7 @@ REVIVING = ("step-server-clock", "fail-over", "kill-master", "freeze-master")
 
 
 WAITS = ("acquire", "take")
-"""The operations that ask for a lock, and for something of a pool."""
+"""The operations that ask for a lock, and for a shared lock."""
 
 
 @dataclass(frozen=True)
@@ -189,8 +189,9 @@ def batches(history: History, bounds: Bounds) -> Found:
             yield f"{_did(operation)} passed the lock to a claim that has asked the server"
 
 
-def pools(history: History, bounds: Bounds) -> Found:
-    """Concurrent holds of a pool share no slot and are no writers. Only readers share a token.
+def shared_locks(history: History, bounds: Bounds) -> Found:
+    """Concurrent holds of a shared lock share no slot and are no writers. Only readers share a
+    token.
 
     The tokens of a slot, and those of writers and the readers between them, rise.
     """
@@ -418,13 +419,13 @@ def fairness(history: History, bounds: Bounds) -> Found:
     for look in _looks(history):
         if not look.lock.startswith("fair"):
             continue
-        line = [
+        queue = [
             holds[claim]
             for claim in look.got["queue"]
             if claim in holds and claim != look.got["owner"]
         ]
-        for place, later in enumerate(line):
-            for earlier in line[:place]:
+        for place, later in enumerate(queue):
+            for earlier in queue[:place]:
                 if earlier.token < later.token or turns[look.lock].meet(
                     earlier.invoked, later.granted
                 ):
@@ -507,7 +508,7 @@ def stalls(history: History) -> Iterator[tuple[float, float, str]]:
 
 
 def _shares(history: History) -> Iterator[tuple[str, float, float]]:
-    """Yield the name, the begin and the end of the work under each hold of a pool.
+    """Yield the name, the begin and the end of the work under each hold of a shared lock.
 
     The locks of MultiLocks count as one, by the part of their names before the slash.
     """
@@ -574,7 +575,7 @@ RULES: dict[str, Rule] = {
     "rising tokens": rising_tokens,
     "reentry": reentry,
     "counts": counts,
-    "pools": pools,
+    "shared locks": shared_locks,
     "batches": batches,
     "exclusion": exclusion,
     "passing": passing,

@@ -27,11 +27,11 @@ from tests.faults import hosts
 from tests.faults.history import NOTE, OK, History, Recorder, Violation, load
 from tests.faults.hosts import Host
 from tests.faults.nemeses import Nemesis
-from tests.faults.pools import NAMES as POOLS
-from tests.faults.pools import probe
 from tests.faults.registers import REGISTERS
 from tests.faults.replay import Replay
 from tests.faults.rules import overlaps, stalls, violations
+from tests.faults.shared_locks import NAMES as SHARED_LOCKS
+from tests.faults.shared_locks import probe
 from tests.faults.targets.base import Target
 from tests.faults.targets.redis import RedisTarget
 from tests.faults.wire import Link, Network
@@ -181,7 +181,7 @@ class Run:
         *,
         plant: str = "",
         threads: int = 2,
-        pools: bool = False,
+        shared_locks: bool = False,
     ) -> None:
         self.target = target
         self.nemeses = nemeses
@@ -190,8 +190,8 @@ class Run:
         self.stores = stores
         self.plant = plant
         self.threads = threads
-        self.pools = pools
-        self.names: tuple[str, ...] = POOLS if pools else LOCKS
+        self.shared_locks = shared_locks
+        self.names: tuple[str, ...] = SHARED_LOCKS if shared_locks else LOCKS
         """The names that the contenders use."""
         self.replay: Replay | None = None
         """Compares what the server does with the model, if there is one."""
@@ -261,7 +261,7 @@ class Run:
                 locks=LOCKS,
                 stores=self.stores,
                 plant=self.plant,
-                pools=self.pools,
+                shared_locks=self.shared_locks,
             )
             slot = Slot(f"p{number}", settings, links, self.folder / f"p{number}.log", host)
             self._open.callback(slot.close)

@@ -67,7 +67,7 @@ def tells_counts_of_a_hold_that_was_released(story: Story) -> None:
     story.inspect(5, 6, owner=claim, token=7, count=1)
 
 
-def tells_pools(story: Story) -> None:
+def tells_shared_locks(story: Story) -> None:
     for token in (1, 2):
         story.tell(
             token, "a/0", "note", "share", token=token, grant=token, permits=1, slots=[0], limit=2
@@ -160,11 +160,11 @@ def tells_progress(story: Story) -> None:
     story.hold("a/0", 1, 20, 21, token=1)
 
 
-def tells_timeouts_of_a_pool(story: Story) -> None:
+def tells_timeouts_of_a_shared_lock(story: Story) -> None:
     story.operation("a/0", "take", 1, 9, {"timeout": 0}, "fail")
 
 
-def tells_progress_of_a_pool(story: Story) -> None:
+def tells_progress_of_a_shared_lock(story: Story) -> None:
     story.operation("a/0", "take", 1, 20, {"timeout": None})
 
 

@@ -37,7 +37,7 @@ from fencedlock._backends.etcd import grpc_process
 from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.detaching import detached_by
-from tests.faults import crowds, plants, pools
+from tests.faults import crowds, plants, shared_locks
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
 from tests.faults.registers import REGISTERS, RefusedError
 from tests.faults.tasks import LockOfTask, Loop, Task, unanswered
@@ -98,7 +98,7 @@ class Settings:
     stores: dict[str, Any]
     """Maps the name of each register to the arguments with which to connect to it."""
     plant: str = ""
-    pools: bool = False
+    shared_locks: bool = False
 
 
 class NoAnswer(logging.Handler):
@@ -200,7 +200,7 @@ class Worker:
         backend: Any = self.client._state.backend
         if self.settings.url.startswith("etcd"):
             calls = [str(visit) for visit in list(backend.connections._gate.inside)]
-            # The stream of the inbox is always inside the gate.
+            # The stream of the watcher is always inside the gate.
             return calls[len(backend.connections._streams) :]
         if self.settings.url.startswith("redis+quorum"):
             servers = backend._nodes
@@ -414,8 +414,8 @@ class Contender:
     def visit(self) -> None:
         """Try to take a lock, live with it for a while, and give it back."""
         self.think(0.002)
-        if self.worker.settings.pools:
-            visit = self.visit_multilock if self.random.random() < 0.2 else self.visit_pool
+        if self.worker.settings.shared_locks:
+            visit = self.visit_multilock if self.random.random() < 0.2 else self.visit_shared_lock
             visit()
             return
         lock = self.attached()
@@ -614,30 +614,32 @@ class Contender:
 
     # --- permits, readers, writers and terms
 
-    def visit_pool(self) -> None:
-        """Try to take something of a pool, keep it for a while, and give it back."""
+    def visit_shared_lock(self) -> None:
+        """Try to take a shared lock, keep it for a while, and give it back."""
         for_task = self._task is not None
-        handle, limit, rw = pools.choose(self.worker.client, self.random, for_task=for_task)
+        handle, limit, rw = shared_locks.choose(self.worker.client, self.random, for_task=for_task)
         if not self.take(handle):
             return
         note = partial(self.worker.recorder.write, self.who)
         think = partial(self.think, self.random.choice([0.003] * 50 + [self.lease_seconds / 2]))
-        pools.record(self.call(handle_of(handle).own_hold), limit, note, think)
+        shared_locks.record(self.call(handle_of(handle).own_hold), limit, note, think)
         if rw is not None:
             with suppress(fencedlock.BackendError, fencedlock.LockLostError):
                 self.call(rw.downgrade)
-                pools.record(self.call(handle_of(rw.read).own_hold), limit, note, think)
+                shared_locks.record(self.call(handle_of(rw.read).own_hold), limit, note, think)
             self.give_back(rw.read)
         self.give_back(handle)
 
     def visit_multilock(self) -> None:
         """Try to take several locks as one, keep them for a moment, and give them back."""
-        together = pools.Together(self.worker.client, self.random, for_task=self._task is not None)
+        together = shared_locks.Together(
+            self.worker.client, self.random, for_task=self._task is not None
+        )
         note = partial(self.worker.recorder.write, self.who)
         if self.take(together):
             work = partial(self.think, 0.003)
             for hold in self.call(together.holds):
-                work = partial(pools.record, hold, 1, note, work)
+                work = partial(shared_locks.record, hold, 1, note, work)
             work()
             with suppress(fencedlock.LockLostError, TimeLimit, TimeLimitError):
                 self.interruptible(partial(self.call, together.release))
@@ -651,7 +653,7 @@ class Contender:
         return function() if self._task is None else self._task.call(function)
 
     def take(self, handle: Any) -> bool:
-        """Acquire a handle of a pool, and write down how that went."""
+        """Acquire a handle of a shared lock, and write down how that went."""
         timeout = self._limited(self.random.choice([None, 0, 0.02, 3 * self.lease_seconds]))
         acquire = partial(handle.acquire, timeout=-1 if timeout is None else timeout)
         self.write(INVOKE, "take", handle, timeout=timeout)
@@ -668,7 +670,7 @@ class Contender:
         return granted
 
     def give_back(self, handle: Any) -> None:
-        """Release a handle of a pool if it is held, again if an interrupt came too early."""
+        """Release a handle of a shared lock if it is held, again if an interrupt came too early."""
         while self.call(handle.owned):
             with suppress(fencedlock.LockLostError, TimeLimit, TimeLimitError):
                 self.interruptible(partial(self.call, handle.release))

@@ -31,7 +31,7 @@ class Race(NamedTuple):
 
 
 class Target:
-    """Something that gets beats."""
+    """Something that the heartbeat serves."""
 
     deadline = 0.0
 
@@ -39,7 +39,7 @@ class Target:
         return True
 
 
-class Beats:
+class HeartbeatScene:
     """A heartbeat whose thread is one of those that race."""
 
     def __init__(self) -> None:
@@ -60,9 +60,9 @@ class Beats:
         self.scheduler.plan_wakeup(float("inf"))
 
     def is_awake_in_time(self) -> bool:
-        """Return True if the thread has mail, or sleeps no longer than until the beat."""
-        beats = self.scheduler
-        return not beats._mailbox.empty() or beats._wake_at <= self.due
+        """Return True if the thread has mail, or sleeps no longer than until the renewal."""
+        scheduler = self.scheduler
+        return not scheduler._mailbox.empty() or scheduler._wake_at <= self.due
 
 
 class Waiter:
@@ -81,17 +81,17 @@ class Numbers:
     """The numbers of two places in queues."""
 
     def __init__(self) -> None:
-        self.places, self.ticket = Places(), EtcdClaimState()
-        self.ticket.reserve_place_number(self.places)
+        self.places, self.claim_state = Places(), EtcdClaimState()
+        self.claim_state.reserve_place_number(self.places)
         self.taken: list[int] = []
 
     def take(self) -> None:
         self.taken.append(self.places.take())
 
     def withdraw(self) -> None:
-        before = self.ticket.withdrawals
-        self.places.withdrawn(self.ticket)
-        self.places.give_back(self.ticket, before + 1)
+        before = self.claim_state.withdrawals
+        self.places.withdrawn(self.claim_state)
+        self.places.give_back(self.claim_state, before + 1)
 
     def are_unique(self) -> bool:
         more = [self.places.take() for _ in range(2)]
@@ -105,10 +105,10 @@ class UnguardedFloors(Floors):
         self.of_all = max(self.of_all, token)
 
 
-def _begun() -> Beats:
-    beats = Beats()
-    beats.begin()
-    return beats
+def _begun() -> HeartbeatScene:
+    scene = HeartbeatScene()
+    scene.begin()
+    return scene
 
 
 RACES = {
@@ -118,12 +118,14 @@ RACES = {
         lambda floors: floors.of_all == 30,
     ),
     "a hold begins while the heartbeat falls asleep": Race(
-        Beats, (Beats.begin, Beats.settle), Beats.is_awake_in_time
+        HeartbeatScene,
+        (HeartbeatScene.begin, HeartbeatScene.settle),
+        HeartbeatScene.is_awake_in_time,
     ),
-    "a hold ends while the heartbeat plans its beat": Race(
+    "a hold ends while the heartbeat plans its renewal": Race(
         _begun,
-        (Beats.discard, Beats.settle),
-        lambda beats: not beats.scheduler._schedules.targets(),
+        (HeartbeatScene.discard, HeartbeatScene.settle),
+        lambda scene: not scene.scheduler._schedules.targets(),
     ),
     "a wait begins while it is cancelled": Race(
         Waiter,

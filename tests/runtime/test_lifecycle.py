@@ -167,7 +167,7 @@ def test_a_forked_child_holds_nothing_and_can_lock(
         free.release()
         waiting = threading.Thread(target=wait)
         waiting.start()
-        eventually(lambda: observer.inspect(name).waiters)  # at the server, not only in the line
+        eventually(lambda: observer.inspect(name).waiters)  # at the server, not only in the cohort
         pid = os.fork()
         if pid == 0:
             status = 1
@@ -348,10 +348,10 @@ class _InterruptedOnce(dict[Any, Any]):
         return popped
 
 
-def test_ctrl_c_in_a_renewal_leaves_no_hold_without_its_beats(
+def test_ctrl_c_in_a_renewal_leaves_no_hold_without_its_renewals(
     client: fencedlock.Client, name: str
 ) -> None:
-    """A renewal also plans the beats of earlier holds, of this thread and of others."""
+    """A renewal also plans the renewals of earlier holds, of this thread and of others."""
     locks = [client.RLock(f"{name}/{number}") for number in range(2)]
     heartbeat = client._state.scheduler
     with heartbeat._mutex:  # so that the heartbeat's thread has moved none of them yet
@@ -472,7 +472,7 @@ def test_closing_while_a_grant_becomes_a_hold_leaves_nothing(
 
 
 @pytest.mark.parametrize("kind", ["thread", "task"])
-def test_closing_beside_the_first_question_leaves_nothing(
+def test_closing_beside_the_first_request_leaves_nothing(
     kind: str, server: LockServer, connect: Connect, name: str
 ) -> None:
     """A new client does not know the server's time, so it may have to ask twice."""

@@ -118,7 +118,7 @@ def test_a_restart_with_its_data_within_the_lease_costs_nobody_the_lock(
         server.kill()
         server.start()
         until = time.monotonic() + 4
-        while time.monotonic() < until:  # longer than the lease, so beats have renewed it
+        while time.monotonic() < until:  # longer than the lease, so the heartbeat has renewed it
             lock.ensure_held()
             assert not waiter.answered(0.1)
         assert lock.info().token == int(token)
@@ -281,7 +281,7 @@ class TestRefusals:
         with pytest.raises(fencedlock.BackendMisconfiguredError, match="wants a password"):
             connect(server.url).RLock("x").acquire()
         # Without the right to channels there are no notifications. Waiters learn of grants by
-        # beats.
+        # keepalives.
         deaf = connect(f"redis://deaf:pw@127.0.0.1:{server.port}/0", ttl=1)
         first, second = deaf.RLock("y"), deaf.FairLock("y")
         first.acquire()
@@ -339,7 +339,7 @@ class TestRefusals:
                 with lock:
                     raw.script_flush()
 
-    def test_scripts_are_loaded_again_for_many_beats_at_once(
+    def test_scripts_are_loaded_again_for_many_renewals_at_once(
         self, server: RedisServer, client: fencedlock.Client, name: str
     ) -> None:
         locks = [client.RLock(f"{name}/{number}") for number in range(3)]

@@ -19,7 +19,7 @@ from fencedlock._runtime.client_state import LockEntry
 
 NOW = 100.0
 ASKED_AT = NOW - 0.01
-LEASE_SECONDS = 0.15  # a beat every 0.05 s: sooner than a suspicion
+LEASE_SECONDS = 0.15  # the heartbeat runs every 0.05 s: sooner than a suspicion
 NOTIFICATIONS = (None, (5, False), (9, True))
 """None has come, an old one, and one that grants."""
 

@@ -41,7 +41,7 @@ def main() -> int:
             return 2
     seconds = options.seconds or LEASES * system.lease_seconds
     system.compares, system.threads = options.model and not options.pools, options.threads
-    system.pools = options.pools
+    system.shared_locks = options.pools
     if options.plant:
         if options.plant not in system.plants:
             print(f"there is no bug {options.plant!r}: choose from {', '.join(system.plants)}")

@@ -89,7 +89,7 @@ def _step(store: EtcdStore, keys: LockKeys, lock: Lock, request: Any) -> tuple[s
         operation.request_delete_range.key.startswith(keys.queue) for operation in request.failure
     )
     if len(targets) > 1 and targets[0] == CREATE and compared[1].key.startswith(keys.withdrawn):
-        return "question", *_question(store, keys, lock, request)
+        return "question", *_acquire_request(store, keys, lock, request)
     if targets == [CREATE] and compared[0].key == keys.holder and len(request.failure) > 0:
         marks, claim = bool(ended), ended[0] if ended else ""
         return "release", *model.release(lock, claim, compared[0].create_revision, marks=marks)
@@ -103,7 +103,7 @@ def _step(store: EtcdStore, keys: LockKeys, lock: Lock, request: Any) -> tuple[s
 
 
 def _repair(store: EtcdStore, keys: LockKeys, lock: Lock, request: Any) -> tuple[str, Lock, Answer]:
-    """Return the step that follows an answer to an earlier copy of a question, if it is one."""
+    """Return the step that follows a response to an earlier copy of a request, if it is one."""
     compared, targets = request.compare, [compare.target for compare in request.compare]
     if targets == [CREATE] and compared[0].key.startswith(keys.queue):
         revision = compared[0].create_revision
@@ -119,7 +119,9 @@ def _repair(store: EtcdStore, keys: LockKeys, lock: Lock, request: Any) -> tuple
     return "", lock, ()
 
 
-def _question(store: EtcdStore, keys: LockKeys, lock: Lock, request: Any) -> tuple[Lock, Answer]:
+def _acquire_request(
+    store: EtcdStore, keys: LockKeys, lock: Lock, request: Any
+) -> tuple[Lock, Answer]:
     hold = request.success[1].request_put
     passes_over = all(compare.key != keys.queue for compare in request.compare)
     place = 0

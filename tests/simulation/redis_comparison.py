@@ -71,7 +71,7 @@ def equal(before: Lock, expected: Lock, after: Lock) -> bool:
 
 def awaited_in(store: RedisStore, keys: list[str], now_us: int) -> tuple[str, ...]:
     """Return the waiters that were missed after a failover less than a second ago."""
-    missed = {claim: beat.split()[2:] for claim, beat in (store._of(keys[2]) or {}).items()}
+    missed = {claim: alive.split()[2:] for claim, alive in (store._of(keys[2]) or {}).items()}
     return tuple(claim for claim, at in missed.items() if at and 0 <= now_us - int(at[0]) < 10**6)
 
 
@@ -81,16 +81,16 @@ def lock_of(store: RedisStore, keys: list[str], now_us: int) -> Lock:
     waiters = store._of(keys[2]) or {}
     token, left = int(found.get("token", 0)), 0
     if "owner" in found:
-        since, span = str(token), found["holder"].partition("ms ")[0]
-        of, _, beat = found.get("beat", "").partition(" ")
+        since, ttl_ms = str(token), found["holder"].partition("ms ")[0]
+        of, _, renewal = found.get("beat", "").partition(" ")
         if of == str(token):
-            since, span = beat.split()
-        left = max(0, min(int(span), math.ceil((int(since) - now_us) / 1000 + int(span))))
+            since, ttl_ms = renewal.split()
+        left = max(0, min(int(ttl_ms), math.ceil((int(since) - now_us) / 1000 + int(ttl_ms))))
     queue = []
-    for place, ticket in store._line(keys[1]):
-        claim, span, _ = ticket.split(" ", 2)
+    for place, entry in store._line(keys[1]):
+        claim, ttl_ms, _ = entry.split(" ", 2)
         since_us = min(now_us, int(waiters[claim].split()[0]) if claim in waiters else int(place))
-        queue.append((claim, math.ceil((since_us - now_us) / 1000 + int(span))))
+        queue.append((claim, math.ceil((since_us - now_us) / 1000 + int(ttl_ms))))
     tombstones = [
         (claim, math.ceil((until - now_us) / 1000)) for until, claim in store._line(keys[3])
     ]
@@ -115,9 +115,9 @@ def _acquire(
         return lock, ("late",)
     lease = int(holder.partition("ms ")[0])
     detached = _detached(place)
-    span = int(place.split()[1]) if place and not detached else 0
+    ttl_ms = int(place.split()[1]) if place and not detached else 0
     after, answer, _ = model.acquire(
-        lock, claim, options[0], lease, span, listens, options[1] == "1", detached=detached
+        lock, claim, options[0], lease, ttl_ms, listens, options[1] == "1", detached=detached
     )
     return after, answer
 

@@ -217,7 +217,7 @@ class Connections:
         return reply
 
     def _ask(self) -> None:
-        """Marks a question whose reply may have any form."""
+        """Marks a request whose reply may have any form."""
 
     def converse(
         self,

@@ -23,7 +23,7 @@ from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.callbacks import Callbacks
 from fencedlock._runtime.client_state import all_states
 from fencedlock.fencing._checks import stale_token
-from tests.faults import plants, pools, registers, worker
+from tests.faults import plants, registers, shared_locks, worker
 from tests.faults.history import NOTE, Event, History, Violation
 from tests.faults.rules import overlaps, violations
 from tests.simulation import primitives
@@ -167,7 +167,7 @@ class Contenders:
             socket_timeout_seconds=SOCKET_TIMEOUT_SECONDS,
             threads=run.system.threads,
             tasks=0,
-            pools=run.system.pools,
+            shared_locks=run.system.shared_locks,
             locks=LOCKS,
             stores={"store": run},
         )
@@ -391,13 +391,13 @@ class Run:
                     thread.process.name, NOTE, "unexpected", text=f"{thread.name} hangs"
                 )
         probe = self._process("probe")
-        names = pools.NAMES if self.system.pools else LOCKS
+        names = shared_locks.NAMES if self.system.shared_locks else LOCKS
         got: list[str] = []
 
         def take_all() -> None:
             client = self.connect(probe, Link(self.world))
             for name in names:
-                lock = pools.probe(client, name)
+                lock = shared_locks.probe(client, name)
                 if lock.acquire(timeout=5 + self.lease_seconds):
                     got.append(name)
                     lock.release()

@@ -26,7 +26,7 @@ class System(Protocol):
     bounds: Bounds
     nemeses: Mapping[str, SimulatedNemesis]
     threads: int = 2
-    pools: bool = False
+    shared_locks: bool = False
     plants: Mapping[str, Plant]
     """The bugs that can be planted into the library."""
     compares: bool

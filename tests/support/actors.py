@@ -14,7 +14,13 @@ from tests.support.waiting import eventually
 
 ROLES = ["permit", "reader", "writer", "term"]
 
-RIVAL = {"lock": "lock", "permit": "permit", "reader": "writer", "writer": "reader", "term": "term"}
+CONFLICTING_ROLE = {
+    "lock": "lock",
+    "permit": "permit",
+    "reader": "writer",
+    "writer": "reader",
+    "term": "term",
+}
 """For each role, one that it excludes."""
 
 

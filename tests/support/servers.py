@@ -227,9 +227,9 @@ class ServerProcess:
         self.process.send_signal(signal.SIGCONT)
 
 
-def queue_entry(claim_id: str, span_ms: int = 10_000) -> str:
+def queue_entry(claim_id: str, waiter_ttl_ms: int = 10_000) -> str:
     """Return the entry of a claim in the queue of a lock on Redis. See lua/keys.lua."""
-    return f"{claim_id} {span_ms} 0 30000ms somebody"
+    return f"{claim_id} {waiter_ttl_ms} 0 30000ms somebody"
 
 
 def end_lease(raw: redis.Redis, name: str) -> None:
@@ -239,15 +239,15 @@ def end_lease(raw: redis.Redis, name: str) -> None:
     raw.hset(key, "beat", f"{token.decode()} 1 1")
 
 
-def _is_held(owner: bytes | None, token: bytes, holder: bytes, beat: bytes | None) -> bool:
+def _is_held(owner: bytes | None, token: bytes, holder: bytes, renewal: bytes | None) -> bool:
     """Return True if the lease of a lock with these fields has not ended. See lua/keys.lua."""
     if owner is None:
         return False
-    of, since_us, span_ms = (beat or b"0 0 0").split()
+    of, since_us, lease_ms = (renewal or b"0 0 0").split()
     if of != token:
-        since_us, span_ms = token, holder.partition(b"ms ")[0]
+        since_us, lease_ms = token, holder.partition(b"ms ")[0]
     # A lease of 0 ms has ended, also if the clock was set back.
-    return int(span_ms) > 0 and int(since_us) / 1000 + int(span_ms) > 1000 * time.time()
+    return int(lease_ms) > 0 and int(since_us) / 1000 + int(lease_ms) > 1000 * time.time()
 
 
 class RedisServer(ServerProcess):
@@ -355,16 +355,16 @@ class RedisServer(ServerProcess):
         """Wait until the server has noticed that the waiter's process is dead. Before that, the
         server may still grant the lock to it.
         """
-        inbox = f"fencedlock:inbox:{waiter.owner.partition('/')[0]}"
+        channel = f"fencedlock:inbox:{waiter.owner.partition('/')[0]}"
         with self.client() as raw:
             give_up_at = time.monotonic() + 60
-            while raw.pubsub_numsub(inbox)[0][1]:
+            while raw.pubsub_numsub(channel)[0][1]:
                 assert time.monotonic() < give_up_at
                 time.sleep(0.002)
 
     def hears(self, *client_ids: str) -> bool:
-        """Return True if the inboxes of these clients are open. A fair lock passes over the waiters
-        of a client whose inbox is not open.
+        """Return True if these clients are subscribed. A fair lock passes over the waiters
+        of a client that is not subscribed.
         """
         with self.client() as raw:
             return all(

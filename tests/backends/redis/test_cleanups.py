@@ -1,4 +1,4 @@
-"""Cleanups that an outage leaves: expired ones are dropped, beats come first."""
+"""Cleanups that an outage leaves: expired ones are dropped, renewals come first."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def test_what_has_expired_is_not_sent(client: fencedlock.Client) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server_is", ["slow", "away"])
-def test_beats_come_first(server_is: str, client: fencedlock.Client, name: str) -> None:
-    """Beats are sent in time while cleanups that take many seconds in total are waiting.
+def test_renewals_come_first(server_is: str, client: fencedlock.Client, name: str) -> None:
+    """Renewals are sent in time while cleanups that take many seconds in total are waiting.
 
     Each cleanup takes as long as a slow answer, or as long as it may wait for a response.
     """

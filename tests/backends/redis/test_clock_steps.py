@@ -51,7 +51,7 @@ def clocked(short_folder: Path, tmp_path: Path) -> Iterator[_Clocked]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lease", ["as granted", "renewed for longer", "nested"])
-@pytest.mark.parametrize("first", ["step", "crash", "step and beat"])
+@pytest.mark.parametrize("first", ["step", "crash", "step and renewal"])
 def test_a_holder_that_dies_blocks_others_for_its_lease_though_the_clock_was_set_back(
     first: str, lease: str, clocked: _Clocked, connect: Connect, contender: NewContender
 ) -> None:
@@ -71,14 +71,15 @@ def test_a_holder_that_dies_blocks_others_for_its_lease_though_the_clock_was_set
         clocked.step(-STEP_SECONDS)
     else:
         clocked.step(-STEP_SECONDS)
-        if first == "step and beat":
-            # A beat sets what is left of the lease. It does not only lengthen it.
+        if first == "step and renewal":
+            # A renewal sets what is left of the lease. It does not only lengthen it.
             eventually(lambda: client.inspect("x").remaining <= ttl, 10)
             assert not waiter.answered(), "the holder lives"
         holder.kill()
     begun = time.monotonic()
     assert waiter.answer(30) is True
-    # The lease that was left when the waiter looked, and the time until the waiter's next beat.
+    # The lease that was left when the waiter looked, and the time until the waiter's next
+    # keepalive.
     assert time.monotonic() - begun < 2 * ttl + 2
     waiter.ask("release", "x")
 
@@ -140,23 +141,23 @@ def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     contender: NewContender,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The holder lacks another server. So a rival can get most of them: this one and that."""
+    """The holder lacks another server. So a competitor can get most of them: this one and that."""
     monkeypatch.setattr(
         quorum_lock, "STRAGGLER_SECONDS", 5
     )  # a slower server counts as a failed one
     others = [own_server() for _ in range(2)]
     url = url_of([clocked.server, *others])
-    lock, rival = connect(url, ttl=60).FairLock("x"), connect(url, ttl=60).RLock("x")
+    lock, competitor = connect(url, ttl=60).FairLock("x"), connect(url, ttl=60).RLock("x")
     waiter, alone = contender("thread", connect(url, ttl=60)), connect(others[late].url)
     lock.acquire()
     eventually(lambda: has_all(lock, [clocked.server, *others]))
-    others[late].wipe("x")  # the holder learns that by its next beat, after 20 s
+    others[late].wipe("x")  # the holder learns that by its next renewal, after 20 s
     clocked.step(STEP_SECONDS)
-    assert not rival.acquire(False)
+    assert not competitor.acquire(False)
     waiter.ask("make", "x", "FairLock")
     waiter.tell("acquire", "x")
     eventually(lambda: alone.inspect("x").owner)  # the waiter has two servers
-    assert not rival.acquire(timeout=0.2)
+    assert not competitor.acquire(timeout=0.2)
     assert not waiter.answered(), "two hold the lock"
     token = lock.token
     with pytest.raises(fencedlock.LockLostError):  # two servers do not know it any more
@@ -164,8 +165,8 @@ def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     assert waiter.answer() is True
     assert waiter.ask("token", "x") > token
     waiter.ask("release", "x")
-    assert rival.acquire(False)
-    rival.release()
+    assert competitor.acquire(False)
+    competitor.release()
 
 
 @pytest.mark.parametrize(

@@ -30,12 +30,12 @@ def test_the_places_of_a_dead_client_cost_a_few_commands(
 ) -> None:
     server = own_server()
     lock = getattr(connect(server.url, ttl=600), cls)("x")
-    demand = "1,1, " if cls == "Semaphore" else ""
+    permit_request = "1,1, " if cls == "Semaphore" else ""
     with server.client() as raw:
         lock.acquire()
         seconds, _ = raw.time()
         places = {
-            f"dead/1/{n} 10000 0 30000ms {demand}host": (seconds + 60) * 10**6 + n
+            f"dead/1/{n} 10000 0 30000ms {permit_request}host": (seconds + 60) * 10**6 + n
             for n in range(64)
         }
         raw.zadd("fencedlock:{x}:queue", places)
@@ -117,10 +117,10 @@ class World:
         self._scripts = LuaScripts()
         self._without_mark = without_mark
 
-    def use(self, name: str, demand: str) -> int:
-        scripts: Any = scripts_of().shared if demand else scripts_of()
+    def use(self, name: str, permit_request: str) -> int:
+        scripts: Any = scripts_of().shared if permit_request else scripts_of()
         keys = list(keys_of(f"ns:{{{name}}}"))
-        arguments = ["c/1/1", "0", str(2**52), f"30000ms {demand}host", "t1 1 inbox:", ""]
+        arguments = ["c/1/1", "0", str(2**52), f"30000ms {permit_request}host", "t1 1 inbox:", ""]
         words = self._scripts.run(self.store, scripts.acquire.text, keys, arguments).split()
         token = words[2] if len(words) > 1 else words[0][1:]
         arguments = ["c/1/1", token.decode(), "0", "1 inbox:"]

@@ -78,7 +78,7 @@ def slow_pair(short_folder: Path, tmp_path: Path, proxy: NewProxy) -> Iterator[_
 
 
 @pytest.mark.parametrize("raised", [False, True])
-@pytest.mark.parametrize("asks_first", ["nothing", "another lock", "a beat", "the clock"])
+@pytest.mark.parametrize("asks_first", ["nothing", "another lock", "a renewal", "the clock"])
 def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
     asks_first: str, raised: bool, slow_pair: _Pair, connect: Connect
 ) -> None:
@@ -103,11 +103,11 @@ def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
     if asks_first == "another lock":
         with stays.RLock("y"):
             pass
-    elif asks_first == "a beat":
-        beats = len(wire.requests)
+    elif asks_first == "a renewal":
+        sent_before = len(wire.requests)
         stays._state.scheduler.add(handle_of(held).own_hold(), 0.0)
         wire.wait_for(
-            lambda: any(wire.is_call(request, "renew") for request in wire.requests[beats:])
+            lambda: any(wire.is_call(request, "renew") for request in wire.requests[sent_before:])
         )
         eventually(lambda: held.remaining() > 29)
     elif asks_first == "the clock":
@@ -135,8 +135,8 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
     waiter.tell("acquire", "x", timeout=20)
     eventually(lambda: holder.inspect("x").waiters)
     with pair.master.client() as old, pair.replica.client() as new:
-        inbox = f"fencedlock:inbox:{waiting.id}"
-        eventually(lambda: old.pubsub_numsub(inbox)[0][1] == 1)
+        channel = f"fencedlock:inbox:{waiting.id}"
+        eventually(lambda: old.pubsub_numsub(channel)[0][1] == 1)
         pair.wait_until_replicated()
         listening = old.pubsub(ignore_subscribe_messages=True)
         listening.psubscribe("*")
@@ -181,10 +181,10 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
     pair.wait_until_replicated()
     pair.promote()
     with pair.replica.client() as new:
-        inbox = f"fencedlock:inbox:{waiting.id}"
-        # A beat has reached the old master. Then the connections of calls and of the subscriber
+        channel = f"fencedlock:inbox:{waiting.id}"
+        # A renewal has reached the old master. Then the connections of calls and of the subscriber
         # left it.
-        eventually(lambda: new.pubsub_numsub(inbox)[0][1] == 1, 8)
+        eventually(lambda: new.pubsub_numsub(channel)[0][1] == 1, 8)
         wanted.release()
         begun = time.monotonic()
         assert waiter.answer() is True
@@ -199,7 +199,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
         assert waiter.answer() is True
         assert time.monotonic() - begun < 1, "notifications do not come again"
         waiter.ask("release", "wanted")
-        eventually(lambda: held.remaining() > 5)  # a beat has reached the new master
+        eventually(lambda: held.remaining() > 5)  # a renewal has reached the new master
         assert new.exists("fencedlock:{held}")
     held.release()
 

@@ -148,7 +148,7 @@ def test_whoever_guesses_lets_nobody_in_and_raises_no_token(
 def test_who_hears_what_is_published_learns_no_claim_that_waits(
     forger: tuple[RedisServer, _Forger], connect: Connect, contender: NewContender
 ) -> None:
-    """After a hand-off to a waiter with a short span, a message makes the next waiter ask again.
+    """After a hand-off to a waiter with a short TTL, a message makes the next waiter ask again.
 
     That message must not name the next waiter's claim.
     """

@@ -43,8 +43,8 @@ def test_the_first_waiter_that_can_be_reached_learns_when_the_lock_opens(
     with server.client() as raw, raw.pubsub() as ears:
         seconds, _ = raw.time()
         for waiter, age_seconds in {"late": 20, "deaf": 1, "alive": 0}.items():
-            ticket = (seconds - age_seconds) * 1_000_000
-            raw.zadd(f"{key}:queue", {queue_entry(f"{waiter}/1/1"): ticket})
+            arrival_us = (seconds - age_seconds) * 1_000_000
+            raw.zadd(f"{key}:queue", {queue_entry(f"{waiter}/1/1"): arrival_us})
         for heard in ("late", "alive"):  # the deaf one has no subscriber
             ears.subscribe(f"fencedlock:inbox:{heard}")
             assert eventually(ears.get_message)["type"] == "subscribe"

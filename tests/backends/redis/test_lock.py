@@ -259,7 +259,7 @@ class _Crowd:
         self._key = f"fencedlock:{{{name}}}"
 
     def join(self, client_id: str, since_seconds: float, *, listens: bool) -> None:
-        """Add a waiter that has been in the queue since this server time, with the longest span."""
+        """Add a waiter that has been in the queue since this server time, with the longest TTL."""
         place = f"{client_id}/1/1"
         if listens:
             self.ears.subscribe(f"fencedlock:inbox:{client_id}")
@@ -286,7 +286,7 @@ def crowd(server: RedisServer, name: str) -> Iterator[_Crowd]:
 @pytest.mark.parametrize(
     ("head", "silent_seconds", "stays"), [("deaf", 1, True), ("lapsed", 11, False)]
 )
-def test_a_hand_over_passes_over_the_deaf_and_who_was_silent_for_its_span(
+def test_a_hand_over_passes_over_the_deaf_and_who_was_silent_for_its_ttl(
     head: str,
     silent_seconds: int,
     stays: bool,
@@ -304,7 +304,7 @@ def test_a_hand_over_passes_over_the_deaf_and_who_was_silent_for_its_span(
     assert [waiter.owner for waiter in lock.info().waiters] == [f"{head}/1/1"] * stays
 
 
-def test_a_hand_over_lasts_for_a_span_when_the_servers_clock_went_back(
+def test_a_hand_over_lasts_for_a_waiter_ttl_when_the_servers_clock_went_back(
     client: fencedlock.Client, crowd: _Crowd, name: str
 ) -> None:
     """The waiter took its place when the clock was still ahead."""

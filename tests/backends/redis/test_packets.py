@@ -1,4 +1,4 @@
-"""Late beats, late notifications and late answers on Redis. Only this backend has such packets."""
+"""Late keepalives, renewals, notifications and responses. Only Redis has such packets."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def remote(wire: Proxy, connect: Connect) -> fencedlock.Client:
     return remote
 
 
-def test_a_late_beat_of_a_claim_that_was_served_does_nothing(
+def test_a_late_keepalive_of_a_claim_that_was_served_does_nothing(
     server: RedisServer,
     client: fencedlock.Client,
     remote: fencedlock.Client,
@@ -45,17 +45,17 @@ def test_a_late_beat_of_a_claim_that_was_served_does_nothing(
     contender: NewContender,
     name: str,
 ) -> None:
-    waiter, beat = contender("thread", remote), b"b0 1 fencedlock:inbox:"
+    waiter, keepalive = contender("thread", remote), b"b0 1 fencedlock:inbox:"
     with client.FairLock(name):
         wire.rule = lambda request: (
-            HOLD if not wire.held and wire.is_call(request, "acquire", beat) else None
+            HOLD if not wire.held and wire.is_call(request, "acquire", keepalive) else None
         )
         waiter.tell("acquire", name)
         wire.wait_for(lambda: bool(wire.held))
     assert waiter.answer() is True
     waiter.ask("release", name)
     wire.deliver()
-    assert not client.inspect(name).locked, "a late beat took the lock for nobody"
+    assert not client.inspect(name).locked, "a late keepalive took the lock for nobody"
     assert not client.inspect(name).waiters
 
 
@@ -99,13 +99,13 @@ def test_an_old_answer_does_not_lengthen_a_shorter_lease(
         )
         remote._state.scheduler.add(
             handle_of(lock).own_hold(), 0.0
-        )  # a beat whose answer is held back
+        )  # a renewal whose response is held back
         wire.wait_for(lambda: bool(wire.held_replies))
         lock.renew(ttl=5)
         wire.reply_rule = lambda reply: HOLD if b"renewed" in reply else None
         wire.deliver_replies()
         remote._state.scheduler.add(handle_of(lock).own_hold(), 0.0)
-        # The next beat has been sent, so the old answer has been read.
+        # The next renewal has been sent, so the old response has been read.
         wire.wait_for(lambda: bool(wire.held_replies))
         assert lock.remaining() <= 5
         wire.reply_rule = lambda reply: None

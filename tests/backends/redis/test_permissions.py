@@ -177,7 +177,7 @@ def test_without_channels_locks_work_and_hand_offs_take_half_a_second(
     lock.release()
     assert waiter.answer() is True
     # A waiter that listens waits for the notification. If none comes, it learns of the grant by a
-    # beat.
+    # keepalive.
     assert time.monotonic() - begun < (4 if missing == "-publish" else 1.5)
     waiter.ask("release", "x")
 

@@ -119,36 +119,36 @@ def test_a_hold_survives_servers_that_fail_one_after_another(
 ) -> None:
     """A server that has forgotten the hold, or could not be asked for long, grants it anew."""
     client = connect(url_of(nodes), ttl=1, socket_timeout=0.3)
-    lock, rival = getattr(client, kind)("x"), connect(url_of(nodes), ttl=1).RLock("x")
+    lock, competitor = getattr(client, kind)("x"), connect(url_of(nodes), ttl=1).RLock("x")
 
     with lock:
         for node in nodes:
             restart_empty(node)
             eventually(partial(has_all, lock, [node]))
-            assert not rival.acquire(False)
+            assert not competitor.acquire(False)
         for node in nodes:
             node.freeze()
             time.sleep(1.2)  # until its lease ends there
             assert not lock.lost.is_set()
             node.thaw()
             eventually(partial(has_all, lock, [node]))
-            assert not rival.acquire(False)
-    assert rival.acquire(timeout=TTL_SECONDS)
-    rival.release()
+            assert not competitor.acquire(False)
+    assert competitor.acquire(timeout=TTL_SECONDS)
+    competitor.release()
 
 
 def test_a_holder_that_gets_the_last_server_late_leaves_nothing_in_its_queue(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     alone, client = connect(nodes[2].url, ttl=1), connect(url_of(nodes), ttl=3)
-    rival, waiter = alone.Lock("x"), contender("process", client)
-    rival.acquire()
+    competitor, waiter = alone.Lock("x"), contender("process", client)
+    competitor.acquire()
     with client.RLock("x"):
         waiter.ask("make", "x", "RLock")
         waiter.tell("acquire", "x")
         eventually(lambda: alone.inspect("x").waiters)
     assert waiter.answer(TTL_SECONDS) is True
-    rival.detach()  # this hold ends without a release, so that nobody notifies the waiter
+    competitor.detach()  # this hold ends without a release, so that nobody notifies the waiter
     eventually(lambda: alone.inspect("x").locked and not alone.inspect("x").detached)
     assert not alone.inspect("x").waiters, "the release would grant it once more"
     waiter.ask("release", "x")
@@ -207,11 +207,11 @@ def test_a_request_without_a_response_may_still_be_executed(connect: Connect) ->
 def test_a_holder_that_never_waited_gets_the_last_server_soon(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    rival, lock = connect(nodes[0].url).Lock("x"), connect(url_of(nodes), ttl=60).RLock("x")
-    rival.acquire()
+    competitor, lock = connect(nodes[0].url).Lock("x"), connect(url_of(nodes), ttl=60).RLock("x")
+    competitor.acquire()
     with lock:
         time.sleep(0.3)  # by then, the holder has asked for the server in vain
-        rival.release()
+        competitor.release()
         eventually(partial(has_all, lock, nodes), timeout=10)
 
 

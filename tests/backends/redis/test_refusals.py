@@ -165,7 +165,7 @@ def test_what_passes_is_waited_out(
         assert client.inspect(name).token == int(lock.token)
         saying = _Says(wire, words, 3)
         assert lock.acquire()
-        eventually(lambda: client.inspect(name).count == 2)  # a beat tells the server
+        eventually(lambda: client.inspect(name).count == 2)  # a renewal stores the depth
         assert not saying.left
         saying = _Says(wire, words, 4)
         lock.renew()

@@ -1,4 +1,4 @@
-"""A manual renewal at the same time as a beat.
+"""A manual renewal at the same time as an automatic one.
 
 In whichever order they come, the holder never believes in a longer lease than the server keeps.
 """
@@ -62,7 +62,7 @@ def assert_believed(
 
 
 @pytest.mark.parametrize(("before", "after"), [(60, 5), (5, 60)])
-def test_a_beat_whose_response_is_read_after_a_renewal(
+def test_an_automatic_renewal_whose_response_is_read_after_a_manual_one(
     before: float,
     after: float,
     gate: _Gate,
@@ -94,7 +94,7 @@ def test_a_beat_whose_response_is_read_after_a_renewal(
 
 
 @pytest.mark.parametrize(("before", "after"), [(60, 5), (5, 60)])
-def test_a_beat_that_is_packed_while_a_renewal_changes_the_lease(
+def test_an_automatic_renewal_that_is_packed_while_a_manual_one_changes_the_lease(
     before: float,
     after: float,
     gate: _Gate,
@@ -104,7 +104,7 @@ def test_a_beat_that_is_packed_while_a_renewal_changes_the_lease(
     monkeypatch: pytest.MonkeyPatch,
     name: str,
 ) -> None:
-    """The beat must not ask for the old lease with the number of the latest operation."""
+    """The heartbeat must not ask for the old lease with the number of the latest operation."""
     lease_ms = RedisBackend.lease_ms
 
     def lease_ms_later(backend: RedisBackend, lease_seconds: float) -> int:

@@ -95,7 +95,7 @@ def test_a_hold_survives_that_idle_connections_were_forgotten(
 
 
 @pytest.mark.usefixtures("rested")
-def test_a_beat_survives_that_its_idle_connection_was_forgotten(
+def test_a_renewal_survives_that_its_idle_connection_was_forgotten(
     connect: Connect, wire: Proxy, name: str
 ) -> None:
     remote = connect(wire.url, ttl=3)
@@ -193,13 +193,13 @@ class _Silences:
         self.wire.rule = lambda request: LOSE if b"AUTH" in request else None
         return f"redis://:password@127.0.0.1:{self.wire.port}/0"
 
-    def questions(self) -> str:
+    def requests(self) -> str:
         self.wire.rule = lambda request: (
             LOSE if b"EVAL" in request or b"SUBSCRIBE" in request else None
         )
         return self.wire.url
 
-    def questions_after_a_slow_connection(self) -> str:
+    def requests_after_a_slow_connection(self) -> str:
         """Connecting takes most of the caller's time limit."""
 
         def rule(request: bytes) -> str | None:
@@ -210,7 +210,7 @@ class _Silences:
         self.wire.rule = rule
         return f"{self.wire.url}?client_name=slow"
 
-    def questions_after_the_script_was_unknown(self) -> str:
+    def requests_after_the_script_was_unknown(self) -> str:
         """The request is asked again with the script's text, and gets no response then."""
 
         def rule(request: bytes) -> str | bytes | None:
@@ -222,7 +222,7 @@ class _Silences:
         self.wire.rule = rule
         return self.wire.url
 
-    def answers_that_call_each_question_late(self) -> str:
+    def responses_that_call_each_request_late(self) -> str:
         def rule(request: bytes) -> str | bytes | None:
             if not self.wire.is_call(request, "acquire"):
                 return LOSE if b"EVAL" in request else None

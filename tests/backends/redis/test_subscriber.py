@@ -109,9 +109,9 @@ def test_a_forked_child_does_not_keep_its_dead_parents_subscriber(
             child = int(parent.stdout.readline())
             parent.kill()
         try:
-            inbox = f"fencedlock:inbox:{waiter.owner.partition('/')[0]}"
+            channel = f"fencedlock:inbox:{waiter.owner.partition('/')[0]}"
             with server.client() as raw:
-                eventually(lambda: raw.pubsub_numsub(inbox)[0][1] == 0)
+                eventually(lambda: raw.pubsub_numsub(channel)[0][1] == 0)
         finally:
             os.kill(child, signal.SIGKILL)
 
@@ -188,7 +188,7 @@ def test_who_reads_the_subscriber_passes_it_on_when_it_leaves(
     second.release()
     for sleeper in sleepers:
         sleeper.join(60)
-    # A beat would tell them of the grant too, but only after more than three seconds.
+    # A keepalive would tell them of the grant too, but only after more than three seconds.
     assert time.monotonic() - begun < 3
     if leaves != "granted":
         first.release()
@@ -199,14 +199,16 @@ def test_a_subscriber_that_was_cut_while_nobody_slept_is_opened_for_the_next_who
 ) -> None:
     late = connect(server.url, ttl=30)
     late._state.listen(5)
-    inbox = f"fencedlock:inbox:{late.id}"
+    channel = f"fencedlock:inbox:{late.id}"
     with server.client() as raw:
-        eventually(lambda: raw.pubsub_numsub(inbox)[0][1] == 1)
+        eventually(lambda: raw.pubsub_numsub(channel)[0][1] == 1)
         raw.client_kill_filter(_type="pubsub")
         with client.RLock(name):
             waiter = threading.Thread(target=visit, args=(late.RLock(name),))
             waiter.start()
-            eventually(lambda: client.inspect(name).waiters and raw.pubsub_numsub(inbox)[0][1] == 1)
+            eventually(
+                lambda: client.inspect(name).waiters and raw.pubsub_numsub(channel)[0][1] == 1
+            )
             begun = time.monotonic()
         waiter.join(60)
         assert time.monotonic() - begun < 3
@@ -244,7 +246,7 @@ def test_a_signal_handler_waits_while_its_thread_reads(
         assert time.monotonic() - begun < 3
 
 
-def test_beats_that_fall_due_about_the_same_time_share_an_exchange(
+def test_keepalives_that_fall_due_about_the_same_time_share_an_exchange(
     proxy: NewProxy, server: RedisServer, connect: Connect, name: str
 ) -> None:
     wire = proxy(server)
@@ -272,7 +274,7 @@ def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnect
     monkeypatch: pytest.MonkeyPatch,
     name: str,
 ) -> None:
-    # The waiter's own beats are 20 s apart.
+    # The waiter's own keepalives are 20 s apart.
     monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 60.0)
     wire = proxy(server)
     far = connect(wire.url, ttl=60)

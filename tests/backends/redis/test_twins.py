@@ -115,18 +115,18 @@ around_now = st.sampled_from(
     ]
 )
 claims = st.sampled_from([f"{client}/1/{number}" for client in CLIENTS for number in range(3)])
-spans_ms = st.sampled_from([10_000, 10_000, 10_000, 1_000, 300])
+ttls_ms = st.sampled_from([10_000, 10_000, 10_000, 1_000, 300])
 since_us = st.sampled_from([-1000, -1000, -2_000_000, -20_000_000, 0, 500])
-waiter = st.tuples(since_us, spans_ms, st.sampled_from([0, 0, NOW_US - 16, NOW_US - 15]))
+waiter = st.tuples(since_us, ttls_ms, st.sampled_from([0, 0, NOW_US - 16, NOW_US - 15]))
 
 
 def rarely(draw: st.DrawFn) -> bool:
     return draw(st.sampled_from([False] * 5 + [True]))
 
 
-def entry(claim: str, span_ms: int, floor: int) -> str:
+def entry(claim: str, ttl_ms: int, floor: int) -> str:
     """Return the entry of a claim in the queue."""
-    return f"{claim} {span_ms} {floor} 30000ms host/2/{claim[-1]}"
+    return f"{claim} {ttl_ms} {floor} 30000ms host/2/{claim[-1]}"
 
 
 @st.composite
@@ -141,7 +141,7 @@ def states(draw: st.DrawFn, *, held: bool | None = None) -> dict[str, Any]:
     if is_held:
         lock["owner"] = draw(claims)
         if issued > NOW_US or draw(st.booleans()):
-            lock["beat"] = f"{issued} {NOW_US + draw(since_us)} {draw(spans_ms)}"
+            lock["beat"] = f"{issued} {NOW_US + draw(since_us)} {draw(ttls_ms)}"
         if rarely(draw):
             lock["count"], lock["operation"] = 2, 1
     elif rarely(draw):
@@ -159,9 +159,9 @@ def states(draw: st.DrawFn, *, held: bool | None = None) -> dict[str, Any]:
     queue: dict[str, int] = {}
     waiters: dict[str, str] = {}
     last = 0
-    for claim, (since, span_ms, floor) in waiting.items():
+    for claim, (since, ttl_ms, floor) in waiting.items():
         last = max(last + 1, NOW_US + since)
-        queue[entry(claim, span_ms, floor)] = last
+        queue[entry(claim, ttl_ms, floor)] = last
         if rarely(draw):
             waiters[claim] = f"{NOW_US + draw(since_us)} {floor}"
     withdrawn = {}
@@ -183,9 +183,9 @@ def states(draw: st.DrawFn, *, held: bool | None = None) -> dict[str, Any]:
 class Twins:
     """Runs two scripts on equal states of one lock, in one transaction, and reads what each did."""
 
-    def __init__(self, raw: Any, inbox: Any, name: str) -> None:
+    def __init__(self, raw: Any, subscriber: Any, name: str) -> None:
         self._raw = raw
-        self._subscriber = inbox
+        self._subscriber = subscriber
         self._keys: Keys = keys_of(lock_key("fencedlock", name))
 
     def outcomes(
@@ -253,8 +253,8 @@ class Twins:
 def _settled(left: list[Any]) -> list[Any]:
     """Return the values of the keys without those that mean nothing any more.
 
-    These are the last beat of a hold that has ended, and the note that somebody may wait if nobody
-    does, which the fast paths leave to the next one.
+    These are the last renewal of a hold that has ended, and the note that somebody may wait if
+    nobody does, which the fast paths leave to the next one.
     """
     lock, waiters, queue, withdrawn = dict(left[0]), *left[1:]
     if not queue and lock.get(b"more") == b"q":
@@ -281,10 +281,10 @@ def assert_equal(outcomes: list[tuple[Any, ...]], arguments: list[Any], lease_ms
 
 @pytest.fixture
 def twins(server: RedisServer, name: str) -> Iterator[Twins]:
-    with server.client() as raw, raw.pubsub(ignore_subscribe_messages=True) as inbox:
-        inbox.subscribe("fencedlock:inbox:listens")
-        inbox.get_message(timeout=5)
-        yield Twins(raw, inbox, name)
+    with server.client() as raw, raw.pubsub(ignore_subscribe_messages=True) as subscriber:
+        subscriber.subscribe("fencedlock:inbox:listens")
+        subscriber.get_message(timeout=5)
+        yield Twins(raw, subscriber, name)
         raw.delete(*keys_of(lock_key("fencedlock", name)))
 
 
@@ -306,7 +306,7 @@ def acquire_arguments(draw: st.DrawFn) -> list[Any]:
         not_after_us,
         "30000ms host/9/9",
         f"{mode}{fair} {CHANNELS}",
-        "" if mode == "t" else entry(claim, draw(spans_ms), draw(st.sampled_from([0, 0, 5]))),
+        "" if mode == "t" else entry(claim, draw(ttls_ms), draw(st.sampled_from([0, 0, 5]))),
     ]
 
 
@@ -576,9 +576,9 @@ def test_a_standing_clock_is_what_the_scripts_read(server: RedisServer, name: st
             raw.eval("return redis.call('TIME', 1)", 0)
 
 
-def check_pool(raw: Any, name: str, kind: str, old: str = "", new: str = "") -> None:
+def check_shared_lock(raw: Any, name: str, kind: str, old: str = "", new: str = "") -> None:
     """Take the same random steps with and without the ordinary cases, by a clock of our own."""
-    rng, now_us, pool = random.Random(1), NOW_US, scripts_of().shared
+    rng, now_us, scripts = random.Random(1), NOW_US, scripts_of().shared
     held: list[tuple[str, bytes]] = []
 
     def call(script: Any, *arguments: object) -> Any:
@@ -601,23 +601,25 @@ def check_pool(raw: Any, name: str, kind: str, old: str = "", new: str = "") -> 
         if held and rng.random() < 0.45:
             claim, token = held.pop(rng.randrange(len(held)))
             tombstone_us = rng.choice([now_us + 10**9, *[0] * 9])  # it expires by the real clock
-            call(pool.release, claim, rng.choice([1, *[token] * 9]), tombstone_us, CHANNELS)
+            call(scripts.release, claim, rng.choice([1, *[token] * 9]), tombstone_us, CHANNELS)
             continue
-        demands = ["1,3"] * 8 + ["2,3", "1,4"] if kind == "semaphore" else ["0,0"] * 5 + ["-1,0"]
+        permit_requests = (
+            ["1,3"] * 8 + ["2,3", "1,4"] if kind == "semaphore" else ["0,0"] * 5 + ["-1,0"]
+        )
         claim, floor = f"c/{rng.randrange(9)}/1", rng.choice([now_us, *[0] * 9])
-        holder = f"{rng.choice([1, 9, 30])}ms {rng.choice(demands)}, host"
+        holder = f"{rng.choice([1, 9, 30])}ms {rng.choice(permit_requests)}, host"
         mode, place = f"{rng.choice('tttqqb')}1 {CHANNELS}", f"{claim} 2 0 {holder}"
-        answer = call(pool.acquire, claim, floor, now_us, holder, mode, place)
+        answer = call(scripts.acquire, claim, floor, now_us, holder, mode, place)
         if answer[0] == b"granted":
             held.append((claim, answer[2]))
 
 
 @pytest.mark.parametrize("kind", ["semaphore", "rwlock"])
-def test_the_ordinary_cases_of_a_pool_do_what_its_functions_do(
+def test_the_ordinary_cases_of_a_shared_lock_do_what_its_functions_do(
     kind: str, server: RedisServer, name: str
 ) -> None:
     with server.client() as raw:
-        check_pool(raw, name, kind)
+        check_shared_lock(raw, name, kind)
 
 
 @pytest.mark.parametrize(
@@ -631,6 +633,8 @@ def test_the_ordinary_cases_of_a_pool_do_what_its_functions_do(
         ("token == ARGV[2] and", "token and"),
     ],
 )
-def test_a_mutant_of_a_pool_is_caught(old: str, new: str, server: RedisServer, name: str) -> None:
+def test_a_mutant_of_a_shared_lock_is_caught(
+    old: str, new: str, server: RedisServer, name: str
+) -> None:
     with server.client() as raw, pytest.raises(AssertionError):
-        check_pool(raw, name, "semaphore", old, new)
+        check_shared_lock(raw, name, "semaphore", old, new)

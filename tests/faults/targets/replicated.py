@@ -53,7 +53,7 @@ class ReplicatedTarget(Target):
         *(each for each in NEMESES if each.name not in {"restart-server", *OF_NETWORKS}),
         Nemesis("restart-replica", restart_replica, (0, 0.5)),
         # A replica may take over that does not know the last grants. Their holders believe in them
-        # until their leases end, or until a beat tells them.
+        # until their leases end, or until a renewal tells them.
         Nemesis("kill-master", kill_master, (0.5, 1), breaks_exclusion=True, aftermath_leases=1),
         Nemesis(
             "freeze-master", freeze_master, (0.5, 1), breaks_exclusion=True, aftermath_leases=1

@@ -1,4 +1,4 @@
-"""Pools against a model, with planted bugs, and in processes that are killed and frozen.
+"""Shared locks against a model, with planted bugs, and in processes that are killed and frozen.
 
 With ``FENCEDLOCK_GRANTS=100000`` the processes run for longer.
 """
@@ -26,7 +26,7 @@ from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import RELEASED
 from fencedlock._core.shared_locks import READ, WRITE, Limit, PermitRequest
 from fencedlock._runtime.owners import current_owner
-from tests.faults import pools, rules
+from tests.faults import rules, shared_locks
 from tests.faults.history import History, load
 from tests.faults.plants import _rewrite
 from tests.support.databases import DatabaseServer
@@ -103,7 +103,7 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
 
 
 @pytest.mark.parametrize("kind", PERMITS)
-def test_a_pool_does_what_its_model_does(
+def test_a_shared_lock_does_what_its_model_does(
     kind: str, backend: LockServer, connect: Connect, name: str
 ) -> None:
     compare_with_model(connect(backend.url), name, kind, examples(300))
@@ -165,7 +165,7 @@ def test_32_processes_share_10_permits(
 ) -> None:
     server = own_server(appendonly="yes")
     semaphore = connect(server.url, ttl=1).Semaphore("ten", 10)
-    with processes(32, partial(pools.take_permits, semaphore, tmp_path)) as send:
+    with processes(32, partial(shared_locks.take_permits, semaphore, tmp_path)) as send:
         for turn in itertools.count(1):
             frozen = send(signal.SIGSTOP)
             time.sleep(random.uniform(0, 2))  # the length of the fault
@@ -178,7 +178,7 @@ def test_32_processes_share_10_permits(
             grants = sum(each.read_bytes().count(b"share ends") for each in tmp_path.iterdir())
             if grants >= GRANTS and turn > 4:
                 break
-    assert list(rules.pools(History(load(tmp_path)), rules.Bounds(1))) == []
+    assert list(rules.shared_locks(History(load(tmp_path)), rules.Bounds(1))) == []
     with connect(server.url).Semaphore("ten", 10).permit(10, timeout=60):
         print(f"{grants} grants, {turn} kills and freezes, {turn // 4} restarts")
 
@@ -201,7 +201,7 @@ def test_four_services_share_20_connections(
         return bool(counts[-1] >= 20)
 
     client = connect(server.url, ttl=3, lock_delay=1)  # for PostgreSQL to notice a death
-    work = partial(pools.serve_queries, client.Semaphore(name, 20), database)
+    work = partial(shared_locks.serve_queries, client.Semaphore(name, 20), database)
     with psycopg.connect(**database, autocommit=True) as watcher, processes(4, work) as send:
         for _ in range(4):
             eventually(is_full)

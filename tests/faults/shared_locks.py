@@ -1,6 +1,7 @@
 """What a contender does with semaphores, read-write locks, elections and MultiLocks: --pools.
 
-``Contender.visit_pool`` takes and releases them, and ``rules.pools`` judges the notes.
+``Contender.visit_shared_lock`` takes and releases them, and ``rules.shared_locks`` judges the
+notes.
 """
 
 from __future__ import annotations
