@@ -22,7 +22,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._api.handle import Handle, handle_of
-from fencedlock._core.claims import Claim
+from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from fencedlock._runtime.scheduler import Scheduler
@@ -392,6 +392,22 @@ def test_ctrl_c_in_the_middle_of_a_release_lets_nobody_believe_in_the_lock(
     stranger.release()
     with lock:
         lock.ensure_held()
+
+
+def test_ctrl_c_on_the_way_into_a_nested_body_releases_only_one_level(
+    client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = client.RLock(name)
+    reported: list[Any] = []
+    with lock:
+        with monkeypatch.context() as patch:
+            patch.setattr(Hold, "fencing_token", property(_interrupt))
+            patch.setattr(client._state.scheduler, "dropped", reported.append)
+            with pytest.raises(KeyboardInterrupt), lock:
+                pass
+        assert lock.depth == 1
+        # With a hold, the heartbeat would release the outer level too.
+        assert [each.hold for each in reported] == [None]
 
 
 def test_ctrl_c_on_the_way_into_the_body_releases(
