@@ -296,10 +296,10 @@ class _Kept(BaseLock):
         """Record the time from which ``at_least`` counts."""
         self._keep_until = now_seconds() + self._at_least_seconds
 
-    def release(self, *, keep: float = 0.0) -> Any:
-        lock: Any = super()
+    def _keep_seconds(self, keep: float) -> float:
+        """Return the ``keep`` for a release that was called with this value."""
         left = self._keep_until - now_seconds()
-        return lock.release(keep=left if left > 0 and lock.depth == 1 else keep)
+        return left if left > 0 and self.depth == 1 else keep
 
 
 def _function_begins(lock: object) -> None:
@@ -308,16 +308,19 @@ def _function_begins(lock: object) -> None:
 
 
 class _ThreadLock(_Kept, FairLock):
-    pass
+    def release(self, *, keep: float = 0.0) -> None:
+        super().release(keep=self._keep_seconds(keep))
 
 
 @functools.cache
-def _task_lock() -> Callable[..., Any]:
+def _task_lock() -> type[_Kept]:
     """Return the class of the locks of coroutine functions. Few programs have them."""
     from fencedlock.asyncio import FairLock as FairTaskLock
+    from fencedlock.asyncio._operations import Release
 
     class TaskLock(_Kept, FairTaskLock):
-        pass
+        def release(self, *, keep: float = 0.0) -> Release:
+            return super().release(keep=self._keep_seconds(keep))
 
     return TaskLock
 

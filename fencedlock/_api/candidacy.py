@@ -115,7 +115,10 @@ class TermHandle(ObjectOwned):
         self.is_run = True
 
     def has_short_lease(self) -> bool:
-        """Return True if the lease leaves too little time for a notice, as after a wait."""
+        """Return True if the lease is too short to give the leader notice before it ends.
+
+        A grant that arrives after a wait has only a short first lease.
+        """
         return (
             self.usable_hold().remaining(now_seconds())
             < FULL_LEASE_FRACTION * self.settings.lease_seconds
@@ -153,7 +156,7 @@ class TermHandle(ObjectOwned):
         return hold is not None and hold.reason != ""
 
     def explains(self, error: Exception) -> bool:
-        """Return True if the end of this term explains an error, or all errors of a group."""
+        """Return True if an error, or every error of a group, follows from the end of the term."""
         hold = self.settings.latest
         if hold is None or not hold.lost_event().is_set():
             return False
@@ -234,7 +237,7 @@ class Retries:
 
 
 def can_pass(error: FencedLockError) -> bool:
-    """Return True if the error of a campaign is about the server, whose state may change."""
+    """Return True if the error of a campaign depends on the server, so a retry may succeed."""
     return isinstance(error, BackendError | KindConflictError)
 
 
@@ -350,12 +353,12 @@ def lock_timeout(seconds: float | None) -> float:
 
 
 def checked_interval(interval: float) -> float:
-    """Return the seconds between two requests of an observer. Raises ConfigurationError."""
+    """Return the seconds between two requests of ``observe``, or raise ConfigurationError."""
     return checked_seconds("interval", interval, 0.001, MAX_TTL_SECONDS)
 
 
 def may_campaign_again(error: BaseException, deadline: Deadline) -> bool:
-    """Return True if a campaign goes on after this error in the first renewal of a grant."""
+    """Return True if a campaign continues after this error in the first renewal of a grant."""
     if isinstance(error, BackendUnavailableError):
         return deadline.left() > 0
     return isinstance(error, LockLostError)

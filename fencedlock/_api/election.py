@@ -43,10 +43,11 @@ _Term = TypeVar("_Term", bound=BaseTerm)
 
 
 class Term(BaseTerm, Lock):
-    """The time for which a candidate leads, with ``token``, ``lost`` and the rest of a Lock.
+    """The time for which one candidate leads. Get it from :meth:`Election.campaign`.
 
-    ``lost`` is set when the leader has to stop: after a resignation, after the loss of the lease,
-    or when renewals have failed until only a third of the lease is left.
+    A term has ``token``, ``lost`` and the other attributes of a :class:`Lock`. ``lost`` is set when
+    the leader has to stop: after a resignation, after the loss of the lease, or when renewals have
+    failed until only a third of the lease is left.
     """
 
     _handle: TermHandle
@@ -200,7 +201,8 @@ class Election(BaseElection[Term]):
                         if not handle_of(term).was_deposed():
                             return result
                     except Exception as error:
-                        if handle_of(term).was_refused(error):  # a store may refuse each term, too
+                        # pause, in case the store refuses every term
+                        if handle_of(term).was_refused(error):
                             run.stopped.wait(refusals.failed(error))
                         elif not handle_of(term).explains(error):
                             raise

@@ -206,7 +206,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
             FencedLockError: For the reasons that :meth:`Lock.acquire` lists.
         """
         seconds = self._checked_timeout(blocking, timeout)
-        permit = self.permit(n, timeout=None if seconds == -1 else seconds)
+        permit = self.permit(n, timeout=seconds)
         if not Lock.acquire(permit, True, seconds, cancel=cancel):
             return False
         self._ledger.add(current_owner(), permit, n, None)

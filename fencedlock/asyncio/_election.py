@@ -60,7 +60,11 @@ class Term(BaseTerm, Lock, Coroutine[Any, Any, "Term"]):
         return False
 
     def release(self, *, keep: float = 0.0) -> Release:
-        """End the term, unless it was released. Awaiting it raises LockLostError after a loss."""
+        """End the term, unless it was released before. The request is sent at the call.
+
+        Raises:
+            LockLostError: When awaited, if the lease had already ended.
+        """
         release = super().release(keep=keep) if self.owned() else Release.ended(None)
         self._handle.stop_timer()
         return release
@@ -153,7 +157,8 @@ class Election(BaseElection[Term]):
                     if not handle_of(term).was_deposed():
                         return result
                 except Exception as error:
-                    if handle_of(term).was_refused(error):  # a store may refuse each term, too
+                    # pause, in case the store refuses every term
+                    if handle_of(term).was_refused(error):
                         await asyncio.sleep(refusals.failed(error))
                     elif not handle_of(term).explains(error):
                         raise

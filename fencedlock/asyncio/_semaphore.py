@@ -96,7 +96,7 @@ class Semaphore(BaseSemaphore[Permit]):
         The arguments, the result and the errors are those of :meth:`fencedlock.Semaphore.acquire`.
         """
         seconds = self._checked_timeout(blocking, timeout)
-        permit = self.permit(n, timeout=None if seconds == -1 else seconds)
+        permit = self.permit(n, timeout=seconds)
         return self._take(permit, n, seconds, current_owner(), None)
 
     async def _take(
