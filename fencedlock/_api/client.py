@@ -298,11 +298,10 @@ class Client(BaseClient):
         """
         reset_if_forked()
         self._state.raise_if_closed()
-        bound, seconds = (
-            self._state.backend.bind_lock(name),
-            self._state.backend.request_timeout_seconds,
-        )
-        info, taken = bound.inspect(seconds), None
+        bound = self._state.backend.bind_lock(name)
+        seconds = self._state.backend.request_timeout_seconds
+        info = bound.inspect(seconds)
+        taken = None
         has_batches = Feature.BATCHES in self._state.backend.capabilities
         batch = BATCH_TOKENS if has_batches and info.kind == "lock" else 1
         for held in info.holders:
