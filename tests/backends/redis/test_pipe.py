@@ -146,7 +146,7 @@ def test_a_try_that_is_cut_is_sent_again_and_its_first_copy_comes_too_late(
 def test_a_notification_that_was_lost_is_made_up_for_after_the_reconnection(
     wire: Proxy, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """The next renewal that is due anyway would come minutes later."""
+    """The next keepalive that is due anyway would come minutes later."""
     monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 600)
     remote, other = connect(wire.url, ttl=600), connect(wire.url, ttl=600)
 

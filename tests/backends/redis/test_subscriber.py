@@ -246,7 +246,7 @@ def test_a_signal_handler_waits_while_its_thread_reads(
         assert time.monotonic() - begun < 3
 
 
-def test_keepalives_that_fall_due_about_the_same_time_share_an_exchange(
+def test_renewals_that_fall_due_about_the_same_time_share_an_exchange(
     proxy: NewProxy, server: RedisServer, connect: Connect, name: str
 ) -> None:
     wire = proxy(server)
