@@ -12,6 +12,7 @@ interrupted call may then mistake the error for its own.
 import copy
 import copyreg
 from collections.abc import Callable
+from typing import Any
 
 from fencedlock import errors as public_errors
 from fencedlock._token import FencingToken
@@ -31,7 +32,7 @@ class _Twin(type):
             cls.__module__ = public_errors.__name__
 
 
-def _reduce_to_public(twin: _Twin) -> tuple[Callable[[type], type], tuple[type]]:
+def _reduce_to_public(twin: _Twin) -> tuple[Callable[[type], Any], tuple[type]]:
     """Pickle a twin as its nearest public base class."""
     public = [base for base in twin.__mro__ if not isinstance(base, _Twin)]
     return copy.copy, (public[0],)  # copying a class returns the class itself

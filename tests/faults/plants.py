@@ -166,7 +166,7 @@ def token_twice() -> None:
 
 def batch_without_end() -> None:
     """A hold is passed on for as long as anybody waits in the cohort."""
-    cohort.BATCH_SECONDS = cohort.BATCH_TOKENS = 10**6
+    cohort.BATCH_SECONDS = vars(cohort)["BATCH_TOKENS"] = 10**6
 
 
 def past_the_deadline() -> None:
