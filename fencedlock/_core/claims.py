@@ -201,8 +201,10 @@ class Claim:
     - What is requested. The constructor sets these fields, and they never change.
     - The progress. Before the claim is registered with its client, only the claimant knows it.
       From then on the heartbeat, the backend's listener and a thread that closes the client report
-      to it too, so :meth:`waiting`, :meth:`keepalive_answered`, :meth:`notified` and :meth:`close`
-      are called under the mutex of the client. The other methods set flags, and need no mutex.
+      to it too, so :meth:`waiting`, :meth:`keepalive_answered` and :meth:`notified` are called
+      under the mutex of the client. The other methods set flags, and need no mutex. :meth:`close`
+      is such a flag, and ``ClientState.begin_withdrawal`` sets it under the mutex before any
+      withdrawal, so that no notification is accepted afterwards.
     - The permits of a shared lock. Only the claimant changes the request. Allocations are recorded
       by whichever thread learns of a grant, before it records the grant itself.
 
@@ -495,10 +497,13 @@ class HoldUpdate(NamedTuple):
 class Hold:
     """A granted claim, with its lease and its depth (reentrancy count).
 
-    The owner, the heartbeat and a thread that closes the client all report to a hold. The methods
-    that change the lease, the depth or the state take ``STATE_MUTEX`` themselves. Where the caller
-    must hold that mutex, the docstring of the method says so. The remaining methods need no mutex,
-    because only the owner calls them, or the one thread that has ended the hold.
+    The owner, the heartbeat and a thread that closes the client all report to a hold. The deadline,
+    the depth and the state are changed under ``STATE_MUTEX``, which the methods take themselves
+    unless their docstring says that the caller holds it. Three methods do without it: :meth:`limit`
+    runs before any other thread knows the hold, :meth:`show_progress` only moves
+    :attr:`renew_until` forward, and :meth:`take_from_owner` is made safe by a single dictionary
+    operation. The remaining methods need no mutex, because only the owner calls them, or the one
+    thread that has ended the hold.
     """
 
     # The defaults are class attributes, for the same reason as in Claim.

@@ -104,9 +104,6 @@ class ClientState:
             other processes free its own.
         run_heartbeat: The body of the heartbeat thread.
         before_heartbeat: Called before the heartbeat thread starts.
-
-    Raises:
-        ConfigurationError: The backend cannot support leases as long as ``ttl``.
     """
 
     def __init__(
@@ -143,7 +140,6 @@ class ClientState:
         """Exclusive locks by their name, and shared locks by their name and mode."""
         self._names_with_two_limits: set[str] = set()
         self._init_process_state()
-        self.raise_if_forgotten(ttl)
         all_states.add(self)  # last, so that a fork never meets a half-constructed client
 
     def _init_process_state(self) -> None:

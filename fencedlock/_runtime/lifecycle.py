@@ -13,7 +13,7 @@ from functools import partial
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import CLOSED_REASON, LeaseEvent
-from fencedlock._errors import FencedLockError
+from fencedlock._errors import ConfigurationError, FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.process import in_child, reset_if_forked
@@ -49,7 +49,11 @@ def open_client(
     bind_to_new_lock: weakref.WeakMethod[BindCallback],
     takes_over: bool,
 ) -> ClientState:
-    """Return the state of a new client. See :class:`ClientState` for the arguments."""
+    """Return the state of a new client. See :class:`ClientState` for the arguments.
+
+    Raises:
+        ConfigurationError: The backend cannot support leases as long as ``ttl``.
+    """
     state = ClientState(
         make_backend,
         ttl=ttl,
@@ -60,6 +64,11 @@ def open_client(
         run_heartbeat=_run_heartbeat,
         before_heartbeat=_release_at_end_of_multiprocessing_child,
     )
+    try:
+        state.raise_if_forgotten(ttl)
+    except ConfigurationError:
+        drop(state)
+        raise
     _release_at_end_of_celery_child()
     return state
 

@@ -51,7 +51,8 @@ Mail: TypeAlias = Dropped | list[Hold] | Deadline
 class Scheduler:
     """The renewals, keepalives, cleanups and mail that wait for the heartbeat thread.
 
-    The schedules are changed under the mutex of the client. Everything else is changed by single
+    The schedules are changed under the mutex of the client, except that :meth:`begin` and
+    :meth:`discard` add and remove a newcomer without it. Everything else is changed by single
     assignments and container operations without a mutex, because it is on the path of every
     acquisition or is called from destructors. Where the order of those operations matters, a
     comment says why.
@@ -134,7 +135,7 @@ class Scheduler:
                 self._schedules.drop(target)
 
     def holds(self) -> list[Hold]:
-        """Return all scheduled holds. The caller holds the mutex, or is the only thread at work."""
+        """Return all scheduled holds. See ``Schedules.targets`` for calls without the mutex."""
         return [target for target in self._schedules.targets() if isinstance(target, Hold)]
 
     def pause(self, hold: Hold) -> None:

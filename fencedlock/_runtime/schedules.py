@@ -66,9 +66,9 @@ class Schedules(Generic[_Target]):
         return self._intervals.get(target)
 
     def targets(self) -> list[_Target]:
-        """Return all targets."""
+        """Return all targets. Without the mutex, one that is being planned anew may be missed."""
         newcomers = list(self._newcomers)
-        queued = [target for queue in self._queues.values() for target in queue]
+        queued = [target for queue in list(self._queues.values()) for target in list(queue)]
         return newcomers + queued
 
     def has_expiring_hold(self) -> bool:

@@ -12,6 +12,8 @@ from fencedlock._runtime.holding import release_unused
 WITHDRAW_SECONDS = 0.25
 """How long a caller that gives up waits for the withdrawal. The heartbeat takes over after that."""
 
+_GAVE_UP = "has stopped waiting for"
+
 
 def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool:
     """End a claim that nobody waits for any more, and remove it from the server.
@@ -40,6 +42,8 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
         state.unregister(claim)
         _leave_local_queues(state, claim)
         withdraw_later(state, claim)
+        state.scheduler.discard(claim)
+        state.long_waits.ended(claim, _GAVE_UP)
         raise
     finally:
         state.end_withdrawal(claim)
@@ -51,7 +55,7 @@ def stop_waiting(state: ClientState, claim: Claim) -> None:
     state.begin_withdrawal(claim)
     state.scheduler.discard(claim)
     _leave_local_queues(state, claim)
-    state.long_waits.ended(claim, "has stopped waiting for")
+    state.long_waits.ended(claim, _GAVE_UP)
 
 
 def withdraw_later(state: ClientState, claim: Claim) -> None:

@@ -84,6 +84,8 @@ class Mutex:
         return self._owner is not None and self._owner.process.is_dead
 
     def release(self) -> None:
+        if not self._is_owned():
+            raise RuntimeError("cannot release un-acquired lock")
         self._depth -= 1
         if not self._depth:
             self._owner = None

@@ -34,7 +34,7 @@ from fencedlock._backends.etcd.settings import Settings
 from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
-from fencedlock._platform.interrupts import Mutex, is_owned, make_mutex, raised_by_handler
+from fencedlock._platform.interrupts import Mutex, make_mutex, raise_if_handlers, raised_by_handler
 from fencedlock._platform.process import CopiedProcessError, initialized
 
 _CHANNEL_OPTIONS: Final = (
@@ -189,8 +189,12 @@ def call_under(
             raise BackendUnavailableError(f"etcd gave no answer in time to {other}")
         return action()
     finally:
-        if is_owned(mutex):  # an interrupt may come just before or just after the acquisition
+        # An interrupt may come just before or just after the acquisition. Asking whether the mutex
+        # is held would be a call, at which another interrupt could skip the release.
+        try:
             mutex.release()
+        except RuntimeError as error:
+            raise_if_handlers(error)
 
 
 class Connections:
