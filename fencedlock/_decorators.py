@@ -95,31 +95,40 @@ def exclusive(
     ttl: float | None = None,
     max_hold: float | None = None,
 ) -> Any:
-    """Return a decorator for functions of which one call runs at a time, across all hosts.
+    """Decorate a function so that only one call of it runs at a time, across all hosts.
 
-    Each call holds the :class:`FairLock` of this name, for a coroutine function that of
-    ``fencedlock.asyncio``. So a function that calls itself re-enters the lock, and a body can check
-    :func:`assert_held`. ``name`` may contain names of the function's parameters in braces, as in
-    ``"reports/{day}"``. They are replaced by the arguments of the call.
+    Each call holds the :class:`FairLock` of this name, or the one from ``fencedlock.asyncio`` if
+    the function is a coroutine function. The function may therefore call itself, and its body can
+    use :func:`assert_held`. If the lease is lost, the call raises LockLostError after the function
+    has returned.
 
-    ``busy`` says what a call does while another one runs. It waits, ``"skip"`` returns None without
-    running the function, and ``"raise"`` raises AcquireTimeoutError. ``timeout`` is the time in
-    seconds for which the call waits before that. Without it, ``"wait"`` waits for ever, and the
-    others make one attempt. A ``"wait"`` that times out raises AcquireTimeoutError. In a task
-    of Celery, ``"retry"`` sends the task back to its queue, by the settings for its retries.
+    Example::
 
-    ``at_least`` keeps the lock closed until so many seconds after the function has begun, also if
-    it raises. So of several cron jobs whose clocks differ by less than that, only one runs. If the
-    caller holds the lock already, it is the caller's release that opens it.
-    ``client``, ``ttl`` and ``max_hold`` are those of the lock. Without ``client``, the default
-    client at the time of the call is used.
+        @fencedlock.exclusive("reports/{day}", busy="skip")
+        def build_report(day): ...
 
-    A call raises LockLostError after the function has returned, if the lease was lost meanwhile.
+    Args:
+        name: The name of the lock. Parameter names in braces are replaced by the arguments of the
+            call.
+        busy: What a call does if the lock is still taken after ``timeout``. ``"wait"`` (the
+            default) and ``"raise"`` raise AcquireTimeoutError, ``"skip"`` returns None without
+            running the function, and ``"retry"`` sends a Celery task back to its queue, according
+            to the task's retry settings.
+        timeout: How many seconds to wait for the lock. By default, ``"wait"`` waits for ever, and
+            the other modes make a single attempt.
+        at_least: Keeps the lock closed until this many seconds after the function began, even if it
+            raises an exception. Of several cron jobs whose clocks differ by less than this, only
+            one runs. If the caller already holds the lock, the caller's own release opens it. 0 by
+            default.
+        client: The client to use. By default, the default client at the time of the call.
+        ttl: The length of the lease in seconds, as for :class:`RLock`.
+        max_hold: The longest time in seconds to hold the lock, as for :class:`RLock`.
 
-    Raises ConfigurationError if an argument is not valid, if the name contains something else than
-    parameters, or if the function is a generator, whose body would run without the lock. A call
-    raises it if another decorator in between has hidden that, or a coroutine function, and, before
-    the function runs, for ``at_least`` on a quorum, which does not have it.
+    Raises:
+        ConfigurationError: An argument is not valid, the name contains a field that is not a
+            parameter, or the function is a generator, whose body would run without the lock. The
+            call itself raises this error if another decorator has hidden a generator or a coroutine
+            function, or if ``at_least`` is used on a quorum.
     """
     raise_if_no_name(name, "exclusive")
     at_least_seconds = checked_keep(at_least, "at_least") if at_least else 0.0
@@ -162,12 +171,23 @@ def limited(
     ttl: float | None = None,
     max_hold: float | None = None,
 ) -> Any:
-    """Return a decorator for functions of which ``value`` calls run at a time, across all hosts.
+    """Decorate a function so that at most ``value`` calls of it run at a time, across all hosts.
 
-    Each call holds a permit of the :class:`Semaphore` of this name. A call whose thread or task is
-    already inside such a call shares that permit. Other tasks and threads need permits of their
-    own, and get WouldDeadlockError if every holder waits for one of them. The other arguments and
-    the errors are those of :func:`exclusive`.
+    Each call holds a permit of the :class:`Semaphore` of this name. A nested call in the same
+    thread or task shares the permit of the outer call. Other threads and tasks need their own
+    permits, and get WouldDeadlockError if every holder is waiting for one of them.
+
+    Args:
+        name: The name of the semaphore, with the same fields as for :func:`exclusive`.
+        value: The number of permits.
+        busy: As for :func:`exclusive`.
+        timeout: As for :func:`exclusive`, in seconds.
+        client: As for :func:`exclusive`.
+        ttl: As for :func:`exclusive`, in seconds.
+        max_hold: As for :func:`exclusive`, in seconds.
+
+    Raises:
+        ConfigurationError: In the same cases as :func:`exclusive`.
     """
     raise_if_no_name(name, "limited")
     checked_count("value", value, 0, MAX_VALUE)
@@ -243,7 +263,7 @@ def _decorator(
 
 
 def _skips(busy: str, error: AcquireTimeoutError) -> bool:
-    """Return True if a call that was not let in returns None. May raise Celery's Retry."""
+    """Return True if a call that did not get the lock returns None. May raise Celery's Retry."""
     task = getattr(sys.modules.get("celery"), "current_task", None) if busy == "retry" else None
     if task:
         raise task.retry(exc=error)
@@ -326,11 +346,20 @@ def _task_lock() -> type[_Kept]:
 
 
 def assert_held(name: str) -> FencingToken:
-    """Return the caller's token for the lock of this name, by any client, or raise NotOwnedError.
+    """Check that the caller holds a lock, through any client. Does no network I/O.
 
-    The caller is this thread or the current task, or the thread that runs the task's loop. A
-    :class:`fencedlock.Lock` counts if any handle of this process holds it. Raises LockLostError if
-    the lease has ended. No network I/O.
+    The caller is the current thread or task, or the thread that runs the task's event loop. A
+    :class:`fencedlock.Lock` counts if any of its objects in this process holds it.
+
+    Args:
+        name: The name of the lock.
+
+    Returns:
+        The fencing token of the caller's hold.
+
+    Raises:
+        NotOwnedError: The caller does not hold the lock.
+        LockLostError: The lease has ended.
     """
     reset_if_forked()
     owner = current_owner()
@@ -353,8 +382,7 @@ def assert_held(name: str) -> FencingToken:
         try:
             raise lost
         finally:
-            # An error in a variable of a frame that it has passed keeps all frames alive.
-            del lost
+            del lost  # avoids a reference cycle through the traceback
     raise NotOwnedError(
         f"this {owner.kind} does not hold lock {name!r}, and what it calls must run under it",
         lock=name,
@@ -362,14 +390,18 @@ def assert_held(name: str) -> FencingToken:
 
 
 def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
-    """Return a decorator for functions that must run while the caller holds a lock.
+    """Decorate a function that must only be called while its caller holds a lock.
 
-    ``name`` may contain names of the function's parameters in braces, as in ``"orders/{id}"``. They
-    are replaced by the arguments of the call. A call without the lock raises what
-    :func:`assert_held` raises. The check of a coroutine function is made when its body begins.
+    A call without the lock raises the errors of :func:`assert_held`. For a coroutine function, the
+    check is made when its body begins.
 
-    Raises ConfigurationError if the name contains something else than parameters, or if the
-    function is a generator.
+    Args:
+        name: The name of the lock. Parameter names in braces, as in ``"orders/{id}"``, are replaced
+            by the arguments of the call.
+
+    Raises:
+        ConfigurationError: The name contains a field that is not a parameter, or the function is a
+            generator.
     """
     raise_if_no_name(name, "requires")
 

@@ -51,9 +51,9 @@ MAX_FLOOR = 2**52
 
 
 class Recipe(NamedTuple):
-    """The means to make a client again in another process.
+    """What another process needs in order to create the same client.
 
-    A pickled lock or client contains it, and with it the URL's password.
+    A pickled lock or client contains the recipe, including any password in the URL.
     """
 
     make: Callable[..., Client]
@@ -112,7 +112,7 @@ class Client(BaseClient):
 
     @property
     def id(self) -> str:
-        """The beginning of the ids of all claims of this client; a forked child has its own."""
+        """The prefix of the ids of all claims of this client. A forked child has its own."""
         reset_if_forked()
         return self._state.client_id
 
@@ -128,7 +128,7 @@ class Client(BaseClient):
 
     @property
     def realm(self) -> str:
-        """Names the server and the namespace in the same way in each process."""
+        """A text that identifies the server and the namespace, and is the same in every process."""
         return f"{self.source} {self._namespace}"
 
     def __repr__(self) -> str:
@@ -187,13 +187,21 @@ class Client(BaseClient):
         return _Election(name, candidate=candidate, client=self, **options)
 
     def attach(self, secret: str, name: str, **options: Unpack[LockOptions]) -> _Lock:
-        """Take over the detached hold of this secret.
+        """Take over a hold that was detached, keeping its fencing token.
 
-        Returns the :class:`fencedlock.Lock` that holds it now, with the token of the hold that was
-        detached. Release it at the end. ``with client.Lock(name).attaching(secret) as token:`` does
-        both. To hold it as an :class:`fencedlock.RLock`, or in a task, call ``attach(secret)`` of
-        such a lock. The other arguments and the errors are those of :class:`fencedlock.Lock` and
-        :meth:`fencedlock.Lock.attach`.
+        To attach in a ``with`` statement, use ``client.Lock(name).attaching(secret)``. To hold the
+        lock as an :class:`fencedlock.RLock`, or in a task, call ``attach(secret)`` on such a lock.
+
+        Args:
+            secret: The result of ``detach()``.
+            name: The name of the lock.
+            **options: The keyword arguments of :class:`fencedlock.Lock`.
+
+        Returns:
+            The :class:`fencedlock.Lock` that now holds the lock. The caller must release it.
+
+        Raises:
+            FencedLockError: In the cases that :meth:`fencedlock.Lock.attach` lists.
         """
         if is_secret(name) and not is_secret(secret):  # no message may show it
             raise ConfigurationError("the secret comes first: attach(secret, name)")
@@ -202,11 +210,15 @@ class Client(BaseClient):
         return lock
 
     def statistics(self, groups: Iterable[str] = ()) -> Statistics:
-        """Count what the locks of this client do from the first call on, and return the counts.
+        """Return the metrics of this client's locks. They are collected from the first call on.
 
-        ``groups`` are patterns such as ``"orders/*"``. The first one that matches the name of a
-        lock is its label ``group``, and otherwise that is ``other``. Names are never labels.
-        Raises ConfigurationError if an earlier call had other groups.
+        Args:
+            groups: Patterns such as ``"orders/*"``. The first pattern that matches the name of a
+                lock becomes the value of its label ``group``, which is ``other`` if none matches.
+                The names themselves are never used as labels.
+
+        Raises:
+            ConfigurationError: An earlier call has passed different groups.
         """
         wanted = (groups,) if isinstance(groups, str) else tuple(map(checked_name, groups))
         found = self._state.enable_statistics(wanted).public
@@ -215,10 +227,15 @@ class Client(BaseClient):
         return found
 
     def ping(self) -> float:
-        """Send one request to the server, and return how many seconds its answer took.
+        """Send one request to the server. The first call also connects.
 
-        The first call also connects. On etcd the answer means that a majority of the members has
-        answered. Raises BackendError, and ConfigurationError if the client is closed.
+        Returns:
+            The round-trip time in seconds. On etcd, a response means that a majority of the members
+            is available.
+
+        Raises:
+            BackendError: The server has refused the request, or has not responded.
+            ConfigurationError: The client is closed.
         """
         reset_if_forked()
         self._state.raise_if_closed()
@@ -230,9 +247,15 @@ class Client(BaseClient):
     def locks(self, prefix: str = "") -> Iterator[LockInfo]:
         """Iterate over the locks that any client holds or waits for.
 
-        Only locks whose names begin with ``prefix`` are included. Each is read when the iteration
-        comes to it. Raises BackendError, and ConfigurationError if the client is closed or if no
-        name can begin with the prefix.
+        Args:
+            prefix: Only locks whose names begin with this text are included. By default, all are.
+
+        Yields:
+            The state of each lock, which is read when the iteration reaches it.
+
+        Raises:
+            BackendError: The server has refused a request, or has not responded.
+            ConfigurationError: The client is closed, or no name can begin with the prefix.
         """
         reset_if_forked()
         self._state.raise_if_closed()
@@ -262,47 +285,62 @@ class Client(BaseClient):
                     break
 
     def inspect(self, name: str) -> LockInfo:
-        """Return who holds the lock and who waits for it, as the server knows it.
+        """Return who holds a lock and who is waiting for it.
 
-        The threads of a client wait for an :class:`RLock` behind one of them. Only their own client
-        knows the others, and which of them the lock was handed to. The same holds for the waiters
-        of a client beyond the first 64 (on etcd, 16) of any other kind of lock.
+        Some waiters are visible only to their own client: all but one of a client's threads that
+        wait for an :class:`RLock`, and a client's waiters beyond the first 64 (on etcd, 16) for any
+        other kind of lock. Likewise, only its own client knows to which thread an ``RLock`` was
+        passed.
 
-        Raises BackendError, and ConfigurationError if the client is closed.
+        Args:
+            name: The name of the lock.
+
+        Raises:
+            BackendError: The server has refused the request, or has not responded.
+            ConfigurationError: The client is closed.
         """
         reset_if_forked()
-        table = self._state
-        table.raise_if_closed()
-        bound = table.backend.bind_lock(name)
-        held = table.entries.get(name)
+        state = self._state
+        state.raise_if_closed()
+        bound = state.backend.bind_lock(name)
+        held = state.entries.get(name)
         for hold in [] if held is None else list(held.holds.values()):
-            sync_depth(table, hold)  # so that a caller finds its own nested calls
-        info = bound.inspect(table.backend.request_timeout_seconds)
+            sync_depth(state, hold)  # so that a caller finds its own nested calls
+        info = bound.inspect(state.backend.request_timeout_seconds)
         for hold in [] if held is None else list(held.holds.values()):
             if hold.claim_id == info.owner and hold.token != hold.granted:
                 info = replace(info, holder=hold.owner.holder, token=hold.token, issued=hold.token)
-        here = table.waiting_here(name)
+        here = state.waiting_here(name)
         waiters = [Waiter(claim.id, claim.owner.holder, claim.waiter_ttl_seconds) for claim in here]
         return replace(info, waiters=(*info.waiters, *waiters))
 
     def force_release(self, name: str, token: int | None = None) -> FencingToken | None:
-        """Take the lock from its holder, and return the token of that hold; None if it was free.
+        """Take a lock away from its holder.
 
-        With ``token``, only the hold with this number is ended, or the rest of its batch, or all
-        readers that share the number. Without it, all permits of a semaphore and all readers are,
-        and the oldest token is returned.
+        The holder keeps working until it learns of the loss at its next renewal, so your store
+        should check tokens. The next holder finds that its lock's ``abandoned`` attribute is True.
 
-        The holder learns of it at its next beat and goes on working until then, so check tokens in
-        the store. The ``abandoned`` attribute of the next holder's lock is True. Raises
-        BackendError, and ConfigurationError if the client is closed.
+        Args:
+            name: The name of the lock.
+            token: If given, only the hold with this number is ended, together with the rest of its
+                batch or with all readers that share the number. By default, every hold is ended,
+                including all permits of a semaphore and all readers.
+
+        Returns:
+            The token of the oldest hold that was ended, or None if there was none.
+
+        Raises:
+            BackendError: The server has refused the request, or has not responded.
+            ConfigurationError: The client is closed.
         """
         reset_if_forked()
         self._state.raise_if_closed()
-        bound = self._state.backend.bind_lock(name)
-        seconds = self._state.backend.request_timeout_seconds
+        backend = self._state.backend
+        bound = backend.bind_lock(name)
+        seconds = backend.request_timeout_seconds
         info = bound.inspect(seconds)
         taken = None
-        has_batches = Feature.BATCHES in self._state.backend.capabilities
+        has_batches = Feature.BATCHES in backend.capabilities
         batch = BATCH_TOKENS if has_batches and info.kind == "lock" else 1
         for held in info.holders:
             is_meant = token is None or 0 <= int(token) - held.token < batch
@@ -314,20 +352,26 @@ class Client(BaseClient):
         return taken
 
     def raise_floor(self, token: FencingToken) -> None:
-        """Make the server issue only tokens greater than this one for the lock ``token.lock``.
+        """Make all future tokens of a lock greater than this one, for all clients.
 
-        It applies to the tokens of all clients. Use it when a store has seen higher tokens than the
-        lock server issues, for example after a move to another server or a restore from a backup.
-        The message of the store's :class:`StaleTokenError` tells the number.
+        Use this when a store has seen higher tokens than the lock server issues, for example after
+        moving to another server or restoring a backup. The message of the store's
+        :class:`StaleTokenError` contains the number.
 
-        An operator should call it by hand. Never call it in a handler of that error, because a
-        holder that is really stale must not become the newest one. The present holder of the lock
-        keeps its token. The call waits up to 1.25 s, until that holder can hand the lock to no
-        other thread with a token below the floor.
+        An operator should call it by hand. Never call it in a handler for that error, because that
+        would make a holder that really is stale the newest one.
 
-        Raises ConfigurationError if the token's value is not an int from 0 to ``2**52``, which
-        leaves room for later tokens, or if the client is closed. Raises TypeError if ``token`` is
-        not a FencingToken. Raises BackendError.
+        The current holder keeps its token. The call waits for up to 1.25 s, until that holder can
+        no longer pass the lock to another of its threads with a token below the floor.
+
+        Args:
+            token: The name of the lock and the floor, as in ``FencingToken("orders", 10**15)``.
+
+        Raises:
+            TypeError: ``token`` is not a FencingToken.
+            ConfigurationError: The value is not an int from 0 to ``2**52``, which leaves room for
+                later tokens, or the client is closed.
+            BackendError: The server has refused the request, or has not responded.
         """
         reset_if_forked()
         self._state.raise_if_closed()
@@ -357,18 +401,19 @@ class Client(BaseClient):
             time.sleep(4 * BATCH_SECONDS)
 
     def close(self) -> None:
-        """Release all locks that this client holds, and end its threads and connections.
+        """Release all locks that this client holds, and stop its threads and connections.
 
-        Whoever else works under such a lock has lost it: ``on_lost`` is called, and the release
-        raises LockLostError.
+        Any other thread or task that is working under such a lock has lost it: ``on_lost`` is
+        called, and its release raises LockLostError. Acquisitions that are waiting raise
+        AcquireCancelledError, and later ones raise ConfigurationError.
 
-        Acquisitions that wait raise AcquireCancelledError, later ones ConfigurationError. Closing
-        waits at most 5 seconds for a server that does not answer. Closing twice does nothing.
+        The call waits at most 5 seconds for a server that does not respond. A second call does
+        nothing.
         """
         lifecycle.close(self._state)
 
     async def aclose(self) -> None:
-        """Do what :meth:`close` does, without blocking the event loop that runs."""
+        """Close the client like :meth:`close`, without blocking the running event loop."""
         from asyncio import to_thread  # imported since the client was made
 
         await to_thread(self.close)

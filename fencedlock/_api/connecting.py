@@ -71,69 +71,72 @@ class Settings(TypedDict, total=False):
 
 
 def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
-    """Return a client of the lock server at ``target``.
+    """Return a client of a lock server. The client connects when it is first used.
 
-    ``target`` is a URL, or a ready ``redis.Redis``, ``valkey.Valkey`` or ``etcd3.client()`` object,
-    or a list of ready Redis clients, which makes a quorum.
-    Without it, the URL is that of the variable ``FENCEDLOCK_URL``, and variables such as
-    ``FENCEDLOCK_TTL`` give the settings that are not given otherwise. The URLs are:
+    The server is chosen by the scheme of the URL:
 
-    - ``redis://host:6379/0``
-    - ``rediss://host:6379/0`` (TLS); the certificate must be trusted, and be the host's
+    - ``redis://host:6379/0``, or ``rediss://`` for TLS. The certificate must be trusted and must
+      match the host.
     - ``unix:///path/to.sock``
-    - ``redis+sentinel://h1:26379,h2:26379/service/0``, the master of a Sentinel service; or
-      ``rediss+sentinel://``. A ready ``sentinel.master_for("service")`` does the same.
-    - ``redis+cluster://h1:6379,h2:6379``, a Redis Cluster; or ``rediss+cluster://``, or a ready
-      ``redis.cluster.RedisCluster``
-    - ``redis+quorum://h1:6379,h2:6379,h3:6379/0``, three or more independent Redis servers, of
-      which most have to grant a lock; or ``rediss+quorum://``
-    - ``embedded://``, a real local server that is started on demand and shared by the processes of
-      this host and user
-    - ``memory://`` or ``memory://name``, locks inside this process alone, for tests
-    - ``etcd://user:password@h1:2379,h2:2379``
-    - ``etcds://h1?ca=ca.pem&cert=own.pem&key=own.key`` (TLS); the query is optional
+    - ``redis+sentinel://h1:26379,h2:26379/service/0`` or ``rediss+sentinel://``: the master of a
+      Sentinel service.
+    - ``redis+cluster://h1:6379,h2:6379`` or ``rediss+cluster://``: a Redis Cluster.
+    - ``redis+quorum://h1:6379,h2:6379,h3:6379/0`` or ``rediss+quorum://``: three or more
+      independent Redis servers, of which a majority must grant each lock.
+    - ``etcd://user:password@h1:2379,h2:2379``, or for TLS
+      ``etcds://h1?ca=ca.pem&cert=own.pem&key=own.key``, where the query is optional.
+    - ``embedded://``: a real local server that is started on demand, and is shared by this user's
+      processes on this host.
+    - ``memory://`` or ``memory://name``: locks inside this process only, for tests.
 
-    The query of a redis URL may contain options of redis-py. In user names, passwords and options,
-    characters that have a meaning in URLs must be percent-encoded.
+    The query of a Redis URL may contain options of redis-py. Special characters in user names,
+    passwords and options must be percent-encoded.
 
-    The settings are keyword arguments. None is the same as leaving one out:
+    Every setting except the callbacks can also be given in the query, as in
+    ``redis://host/0?ttl=10&namespace=shop``. An argument takes precedence over the URL, and passing
+    None is the same as omitting the argument. All clients of a lock should use the same
+    ``token_memory``, ``min_replicas`` and ``lock_delay``.
 
-    - ``ttl``: the length of a lease in seconds, at least 0.1, and 30 by default. It is how long
-      others wait after the process of a holder has died.
-    - ``namespace``: the beginning of every key on the server, ``"fencedlock"`` by default.
-    - ``outage_timeout``: for how many seconds an ``acquire`` without a timeout waits for a server
-      that does not answer. 30 by default.
-    - ``on_lost``: is called as ``on_lost(lock, reason)`` when a lease is lost.
-    - ``on_at_risk``: is called as ``on_at_risk(lock, remaining)`` when a beat for a held lock was
-      not answered. ``remaining`` is the number of seconds until the lease ends. Begin no new work.
-    - ``on_safe``: is called as ``on_safe(lock)`` when beats are answered again after that.
-      These three are called on background threads, those of one lock one after another.
-    - ``socket_timeout``: for how many seconds one request waits for its answer, 5 by default. A
-      request about a short lease waits at most 0.3 of that lease.
-    - ``token_memory``: for how many seconds at least a Redis server remembers the last token of a
-      lock after its last use; 7 days by default, at least 60, and not less than ``ttl``. When a
-      name is forgotten, its tokens still rise, because they follow the server's clock, but its
-      floor from ``raise_floor`` is forgotten too. All clients of a lock should have the same
-      setting. Outside a cluster, a name with fewer than 100 holds is forgotten an hour after a
-      plain release, and its tokens still rise. With etcd the setting raises ConfigurationError.
-    - ``min_replicas``: a grant or a renewal counts only when so many replicas of the Redis server
-      have confirmed it, so that a failover to one of them forgets no lock. Otherwise the call
-      raises BackendUnavailableError. 0 by default. All clients of a lock should have the same
-      setting.
-    - ``lock_delay``: for how many seconds a lock stays closed after a lease that has ended
-      without a release. The writes of its holder may still be under way, and not every store can
-      check tokens. 0 by default. All clients of a lock should have the same setting. A quorum does
-      not have it.
-    - ``quarantine``: for how many seconds a server of a quorum does not count after it has
-      restarted, because it may have forgotten who holds its locks. By default it is ``ttl``. Give
-      all clients the longest ``ttl`` of any lock, because longer leases are refused. 0 turns it
-      off, for servers that forget nothing.
+    Args:
+        target: A URL or an existing client: ``redis.Redis``, ``valkey.Valkey``,
+            ``sentinel.master_for("service")``, ``redis.cluster.RedisCluster``, ``etcd3.client()``,
+            or a list of Redis clients, which form a quorum. By default, the URL is read from the
+            environment variable ``FENCEDLOCK_URL``, and variables such as ``FENCEDLOCK_TTL`` supply
+            the settings that are not given in another way.
+        **settings: The keyword arguments below.
 
-    All settings but the three functions may also be given in the query of any URL, as in
-    ``redis://host/0?ttl=10&namespace=shop``. An argument takes precedence over the URL.
+    Keyword Args:
+        ttl: The length of a lease in seconds. Others wait this long after the process of a holder
+            has died. At least 0.1, and 30 by default.
+        namespace: The prefix of every key on the server. ``"fencedlock"`` by default.
+        outage_timeout: How many seconds an ``acquire`` without a timeout waits for a server that
+            does not respond. 30 by default.
+        on_lost: Called as ``on_lost(lock, reason)`` when a lease is lost. All callbacks run on
+            background threads, and those of one lock run in order.
+        on_at_risk: Called as ``on_at_risk(lock, remaining)`` when a renewal has failed.
+            ``remaining`` is the number of seconds until the lease ends, so begin no new work.
+        on_safe: Called as ``on_safe(lock)`` when renewals succeed again.
+        socket_timeout: How many seconds one request waits for its response. 5 by default. A request
+            about a short lease waits for at most 0.3 times that lease.
+        token_memory: The minimum number of seconds for which Redis remembers the last token of an
+            unused lock. 7 days by default, at least 60, and not less than ``ttl``. Outside a
+            cluster, a name with fewer than 100 holds is forgotten an hour after an ordinary
+            release. The tokens of a forgotten name still increase, because they follow the server's
+            clock, but a floor from ``raise_floor`` is lost. etcd does not support this setting.
+        min_replicas: How many replicas of the Redis server must confirm each grant and renewal, so
+            that a failover to one of them loses no lock. Without that confirmation, the call raises
+            BackendUnavailableError. 0 by default.
+        lock_delay: How many seconds a lock stays closed after a lease has ended without a release.
+            Use it if the last writes of that holder may still be in flight, and your store cannot
+            check tokens. 0 by default. A quorum does not support it.
+        quarantine: For how many seconds the vote of a quorum's server is ignored after it has
+            restarted, because it may have forgotten its holders. It is ``ttl`` by default. Longer
+            leases are refused, so give all clients the longest ``ttl`` of any lock. 0 turns the
+            quarantine off, for servers that never lose data.
 
-    The client connects when it is first used. Raises ConfigurationError, before any I/O, if the
-    target or a setting is wrong. No error shows a password.
+    Raises:
+        ConfigurationError: The target or a setting is not valid. No I/O has happened, and the
+            message never contains a password.
     """
     refuse_unknown("connect", settings, Settings.__annotations__, {})
     if target is not None:
@@ -160,9 +163,10 @@ def _connect(
     origin: str | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> Client:
-    """Do what :func:`connect` does.
+    """Implement :func:`connect`.
 
-    ``environment`` is passed if the URL comes from there. Then it may have the settings too.
+    ``environment`` is passed if the URL was read from it, in which case it may supply settings too.
+    ``origin`` is passed if the client is being unpickled.
     """
     callbacks = Callbacks(*(given.get(name) for name in Callbacks._fields)).checked()
     address = parsed(target) if isinstance(target, str) else None
@@ -218,10 +222,10 @@ def _is_memory(target: object) -> bool:
 def connect_again(
     url: str, settings: dict[str, Any], origin: str, lock_name: str | None = None
 ) -> Client:
-    """Return the open client of this process that has this origin, or else make it.
+    """Return the open client that has this origin, or create it. Unpickling calls this.
 
-    Unpickled locks and clients call it. A lock from another process prefers a client that this
-    process has made for the same server, so that it re-enters this process's lock of its name.
+    A lock from another process prefers a client that this process has created for the same server,
+    so that it is reentrant with this process's own lock of the same name.
     """
     with _mutex:
         client = _by_origin.get(origin)
@@ -241,7 +245,7 @@ def connect_again(
 
 
 def _own_client_like(unpickled: Client, lock_name: str) -> Client:
-    """Return this process's own client for the locks of an unpickled one, or else that one."""
+    """Return the best of this process's own clients for an unpickled lock, or ``unpickled``."""
     if os.environ.get(URL_VARIABLE):
         with suppress(ConfigurationError):
             default_client()  # the locks of this process would make it at their first use
@@ -270,14 +274,23 @@ def _can_replace(own: Client, unpickled: Client) -> bool:
 def configure(
     target: Any = None, *, exit_on_sigterm: bool = False, **settings: Unpack[Settings]
 ) -> Client:
-    """Make the default client of this process, and return it.
+    """Create a client, and make it the default for locks that are created without ``client=``.
 
-    Locks that are made without ``client=`` use it. The arguments and errors are those of
-    :func:`connect`. Locks may be made before, but one that was used keeps its client.
+    Locks may be created before this call, but a lock that has already been used keeps its client.
 
-    With ``exit_on_sigterm``, SIGTERM raises SystemExit in the main thread, so that the program ends
-    as after Ctrl-C and releases its locks. A handler that the program has installed stays. Raises
-    ConfigurationError if this is asked for outside of the main thread.
+    Args:
+        target: The lock server, as for :func:`connect`.
+        exit_on_sigterm: If true, SIGTERM raises SystemExit in the main thread, so that the program
+            ends as it does after Ctrl-C and releases its locks. A handler that the program has
+            already installed is left in place. False by default.
+        **settings: The settings of :func:`connect`.
+
+    Returns:
+        The new default client.
+
+    Raises:
+        ConfigurationError: The target or a setting is not valid, or ``exit_on_sigterm`` was
+            requested outside the main thread.
     """
     refuse_unknown("configure", settings, [*Settings.__annotations__, "exit_on_sigterm"], {})
     client = connect(target, **settings)
@@ -297,10 +310,11 @@ def _become_default(client: Client) -> Client:
 
 
 def default_client() -> Client:
-    """Return the client of :func:`configure`, or else make one from ``FENCEDLOCK_URL``.
+    """Return the client from :func:`configure`, or else create one from ``FENCEDLOCK_URL``.
 
-    Raises ConfigurationError if neither is there. There is no default server, because a forgotten
-    setting must not turn one lock for all hosts into one lock on each host.
+    Raises:
+        ConfigurationError: Neither is available. There is deliberately no default server, because a
+            forgotten setting must not turn one lock for all hosts into one lock per host.
     """
     with _mutex:
         if _default is not None and not _default.closed:
@@ -312,7 +326,7 @@ find_default_client_by(default_client)
 
 
 def _value_of(text: str) -> Any:
-    """Return the number in a text of the URL or the environment, or else the text itself."""
+    """Convert a setting from the URL or the environment to a number, if it looks like one."""
     for kind in (int, float):
         try:
             return kind(text)

@@ -53,9 +53,9 @@ class Cancellation:
 
 def subscribe(cancellation: Cancellation, wakeup: Waker) -> None:
     """Have ``cancel()`` wake a waiter. The waiter checks ``cancelled`` after this call."""
-    cancellation._wakeups.add(wakeup)
+    cancellation._wakeups.add(wakeup)  # noqa: SLF001 - the class is in this module
 
 
 def unsubscribe(cancellation: Cancellation, wakeup: Waker) -> None:
     """Undo :func:`subscribe`."""
-    cancellation._wakeups.discard(wakeup)
+    cancellation._wakeups.discard(wakeup)  # noqa: SLF001 - the class is in this module

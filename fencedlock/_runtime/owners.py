@@ -137,7 +137,8 @@ class TaskOwner(Caller):
     def at_end(self, hold: Hold, report: Callable[[Hold], object]) -> None:
         """Call ``report`` when the task ends, if it still has this hold then."""
         if self._at_end is None:
-            self._at_end, task = {}, self._task()
+            task = self._task()
+            self._at_end = {}
             if task is not None:
                 task.add_done_callback(self._ended)
         self._at_end[hold] = report
@@ -148,7 +149,8 @@ class TaskOwner(Caller):
             self._at_end.pop(hold, None)
 
     def _ended(self, _task: object) -> None:
-        holds, self._at_end = self._at_end or {}, None
+        holds = self._at_end or {}
+        self._at_end = None
         for hold, report in holds.copy().items():
             report(hold)
 

@@ -174,5 +174,6 @@ def one_of(name: str, choices: Sequence[Any], *, timeout: float | None = None) -
     def choose(request: pytest.FixtureRequest) -> Any:
         return choices[Run.of(request.config).choose(need, request)]
 
-    choose.__doc__, vars(choose)["fencedlock_need"] = f"A {name} that no other test has.", need
+    choose.__doc__ = f"A {name} that no other test has."
+    vars(choose)["fencedlock_need"] = need
     return pytest.fixture(choose)

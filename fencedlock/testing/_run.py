@@ -130,8 +130,8 @@ class Run:
 
     def _living(self, name: str) -> LockInfo:
         """Return the state of a lock, after ending the holds of dead processes on this host."""
-        table = state_of(self._client)
-        take_over(table, table.backend.bind_lock(name))
+        state = state_of(self._client)
+        take_over(state, state.backend.bind_lock(name))
         return self._client.inspect(name)
 
     def join(self) -> None:
