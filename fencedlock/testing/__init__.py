@@ -36,9 +36,15 @@ WAIT_SECONDS = 10.0
 def lose(lock: Any) -> None:
     """End the lease of a held lock now, as an outage or an operator could. Any thread may call it.
 
-    ``lock`` is a lock, a permit or a term. A name, or a semaphore, means all its holds in this
-    process. Afterwards the lock is free, ``lost`` is set, and ``on_lost`` has returned or waits for
-    its event loop. Raises NotOwnedError if nothing is held.
+    Afterwards the lock is free, ``lost`` is set, and ``on_lost`` has returned or is waiting for its
+    event loop.
+
+    Args:
+        lock: A lock, a permit or a term. A name or a semaphore means all of its holds in this
+            process.
+
+    Raises:
+        NotOwnedError: Nobody in this process holds the lock.
     """
     for state, hold in _holds(lock):
         report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
@@ -48,10 +54,16 @@ def lose(lock: Any) -> None:
 
 @contextmanager
 def at_risk(lock: Any) -> Iterator[None]:
-    """Let a held lock get no beats in the body of a ``with`` statement.
+    """Make the renewals of a held lock fail for the duration of a ``with`` statement.
 
-    ``on_at_risk`` is called before the body, and ``on_safe`` after it. Those of a lock for tasks
-    follow soon, when its loop runs. For ``lock``, see :func:`lose`.
+    ``on_at_risk`` is called before the body, and ``on_safe`` after it. For an asyncio lock, the
+    callbacks run as soon as its event loop does.
+
+    Args:
+        lock: As for :func:`lose`.
+
+    Raises:
+        NotOwnedError: Nobody in this process holds the lock.
     """
     holds = _holds(lock)
     for state, hold in holds:
@@ -69,10 +81,18 @@ def at_risk(lock: Any) -> Iterator[None]:
 
 @contextmanager
 def hold_elsewhere(lock: Any, *, client: Client | None = None) -> Iterator[FencingToken]:
-    """Have another owner hold this lock in the body of a ``with`` statement, which gets its token.
+    """Have another owner hold a lock for the duration of a ``with`` statement.
 
-    ``lock`` is a lock or its name, a side of an RWLock, or an election. Of a semaphore, all permits
-    are held, and of ``semaphore.permit(n)`` so many. Raises AcquireTimeoutError after 10 s.
+    Args:
+        lock: A lock or its name, one side of an RWLock, or an election. For a semaphore, all
+            permits are held, and for ``semaphore.permit(n)``, ``n`` of them.
+        client: The client of the other owner. By default, the client of the lock.
+
+    Yields:
+        The fencing token of the other owner.
+
+    Raises:
+        AcquireTimeoutError: The lock was not free within 10 seconds.
     """
     if isinstance(lock, str):
         lock = (client or default_client()).Lock(lock)
@@ -129,14 +149,23 @@ def shared_fixture(
     pickle: bool = False,
     scope: str = "session",
 ) -> Any:
-    """Make a fixture of pytest that is set up once in a run, by the first worker that needs it.
+    """Declare a pytest fixture that is set up once per run, by the first worker that needs it.
 
-    The others get its value, or fail with its traceback. It is taken down by the same worker, after
-    the last test of all workers. If that worker dies, it is set up anew. An ``async`` function runs
-    in an event loop of its own.
+    The other workers receive its value, or fail with its traceback. The same worker tears the
+    fixture down after all workers have run their last test. If that worker dies, the fixture is set
+    up again. An ``async`` function runs in its own event loop.
 
-    The value is stored on the lock server, as JSON. With ``pickle`` it may be any object: use that
-    only if you trust all who can write to the server. The only ``scope`` is the session.
+    Args:
+        function: The fixture function. Omit it to pass the other arguments to the decorator.
+        name: The name of the fixture. By default, the name of the function.
+        autouse: Whether all tests use the fixture, as in pytest. False by default.
+        pickle: The value is stored on the lock server, by default as JSON. If this is true, it may
+            be any object that can be pickled. Use that only if you trust everybody who can write to
+            the server.
+        scope: Must be ``"session"``.
+
+    Raises:
+        ConfigurationError: The scope is not the session, or the function is a method.
     """
     import pytest
 
@@ -157,10 +186,18 @@ def shared_fixture(
 
 
 def one_of(name: str, choices: Sequence[Any], *, timeout: float | None = None) -> Any:
-    """Return a fixture whose value is a choice that no other test has, on any worker or host.
+    """Return a fixture that gives each test a choice which no other test on any host has.
 
-    Write ``browser = one_of("browser", [9222, 9223])`` in ``conftest.py``. A test waits for it as
-    for the resources of its mark, and fails after ``timeout`` seconds.
+    For example, write ``browser = one_of("browser", [9222, 9223])`` in ``conftest.py``.
+
+    Args:
+        name: The name under which the choices are shared.
+        choices: The values to hand out.
+        timeout: After how many seconds of waiting for a free choice a test fails. By default, it
+            waits for ever.
+
+    Raises:
+        ConfigurationError: ``choices`` is not a non-empty sequence.
     """
     import pytest
 

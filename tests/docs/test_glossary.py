@@ -59,6 +59,8 @@ def test_each_thing_of_the_core_is_a_word() -> None:
         "bound",
         "bulk",
         "detail",
+        "diagnosis",
+        "feature",
         "expiring",
         "settings",
         "lock",
