@@ -10,8 +10,8 @@ from fencedlock._api.client import Client
 from fencedlock._backends.redis.floors import Floors
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.claims import Hold
+from fencedlock._runtime import lifecycle
 from fencedlock._runtime.client_state import _take_variable
-from fencedlock._runtime.lifecycle import become_child
 from tests.simulation.nemeses import nothing
 
 
@@ -39,7 +39,7 @@ def client_of_child(parent: Client, make_backend: BackendFactory) -> tuple[Clien
         resource.entered = _take_variable()
         resource.holds = {owner: copy.copy(hold) for owner, hold in resource.holds.items()}
     table.scheduler = _Scheduler([hold for each in resources for hold in each.holds.values()])
-    become_child(table)
+    lifecycle.become_child(table)  # looked up now, because a planted bug replaces it
     return child, resources
 
 
