@@ -101,6 +101,8 @@ class BackendError(FencedLockError, public_errors.BackendError):
 class BackendUnavailableError(BackendError, public_errors.BackendUnavailableError):
     """The server did not respond in time, or can't serve requests now."""
 
+    asked_at: float | None
+
     def record_attempt(self, *, sent: bool, asked_at: float | None = None) -> None:
         """Record whether the request may have reached the server, and when the call began."""
         self.sent = sent
