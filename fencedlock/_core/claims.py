@@ -195,21 +195,30 @@ class Notification(NamedTuple):
 class Claim:
     """One attempt of one owner to acquire one lock. Its id is never used again.
 
-    The *claimant* is the thread or task that waits for the claim. The fields fall into three
-    groups:
+    The *claimant* is the thread or task that waits for the claim. A backend may send the claimant's
+    requests from a helper thread, which then acts on its behalf. The *listener* is whichever thread
+    receives notifications. The ``Final`` fields never change, and the others are changed as
+    follows:
 
-    - What is requested. The constructor sets these fields, and they never change.
-    - The progress. Before the claim is registered with its client, only the claimant knows it.
-      From then on the heartbeat, the backend's listener and a thread that closes the client report
-      to it too, so :meth:`waiting`, :meth:`keepalive_answered` and :meth:`notified` are called
-      under the mutex of the client. The other methods set flags, and need no mutex. :meth:`close`
-      is such a flag, and ``ClientState.begin_withdrawal`` sets it under the mutex before any
-      withdrawal, so that no notification is accepted afterwards.
-    - The permits of a shared lock. Only the claimant changes the request. Allocations are recorded
-      by whichever thread learns of a grant, before it records the grant itself.
+    - ``grant``, ``issued``, ``alive_until``, ``recheck_at``: by the claimant, the listener and the
+      sender of keepalives, all under the client's mutex. ``grant`` is never taken back, so it may
+      be read without the mutex.
+    - ``holder_id``: in the same way, and by :meth:`saw_holder` without a mutex. It is only a hint,
+      so the last writer wins.
+    - ``must_poll``: set by any thread, and cleared by the claimant. Whoever sets it wakes the
+      claimant.
+    - ``closed``: set by any thread and never cleared. Before a withdrawal it is set under the
+      client's mutex, so that no notification is accepted afterwards.
+    - ``may_exist``, ``spent``, ``has_entered``, ``wakeup``, ``cohort``, ``window``,
+      ``permit_request``, ``sponsorship``: only by the claimant, without a mutex.
+    - ``allocations``, ``other_limit``: by the thread that parses a response, without a mutex, and
+      by the listener under the client's mutex. A claim is granted only once, so concurrent writers
+      add the same allocation.
+    - ``backend_state``: replaced at most once, by the claimant in :meth:`Hold.follow`. The backend
+      guards its contents.
 
-    A quorum makes an additional claim for each of its servers, and guards those claims with a mutex
-    of its own.
+    A quorum makes an additional claim for each of its servers. Those claims are guarded by the
+    quorum's mutex instead of the client's, and only they use :meth:`forget_grant`.
     """
 
     # The defaults are class attributes, because every acquisition creates a claim and few claims
@@ -497,13 +506,24 @@ class HoldUpdate(NamedTuple):
 class Hold:
     """A granted claim, with its lease and its depth (reentrancy count).
 
-    The owner, the heartbeat and a thread that closes the client all report to a hold. The deadline,
-    the depth and the state are changed under ``STATE_MUTEX``, which the methods take themselves
-    unless their docstring says that the caller holds it. Three methods do without it: :meth:`limit`
-    runs before any other thread knows the hold, :meth:`show_progress` only moves
-    :attr:`renew_until` forward, and :meth:`take_from_owner` is made safe by a single dictionary
-    operation. The remaining methods need no mutex, because only the owner calls them, or the one
-    thread that has ended the hold.
+    The owner, the heartbeat and a thread that closes the client all report to a hold. The methods
+    take ``STATE_MUTEX`` themselves, unless their docstring says that the caller holds it. They call
+    each other, so that mutex must be reentrant. The fields are changed as follows:
+
+    - ``deadline``, ``lease_seconds``, ``lasts_until``, ``unconfirmed``, ``depth``, ``operation``,
+      ``returned``, ``reason``, ``reported_at_risk``, ``has_notice`` and the private fields: by any
+      thread, under ``STATE_MUTEX``.
+    - ``state``: likewise, except that :meth:`take_from_owner` sets RELEASED without the mutex, for
+      speed. If that races with :meth:`happened`, the state may be overwritten, but the hold is out
+      of ``siblings`` by then, and that alone decides who releases it.
+    - ``siblings``: the hold adds and removes its own entry with single dictionary operations. If
+      the owner is a handle, the removal takes ``STATE_MUTEX``, because another thread may have
+      replaced the entry.
+    - ``granted``, ``claim_id``, and the first values of ``deadline`` and ``unconfirmed``: by the
+      claimant, before any other thread knows the hold.
+    - ``renew_until``, ``acquirer``, ``release_deadline``, ``is_detached``, ``token``: by the thread
+      that is acting as the owner, without a mutex.
+    - ``successor``, ``closed_until``: by the one thread that has ended the hold, without a mutex.
     """
 
     # The defaults are class attributes, for the same reason as in Claim.
@@ -691,7 +711,8 @@ class Hold:
     def note_accepted(self, token: FencingToken) -> None:
         """Record that a fence has accepted this token, if the token belongs to this hold."""
         if token in self.fencing_tokens:
-            self._accepted |= {token}
+            with STATE_MUTEX:
+                self._accepted |= {token}
 
     @property
     def checked(self) -> bool:
@@ -758,9 +779,9 @@ class Hold:
         with STATE_MUTEX:
             before = self.state
             after = LEASE_TRANSITIONS.get((before, event), before)
-            self.state = after
             if after is before:
                 return False
+            self.state = after
             if after is not _LOST:
                 return True
             self.reason = reason
@@ -835,7 +856,8 @@ class Hold:
 
     def inherit_lost_event(self, writer: Hold) -> None:
         """Use the ``lost`` event of the write hold that is being downgraded to this read hold."""
-        self._lost_event = writer.lost_event()
+        with STATE_MUTEX:
+            self._lost_event = writer.lost_event()
 
     def risk_reported(self) -> None:
         """Record that ``on_at_risk`` was called. The caller holds ``STATE_MUTEX``."""

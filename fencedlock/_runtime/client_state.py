@@ -90,16 +90,25 @@ class LoopSession(Protocol):
 class ClientState:
     """The claims and holds of one client in one process.
 
-    :attr:`mutex` guards the progress of registered claims, the schedules of the heartbeat, and the
-    creation of lock entries. The registry of claims and the flags are changed by single operations
-    without it.
+    The fields are changed as follows:
+
+    - ``entries``, ``statistics``, ``_names_with_two_limits``: by any thread, under :attr:`mutex`.
+      That mutex also guards the progress of claims and the schedules of the heartbeat.
+    - ``claims``, ``withdrawing``, ``sessions``: by any thread, in single operations that need no
+      mutex. Readers iterate over a copy.
+    - ``losses``: under ``STATE_MUTEX``.
+    - ``closed``, ``at_exit``, ``has_ended``, ``listening``, ``closer``: set by any thread, without
+      a mutex, and never cleared while the client is in use.
+    - Everything that ``_init_process_state`` creates is replaced by :meth:`reset`, in a forked
+      child or in the exit handler.
 
     Args:
         make_backend: Creates the backend. A forked child calls it again.
         ttl: The default lease length in seconds.
-        outage_timeout: How many seconds a caller without a timeout waits for a silent server.
+        outage_timeout: How many seconds a caller without a timeout waits for an unresponsive
+            server.
         callbacks: The callbacks for locks that have none of their own.
-        bind_to_new_lock: Binds a callback to a new lock object, if the original one is gone.
+        make_handle: Creates a lock object to pass to a callback, if the original one is gone.
         takes_over: Whether the client frees the locks of ended processes on this host, and lets
             other processes free its own.
         run_heartbeat: The body of the heartbeat thread.

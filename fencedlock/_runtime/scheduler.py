@@ -51,17 +51,28 @@ Mail: TypeAlias = Dropped | list[Hold] | Deadline
 class Scheduler:
     """The renewals, keepalives, cleanups and mail that wait for the heartbeat thread.
 
-    The schedules are changed under the mutex of the client, except that :meth:`begin` and
-    :meth:`discard` add and remove a newcomer without it. Everything else is changed by single
-    assignments and container operations without a mutex, because it is on the path of every
-    acquisition or is called from destructors. Where the order of those operations matters, a
-    comment says why.
+    Much of this class runs during every acquisition, or in destructors, so most fields have no
+    mutex:
+
+    - ``_schedules``: any thread, under the client's mutex, which must be reentrant. Only
+      :meth:`begin` and :meth:`discard` first try a single dictionary operation without it.
+    - ``_wake_at``: any thread lowers it, with or without the mutex, and then sends mail. Only the
+      heartbeat raises it, under the mutex. A lost update is harmless, because the mail makes the
+      heartbeat recalculate the time from the schedules.
+    - ``_connection_check_at``, ``_liveness_check_at``: any thread sets one if it is unset. The
+      heartbeat unsets it before each check and sets it afterwards. No mutex.
+    - ``_unsynced``, ``cleanups``, ``_mailbox``: any thread adds and the heartbeat removes, in
+      single operations without a mutex.
+    - ``_paused``: only ``fencedlock.testing``, without a mutex.
+    - ``_sleeps_until``: the heartbeat sets it, and any thread clears it. No mutex.
+    - ``stop_by``, ``_is_exiting``, ``_before_start``: each goes one way only, without a mutex.
 
     Args:
         backend: The backend of the client.
         mutex: The mutex of the client.
         run: The body of the heartbeat thread, which starts when it is first needed.
-        before_start: Called once, before the thread starts.
+        before_start: Called before the thread starts. Two threads that start it at the same moment
+            may both call it.
     """
 
     def __init__(
