@@ -45,7 +45,11 @@ _R = TypeVar("_R")
 _BUSY = ("wait", "skip", "raise", "retry")
 
 _permits_of_calls: weakref.WeakSet[Handle] = weakref.WeakSet()
-"""The handles of the permits of ``@limited``. Others may be passed on, so they are not shared."""
+"""The handles of the permits that ``@limited`` has created.
+
+A nested call may run under such a permit, but not under others, which may be passed on. Any thread
+adds to the set and nothing iterates over it, so it has no mutex.
+"""
 
 
 class LimitOptions(TypedDict, total=False):
@@ -301,7 +305,10 @@ def _checked_timeout(busy: str, timeout: float | None) -> float | None:
 
 
 class _Kept(BaseLock):
-    """Stays closed until a time, if that comes after the last release."""
+    """A lock that stays unavailable for ``at_least`` seconds, even if it is released earlier.
+
+    Only the holder sets ``_keep_until``, so the lock itself guards it.
+    """
 
     def __init__(self, name: str, *, at_least_seconds: float = 0.0, **settings: Any) -> None:
         super().__init__(name, **settings)

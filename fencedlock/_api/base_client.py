@@ -53,7 +53,7 @@ _find_default_client: Callable[[], BaseClient]
 
 
 def find_default_client_by(finder: Callable[[], BaseClient]) -> None:
-    """Register the function that returns the default client. ``connecting.py`` calls this."""
+    """Register the function that returns the default client, once, when the package is imported."""
     global _find_default_client
     _find_default_client = finder
 

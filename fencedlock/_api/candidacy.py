@@ -214,7 +214,7 @@ class BaseTerm(BaseLock):
 
 
 class Retries:
-    """Logs the server errors of a loop that keeps trying, and chooses its pauses."""
+    """Logs the server errors of a retry loop, and chooses its pauses. Only that loop uses it."""
 
     def __init__(self, name: str, report: Callable[[str], object] = logger.warning) -> None:
         self._name = name

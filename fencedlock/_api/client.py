@@ -47,7 +47,7 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 
 
 MAX_FLOOR = 2**52
-"""The highest floor. Tokens above it would soon exceed what Redis' scripts can count exactly."""
+"""The highest value for ``raise_floor``. Redis' scripts cannot count exactly far beyond it."""
 
 
 class Recipe(NamedTuple):

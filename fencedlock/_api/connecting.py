@@ -38,6 +38,11 @@ MAX_UNPICKLED = 32
 """The number of clients made for unpickled locks that are kept when no handle uses them."""
 
 _mutex = make_mutex()
+"""Guards ``_default``, ``_by_origin``, ``_connected_here`` and ``_unpickled``, for all threads.
+
+It must be reentrant: :func:`default_client` and :func:`connect_again` hold it while they create a
+client, which takes it again to register that client.
+"""
 unlock_in_child(_mutex)
 _default: Client | None = None
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
@@ -46,7 +51,7 @@ _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictiona
 A forked child also finds the clients that it has inherited.
 """
 _connected_here: weakref.WeakSet[Client] = weakref.WeakSet()
-"""Those of them that were not made by unpickling."""
+"""The clients in ``_by_origin`` that were not created by unpickling."""
 _unpickled: dict[str, Client] = {}
 """The clients that were made last for unpickled locks, by origin.
 

@@ -259,11 +259,11 @@ class Handle:
         caller = current_owner()
         if statements and statements[-1].caller is caller:
             return statements.pop().hold
-        places = [place for place, each in enumerate(statements) if each.caller is caller]
-        if not places and self.owner() is not caller:
+        indexes = [i for i, each in enumerate(statements) if each.caller is caller]
+        if not indexes and self.owner() is not caller:
             current = self.hold()
-            places = [place for place, each in enumerate(statements) if each.hold is current][:1]
-        return statements.pop(places[-1]).hold if places else None
+            indexes = [i for i, each in enumerate(statements) if each.hold is current][:1]
+        return statements.pop(indexes[-1]).hold if indexes else None
 
     def is_innermost_statement(self, caller: Owner) -> bool:
         """Return True if the latest ``async with`` is the caller's, and has the current hold."""

@@ -1,10 +1,17 @@
-"""The part of a MultiLock that threads and tasks share: the order of its locks, and its holds."""
+"""The part of a MultiLock that threads and tasks share: the order of its locks, and its holds.
+
+Two callers that acquire the same locks in different orders can deadlock, so every MultiLock sorts
+its locks in the same way. To save round trips, it tries consecutive locks of one client in a single
+request, and waits separately for the first one that is busy. An earlier lock may be lost during
+that wait. The caller then releases what it has acquired, and starts again.
+"""
 
 from __future__ import annotations
 
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
 from fencedlock._api.arguments import FOR_EVER
@@ -38,6 +45,15 @@ MAX_LISTED = 10
 """How many names, or further errors, a message lists."""
 
 
+class AttemptResult(Enum):
+    """How one attempt to acquire all locks of a MultiLock has ended."""
+
+    ACQUIRED = auto()
+    TIMED_OUT = auto()
+    RETRY = auto()
+    """A lock was lost during the wait for the others, and the deadline has not passed."""
+
+
 class HeldBefore(NamedTuple):
     """What the caller held of one lock before an acquisition began."""
 
@@ -48,8 +64,9 @@ class HeldBefore(NamedTuple):
 class LockGroup(Generic[_Lock]):
     """The locks of a MultiLock, and the order in which everybody acquires them.
 
-    Only ``_busy`` ever changes. It serves an error message, so any caller assigns it without a
-    mutex.
+    Only :attr:`busy` ever changes. Any thread or task whose acquisition fails assigns it through
+    :meth:`found_busy`, deliberately without a mutex. If two callers share the MultiLock and fail
+    together, one's timeout error may therefore describe the lock that the other found busy.
 
     Args:
         locks: The locks, in the order in which the user gave them.
@@ -145,12 +162,12 @@ def _sorted(locks: tuple[_Lock, ...]) -> list[_Lock]:
     # Only equal names need their clients, which may not be configured yet.
     names = Counter(lock.name for lock in locks)
 
-    def place(lock: BaseLock) -> tuple[str, str]:
+    def sort_key(lock: BaseLock) -> tuple[str, str]:
         return lock.name, handle_of(lock).client.realm if names[lock.name] > 1 else ""
 
-    in_order = sorted(locks, key=place)
+    in_order = sorted(locks, key=sort_key)
     for one, other in itertools.pairwise(in_order):
-        if place(one) == place(other):
+        if sort_key(one) == sort_key(other):
             if handle_of(one).client is handle_of(other).client:
                 count = names[one.name]
                 raise ConfigurationError(f"a MultiLock has lock {one.name!r} {count} times")
@@ -175,7 +192,8 @@ def next_size(taken: int) -> int:
 def timeout_until(deadline: float, *, was_silent: bool) -> float:
     """Return the timeout for the next lock.
 
-    After a request without a response it is never 0, which would wait for a whole request again.
+    ``was_silent`` means that the previous request timed out. The result is then never 0, because a
+    non-blocking attempt would wait for a whole request timeout again.
     """
     if deadline == FOR_EVER:
         return -1

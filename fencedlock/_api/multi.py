@@ -15,6 +15,7 @@ from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.lock_group import (
     FIRST_AT_ONCE,
     MAX_LISTED,
+    AttemptResult,
     HeldBefore,
     LockGroup,
     is_callers,
@@ -284,18 +285,18 @@ class MultiLock(BaseMultiLock[BlockingLock]):
         while True:
             before = self._group.held_before()
             try:
-                acquired = self._acquire_by(deadline, cancel)
-                if acquired:
+                result = self._attempt_all(deadline, cancel)
+                if result is AttemptResult.ACQUIRED:
                     return True
-                self._return_to(before, deadline)
+                self._roll_back_to(before, deadline)
             except BaseException:  # perhaps an interrupt of the line above
-                self._return_to(before, deadline)
+                self._roll_back_to(before, deadline)
                 raise
-            if acquired is False:
+            if result is AttemptResult.TIMED_OUT:
                 return False
 
-    def _acquire_by(self, deadline: float, cancel: Cancellation | None) -> bool | None:
-        """Try once. Return None if a lease has ended during the wait for the other locks."""
+    def _attempt_all(self, deadline: float, cancel: Cancellation | None) -> AttemptResult:
+        """Acquire the locks in order. After a failure, the caller releases those acquired."""
         try:
             count = 0
             size = FIRST_AT_ONCE
@@ -313,15 +314,15 @@ class MultiLock(BaseMultiLock[BlockingLock]):
                 left = timeout_until(deadline, was_silent=was_silent)
                 if not lock.acquire(timeout=left, cancel=cancel):
                     self._group.found_busy(lock)
-                    return False
+                    return AttemptResult.TIMED_OUT
                 count += 1
             for lock in self._group.in_order:
                 lock.ensure_held()
         except LockLostError:
-            return None if now_seconds() < deadline else False
-        return True
+            return AttemptResult.RETRY if now_seconds() < deadline else AttemptResult.TIMED_OUT
+        return AttemptResult.ACQUIRED
 
-    def _return_to(self, before: list[HeldBefore], deadline: float) -> None:
+    def _roll_back_to(self, before: list[HeldBefore], deadline: float) -> None:
         """Release what this call has acquired, and nothing that was held before."""
         new = [
             lock

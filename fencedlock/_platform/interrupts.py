@@ -211,7 +211,10 @@ def _can_read_depth() -> bool:
 _use_interruptible = sys.version_info >= (3, 14) and _can_read_depth()
 
 _mutexes: weakref.WeakValueDictionary[int, Mutex] = weakref.WeakValueDictionary()
-"""The mutexes that :func:`wait_without_mutexes` releases, by their ids."""
+"""The mutexes that :func:`wait_without_mutexes` releases, by their ids.
+
+Any thread adds to it through :func:`make_mutex`, without a mutex. Readers iterate over a copy.
+"""
 
 
 def make_mutex(*, released_in_waits: bool = True) -> Mutex:

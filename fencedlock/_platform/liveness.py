@@ -1,4 +1,10 @@
-"""Detects whether another process on this host has ended."""
+"""Detects whether another process on this host has ended.
+
+A waiter need not wait for the lease of a dead holder to expire if it can prove that the holder is
+dead. A PID alone is no proof: it is reused, and means something else on another host or in a
+container. A process is therefore identified by its PID, its start time, and its *PID scope*, a
+digest of the host, boot and namespaces within which those two numbers are meaningful.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +17,7 @@ from typing import NamedTuple
 from fencedlock._platform.interrupts import raise_if_handlers
 
 _deputy_pid: int = 0
+"""The PID from :func:`appoint_deputy`, or 0. Only ``fencedlock run`` sets it, without a mutex."""
 
 
 def appoint_deputy(pid: int) -> None:
@@ -25,11 +32,11 @@ def appoint_deputy(pid: int) -> None:
 def identity() -> str:
     """Return a string by which other processes on this host can detect that this one has ended.
 
-    The format is ``_place_pid_start``. The string is empty on systems other than Linux.
+    The format is ``_scope_pid_start``. The string is empty on systems other than Linux.
     """
     pid = _deputy_pid or os.getpid()
     try:
-        return f"_{_place()}_{pid}_{process_status(pid).start_ticks}"
+        return f"_{_pid_scope()}_{pid}_{process_status(pid).start_ticks}"
     except (OSError, LookupError, ValueError) as error:
         raise_if_handlers(error)
         return ""
@@ -50,7 +57,7 @@ def neighbour_of(claim_id: str, client_id: str) -> Neighbour | None:
 class Neighbour(NamedTuple):
     """Another process on this host and in this PID namespace, so that we can check its PID."""
 
-    place: str
+    pid_scope: str
     pid: int
     start: int
     """When the process started, in clock ticks since the boot. It detects a reused PID."""
@@ -58,8 +65,8 @@ class Neighbour(NamedTuple):
     def has_ended(self) -> bool:
         """Return True if the process has certainly ended, and False if in doubt."""
         try:
-            # Read the place again, because this machine may have been resumed from a snapshot.
-            return not self._exists() and _place() == self.place
+            # Read the scope again, because this machine may have been resumed from a snapshot.
+            return not self._exists() and _pid_scope() == self.pid_scope
         except (OSError, LookupError, ValueError) as error:
             raise_if_handlers(error)
             return False
@@ -123,7 +130,7 @@ def _read(path: str) -> bytes:
         os.close(descriptor)
 
 
-def _place() -> str:
+def _pid_scope() -> str:
     """Return a digest of the host name, the boot, and the PID and time namespaces."""
     if int(Path("/proc/self").readlink().name) != os.getpid():
         raise LookupError("/proc is that of another namespace")

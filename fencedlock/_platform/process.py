@@ -66,7 +66,9 @@ def _make_mark() -> _Mark:
 initialized: _Mark = _make_mark()
 """``initialized[0]`` is 0 in a forked child until the library's state has been reset.
 
-Reading it takes 20 ns, whereas ``os.getpid()`` takes 160 ns.
+The fork clears it. Python's fork hook sets it again, or after a fork from C, the first thread that
+calls :func:`reset_if_forked`, under ``_resetting``. Readers take no mutex. Reading it takes 20 ns,
+whereas ``os.getpid()`` takes 160 ns.
 """
 initialized[0] = 1
 
@@ -76,7 +78,12 @@ _in_child: dict[str, list[Callable[[], object]]] = {
     "transports": [],
     "clients": [],  # Last, because clients make new claims, which need new owners and transports.
 }
-"""The actions that reset a forked child, by stage, in the order in which they run."""
+"""The actions that reset a forked child, by stage, in the order in which they run.
+
+:func:`in_child` appends to the lists, and nothing is ever removed. Modules call it when they are
+imported, but ``contrib/prometheus.py`` calls it later, from any thread. There is no mutex, because
+an append is atomic, and is safe while a child iterates over the list.
+"""
 
 _in_child["mutexes"].append(forget_starting_threads)
 _resetting = make_mutex()

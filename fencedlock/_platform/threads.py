@@ -21,6 +21,8 @@ _T = TypeVar("_T")
 
 _starting: set[threading.Lock] = set()
 """One lock for each thread that has been requested but is not running yet, released when it runs.
+
+Any thread changes the set, in single operations and without a mutex. Readers iterate over a copy.
 """
 
 START_SECONDS: float = 5.0
@@ -28,7 +30,11 @@ START_SECONDS: float = 5.0
 
 
 _ending: bool = False
-"""True once the interpreter runs its exit handlers. No thread is started after that."""
+"""True once the interpreter runs its exit handlers. No thread is started after that.
+
+:func:`wait_for_starting_threads` and :meth:`Worker.start` set it, and only a forked child clears
+it. There is no mutex.
+"""
 
 
 def interpreter_ends() -> bool:
@@ -170,6 +176,9 @@ class ThreadPool:
     the main thread has ended, although other threads may still be working. And if a signal handler
     raises an exception in its ``submit()``, a global mutex may stay locked, which blocks every
     executor in the process.
+
+    Any thread may call any method, and there is no mutex. Only :meth:`close` sets ``_closed``, and
+    :meth:`begin` checks it again after it has queued its call.
     """
 
     def __init__(self, count: int, name: str) -> None:

@@ -1,7 +1,12 @@
-"""Finds out whether a thread or a task is waiting for the result of the calling one.
+"""Detects whether a thread or task is waiting for the result of the calling one.
 
-Python has no public interface for that, so this module reads the callbacks of futures and the
-frames of threads. It finds nothing if their private names change. Only stalled waiters call it.
+A thread that holds a lock and joins a worker which needs the same lock is deadlocked, but the lock
+server sees only an ordinary holder and a waiter. To detect this, the module starts from the
+caller's *work* (its task, or its thread and thread pool job), and repeatedly adds all futures,
+tasks and threads that wait for any work found so far.
+
+Python has no public interface for that, so the module reads the callbacks of futures and the frames
+of threads. It finds nothing if their private names change. Only stalled waiters call it.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ _JOINED_VARIABLE = {
     "ApplyResult.wait": "self",
     "IMapIterator.next": "self",
 }
-"""The functions in which a thread waits for other work, and the variable that has this work."""
+"""Maps each function in which a thread waits for work to the local variable holding that work."""
 
 _MODULES = ("threading", "concurrent.futures.", "asyncio.", "multiprocessing.pool")
 
@@ -45,7 +50,7 @@ Other threads are not examined, because a thousand of them may be waiting for lo
 
 @dataclass(frozen=True)
 class _Thread:
-    """All that a thread does until it ends."""
+    """A thread as a unit of work, which is done when the thread ends."""
 
     ident: int | None
 
@@ -58,16 +63,16 @@ class _PoolJob:
 
 
 class _Stack(NamedTuple):
-    """What the frames of one thread have told."""
+    """What the stack of one thread reveals about it."""
 
     work: list[object]
-    """What ends only after the thread has gone on: itself, and its job."""
+    """The work that cannot finish while the thread is blocked: the thread itself, and its job."""
     joined: set[object]
-    """What the thread is waiting for."""
+    """The work that the thread is waiting for."""
 
 
 def waiting_for_caller(owners: Collection[Owner]) -> set[Owner]:
-    """Return those of the threads and tasks that are known to wait for the caller's result."""
+    """Return the owners that are known to wait for the caller, directly or indirectly."""
     caller = current_owner()
     others = [each for each in owners if each is not caller and each.alive()]
     if not others:
@@ -91,7 +96,7 @@ def _work_of_owner(owner: Owner) -> object:
 
 
 def _add_with_futures(work: Iterable[object], held_up: set[object]) -> None:
-    """Add this work to the set, and all futures and tasks that wait for it."""
+    """Add this work to ``held_up``, along with all futures and tasks that wait for it."""
     pending = list(work)
     while pending:
         each = pending.pop()
@@ -103,8 +108,10 @@ def _add_with_futures(work: Iterable[object], held_up: set[object]) -> None:
 class _Collector:
     """Pauses the garbage collector while the frames of other threads are read.
 
-    Python 3.11 may collect garbage in the middle of making an object for such a frame. A destructor
-    can then let that thread run, which freezes or crashes the interpreter (CPython issue 106883).
+    Python 3.11 may collect garbage while it creates the object for such a frame. A destructor can
+    then let that thread run, which freezes or crashes the interpreter (CPython issue 106883).
+
+    :meth:`without` changes ``_is_paused`` under ``_mutex``. A forked child resets both.
     """
 
     def __init__(self) -> None:
@@ -112,7 +119,7 @@ class _Collector:
         self._is_paused = False
 
     def without(self, read: Callable[[], _T]) -> _T:
-        """Call the function while no garbage is collected."""
+        """Call ``read`` with the garbage collector disabled, and return its result."""
         with self._mutex:
             if not gc.isenabled():
                 return read()
@@ -124,7 +131,7 @@ class _Collector:
                 self._resume()
 
     def become_child(self) -> None:
-        """End the pause of a thread that the forked child does not have."""
+        """Resume the collector in a forked child, where the thread that paused it is gone."""
         reinit_after_fork(self._mutex)
         self._resume()
 

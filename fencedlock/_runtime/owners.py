@@ -1,4 +1,13 @@
-"""Owners and ids. Threads are told apart even if the system uses the id of an old thread again."""
+"""Identifies the thread, task or handle that owns a hold, and generates the ids of claims.
+
+A reentrant lock must recognize its owner, and the heartbeat must notice when an owner has ended. A
+thread id serves neither purpose: the system reuses ids, and all tasks of an event loop share one.
+Each thread and task therefore gets an :class:`Owner` object at its first use. The object refers to
+its thread or task only weakly, so a hold does not keep either of them alive.
+
+This module deliberately has no mutex, because every acquisition uses it. Each class and each global
+says who changes it.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +36,7 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 MAX_TASK_NAME = 40
-"""The number of characters of a task's name that others are told."""
+"""How many characters of a task's name are included in the holder id."""
 
 
 @cache
@@ -36,15 +45,16 @@ def _host() -> str:
 
 
 class _Life:
-    """An object that only the local storage of one thread refers to. It ends with the thread."""
+    """An object that is freed with its thread, because only thread-local storage refers to it."""
 
     __slots__ = ("__weakref__",)
 
 
 class Dropped(weakref.ref[partial[None]]):
-    """A weak reference that goes to the heartbeat if an ``__exit__`` is dropped without having run.
+    """A weak reference to the ``__exit__`` of a ``with`` statement.
 
-    It refers to the ``__exit__`` of a ``with`` statement. ``_api/statement.py`` implements it.
+    If that ``__exit__`` is freed without having run, the reference is passed to the heartbeat.
+    ``_api/statement.py`` has the implementation.
     """
 
     __slots__ = ()
@@ -86,7 +96,7 @@ class Caller(Owner):
 
 
 class ThreadOwner(Caller):
-    """One thread of one process."""
+    """One thread of one process. Only :attr:`entering` changes after construction."""
 
     __slots__ = ("_life", "_native_id", "ident")
 
@@ -109,7 +119,12 @@ class ThreadOwner(Caller):
 
 
 class TaskOwner(Caller):
-    """One task of an event loop."""
+    """One task of an event loop.
+
+    ``_at_end`` has no mutex. :meth:`at_end` adds a hold when it is acquired, and :meth:`forget`
+    removes it in a single dict operation. When the task ends, its loop reports the remaining holds
+    from a copy of the dict.
+    """
 
     __slots__ = ("_at_end", "_name", "_task")
 
@@ -125,7 +140,7 @@ class TaskOwner(Caller):
 
     @property
     def task(self) -> object:
-        """The task, or None once it was collected."""
+        """The task, or None if it has been garbage collected."""
         return self._task()
 
     def alive(self) -> bool:
@@ -144,7 +159,7 @@ class TaskOwner(Caller):
         self._at_end[hold] = report
 
     def forget(self, hold: Hold) -> None:
-        """Note that the task does not have this hold any more."""
+        """Cancel the report for a hold that the task no longer has."""
         if self._at_end:
             self._at_end.pop(hold, None)
 
@@ -159,7 +174,11 @@ class TaskOwner(Caller):
 
 
 class HandleOwner(Owner):
-    """A handle that owns what is acquired through it, in whatever thread."""
+    """A handle that owns its holds itself, whichever thread or task acquires them.
+
+    Any caller may replace ``holder`` (:meth:`here`) and ``_note`` (:meth:`label`). There is no
+    mutex, because each change is a single assignment, and neither field identifies the owner.
+    """
 
     __slots__ = ("_handle", "_note")
 
@@ -169,14 +188,14 @@ class HandleOwner(Owner):
         super().__init__(next(_numbers), this_thread.owner.holder, None)
         self._handle = weakref.ref(handle)
         self._note: str = ""
-        """What others read after the holder: a blank and an ASCII text, or nothing."""
+        """The suffix of the holder id: a space followed by ASCII text, or the empty string."""
 
     def label(self, text: str) -> None:
-        """Show this ASCII text after the holder of each later claim."""
+        """Append this ASCII text to the holder id of all later claims."""
         self._note = " " + text
 
     def here(self) -> HandleOwner:
-        """Return this owner, after noting for people that the calling thread acquires for it."""
+        """Name the calling thread or task in the holder id, and return this owner."""
         self.holder: str = current_owner().holder + self._note
         return self
 
@@ -199,13 +218,13 @@ _numbers = itertools.count(1)
 
 
 class _ThisThread(threading.local):
-    """Makes an owner for each thread that uses it, because thread ids are used again."""
+    """Creates an owner for each thread at its first use. Each thread changes only its own."""
 
     def __init__(self) -> None:
         self.begin()
 
     def begin(self) -> None:
-        """Make a new owner for this thread. The only thread of a forked child needs one."""
+        """Create a new owner for this thread, at its first use or after a fork."""
         self._life = _Life()
         self.owner: Caller = ThreadOwner(self._life)
 
@@ -214,13 +233,15 @@ this_thread: _ThisThread = _ThisThread()
 """``this_thread.owner`` is the owner of the calling thread."""
 
 
-def _first_look() -> AbstractEventLoop | None:
-    """Return the running event loop of this thread. There is none until asyncio is imported.
+def _find_asyncio_loop() -> AbstractEventLoop | None:
+    """Return the running event loop of this thread, without importing asyncio.
 
-    From then on, asyncio's own function takes the place of this one.
+    No loop can run before the program has imported asyncio. After that, this function replaces
+    itself with asyncio's own. Threads that race to do so assign equivalent functions, and
+    ``_current_task`` is assigned first, so it is set whenever a loop is found.
     """
     global _current_task, _get_running_loop
-    if not hasattr(sys.modules.get("asyncio"), "run"):  # it may be half imported
+    if not hasattr(sys.modules.get("asyncio"), "run"):  # asyncio may be only partly imported.
         return None
     _current_task = sys.modules["asyncio.tasks"].current_task
     _get_running_loop = _running_loop_getter(sys.modules["asyncio.events"])
@@ -245,10 +266,13 @@ def _running_loop_getter(events: ModuleType) -> Callable[[], AbstractEventLoop |
     return getattr(events, "_get_running_loop", fallback)
 
 
-_get_running_loop: Callable[[], AbstractEventLoop | None] = _first_look
+_get_running_loop: Callable[[], AbstractEventLoop | None] = _find_asyncio_loop
 _current_task: Callable[[Any], Any]
 _owners_of_tasks: weakref.WeakKeyDictionary[Any, Caller] = weakref.WeakKeyDictionary()
-"""The owners of tasks of a class that takes no attributes."""
+"""The owners of tasks whose class does not allow new attributes.
+
+Only the task itself sets its entry, so there is no mutex.
+"""
 
 
 def running_loop() -> object:
@@ -257,7 +281,7 @@ def running_loop() -> object:
 
 
 def current_owner() -> Caller:
-    """Return the owner that calls: the current task if an event loop runs, otherwise the thread.
+    """Return the caller's owner: that of the current task if there is one, or else of the thread.
 
     All tasks of a loop share a thread. If the thread were the owner, they would re-enter each
     other's locks.
@@ -287,7 +311,10 @@ def _set_owner(task: Any, owner: Caller) -> None:
 
 @contextmanager
 def acting_for(owner: Caller) -> Iterator[None]:
-    """Let the running task acquire and release for another one, which has asked it to."""
+    """Make ``owner`` the owner of the running task for the duration of a ``with`` statement.
+
+    This is for a helper task that awaits an acquisition which another task has requested.
+    """
     task = _current_task(_get_running_loop())
     before = _owner_of(task)
     _set_owner(task, owner)
@@ -300,7 +327,7 @@ def acting_for(owner: Caller) -> Iterator[None]:
 def new_client_id() -> str:
     """Return a new client id: 64 random bits in hexadecimal.
 
-    The ids of the claims of the client begin with it.
+    It is the prefix of the client's claim ids.
     """
     return secrets.token_hex(8)
 
@@ -308,20 +335,24 @@ def new_client_id() -> str:
 def new_claim_id(client_id: str, owner_id: int) -> str:
     """Return a new claim id: the id of the client, the id of the owner, and a random number.
 
-    A message that tells of a grant has to contain the id, so it must not be possible to guess it.
-    The time is mixed in because a snapshot of a virtual machine that is resumed twice repeats the
-    random numbers.
+    A grant notification must contain the claim id, so an id that cannot be guessed prevents forged
+    notifications. The time is mixed in because a snapshot of a virtual machine that is resumed
+    twice repeats the random numbers.
     """
     while True:
         try:
             return f"{client_id}/{owner_id}/{_random_numbers.pop() ^ time.time_ns():x}"
         except IndexError:
-            # One call to the system for each id would take longer than the rest of this function.
+            # Fetch many at once: a system call for each id would dominate this function's cost.
             _random_numbers.extend(struct.unpack("256Q", os.urandom(2048)))
 
 
 _random_numbers: list[int] = []
-"""Random numbers of 64 bits that no id contains yet."""
+"""Unused 64-bit random numbers.
+
+Any thread pops from the list or extends it. Both operations are atomic, so there is no mutex. A
+forked child clears the list, or it would use the same numbers as its parent.
+"""
 
 in_child("owners", _random_numbers.clear)
 in_child("owners", this_thread.begin)

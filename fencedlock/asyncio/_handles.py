@@ -73,8 +73,11 @@ def end_hold(handle: Handle, hold: Hold, keep: float) -> Release:
     return release(state, session_or_none(state), hold, keep_seconds)
 
 
-def raise_if_whole_task(handle: Handle, method: Callable[..., object]) -> None:
-    """Raise ConfigurationError if the task that would own the lock ends with this method."""
+def raise_if_task_would_end(handle: Handle, method: Callable[..., object]) -> None:
+    """Raise ConfigurationError if the owning task would end as soon as it has the lock.
+
+    That happens in ``create_task(lock.acquire())``, where ``method`` is the task's only coroutine.
+    """
     task = asyncio.current_task()
     code = getattr(task and task.get_coro(), "cr_code", None)
     if handle.owner().kind == "task" and code in (method.__code__, asyncio.wait_for.__code__):
@@ -120,7 +123,10 @@ def _bind_in_loop(
 
 
 _callbacks: set[asyncio.Task[None]] = set()
-"""The tasks that run callbacks. The event loop refers to its tasks only weakly."""
+"""Strong references to the tasks that run callbacks, because a loop keeps only weak ones.
+
+The thread of each loop adds and discards its own tasks, in single operations and without a mutex.
+"""
 
 
 def _call_in_loop(name: str, call: Callable[[], object]) -> None:

@@ -18,7 +18,13 @@ from fencedlock._errors import FencedLockError
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.holding import acquire_nested, renew
 from fencedlock._token import FencingToken
-from fencedlock.asyncio._handles import Answer, end_hold, for_tasks, in_thread, raise_if_whole_task
+from fencedlock.asyncio._handles import (
+    Answer,
+    end_hold,
+    for_tasks,
+    in_thread,
+    raise_if_task_would_end,
+)
 from fencedlock.asyncio._operations import (
     Release,
     acquire,
@@ -176,7 +182,7 @@ class TaskLock(BaseLock):
         """Attach for ``owner``. None means the task that awaits, because no task has called."""
         handle = self._handle
         if owner is None:
-            raise_if_whole_task(handle, self._attach)
+            raise_if_task_would_end(handle, self._attach)
         handle.raise_if_not_attachable()
         await attach(handle.settings, owner or handle.owner(), secret)
 
@@ -255,7 +261,7 @@ class RLock(TaskLock):
 
     async def _acquire_in_task(self, timeout_seconds: float) -> bool:
         """Acquire for the task that awaits, because no task has called."""
-        raise_if_whole_task(self._handle, self._acquire_in_task)
+        raise_if_task_would_end(self._handle, self._acquire_in_task)
         return await self._acquire(self._handle.owner(), timeout_seconds)
 
     def release(self, *, keep: float = 0.0) -> Release:

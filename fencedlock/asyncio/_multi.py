@@ -12,6 +12,7 @@ from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
 from fencedlock._api.handle import handle_of
 from fencedlock._api.lock_group import (
     FIRST_AT_ONCE,
+    AttemptResult,
     HeldBefore,
     next_size,
     raise_first,
@@ -24,7 +25,7 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
-from fencedlock.asyncio._handles import in_thread, raise_if_whole_task
+from fencedlock.asyncio._handles import in_thread, raise_if_task_would_end
 from fencedlock.asyncio._locks import FairLock, Lock, RLock, TaskLock
 from fencedlock.asyncio._operations import (
     Release,
@@ -58,33 +59,35 @@ class MultiLock(BaseMultiLock[TaskLock]):
             True if all locks are now held, and False if one of them was not free in time.
         """
         deadline = now_seconds() + seconds_to_wait(blocking, timeout)
-        return self._acquire(current_owner(), deadline)
+        return self._acquire_on_behalf_of(current_owner(), deadline)
 
-    async def _acquire(self, caller: Caller, deadline: float) -> bool:
+    async def _acquire_on_behalf_of(self, caller: Caller, deadline: float) -> bool:
+        """Acquire for the task that called :meth:`acquire`, even if another task awaits it."""
         if caller.kind != "task":
             for lock in self.locks:
-                raise_if_whole_task(handle_of(lock), self._acquire)
+                raise_if_task_would_end(handle_of(lock), self._acquire_on_behalf_of)
         if caller.kind != "task" or caller is current_owner():
-            return await self._acquire_here(deadline)
+            return await self._acquire_with_retries(deadline)
         with acting_for(caller):  # asyncio.wait_for() of Python 3.11 awaits in a task of its own
-            return await self._acquire_here(deadline)
+            return await self._acquire_with_retries(deadline)
 
-    async def _acquire_here(self, deadline: float) -> bool:
+    async def _acquire_with_retries(self, deadline: float) -> bool:
+        """Repeat the attempt until all locks are held or the deadline has passed."""
         while True:
             before = self._group.held_before()
             try:
-                acquired = await self._acquire_by(deadline)
-                if acquired:
+                result = await self._attempt_all(deadline)
+                if result is AttemptResult.ACQUIRED:
                     return True
-                self._return_to(before)
+                self._roll_back_to(before)
             except BaseException:
-                self._return_to(before)
+                self._roll_back_to(before)
                 raise
-            if acquired is False:
+            if result is AttemptResult.TIMED_OUT:
                 return False
 
-    async def _acquire_by(self, deadline: float) -> bool | None:
-        """Try once. Return None if a lease has ended during the wait for the other locks."""
+    async def _attempt_all(self, deadline: float) -> AttemptResult:
+        """Acquire the locks in order. After a failure, the caller releases those acquired."""
         try:
             count = 0
             size = FIRST_AT_ONCE
@@ -100,15 +103,15 @@ class MultiLock(BaseMultiLock[TaskLock]):
                 left = timeout_until(deadline, was_silent=was_silent)
                 if not await lock.acquire(timeout=left):
                     self._group.found_busy(lock)
-                    return False
+                    return AttemptResult.TIMED_OUT
                 count += 1
             for lock in self._group.in_order:
                 lock.ensure_held()
         except LockLostError:
-            return None if now_seconds() < deadline else False
-        return True
+            return AttemptResult.RETRY if now_seconds() < deadline else AttemptResult.TIMED_OUT
+        return AttemptResult.ACQUIRED
 
-    def _return_to(self, before: list[HeldBefore]) -> None:
+    def _roll_back_to(self, before: list[HeldBefore]) -> None:
         """Release what this call has acquired. Nothing waits for the releases."""
         for lock in self._group.acquired_since(before):
             lock.release()

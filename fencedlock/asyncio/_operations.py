@@ -320,7 +320,11 @@ def _give_up(session: Session, claim: Claim) -> asyncio.Future[None] | None:
 
 
 class Release:
-    """A release that has already begun. Await it to learn whether the lock had been lost."""
+    """A release that has already begun. Await it to learn whether the lock had been lost.
+
+    There is no mutex. Any thread may set ``_error`` and then ``_done`` through :meth:`end`. A task
+    appends to ``_waiters`` and then checks ``_done`` again, so it cannot miss the end.
+    """
 
     __slots__ = ("_done", "_error", "_session", "_waiters")
 

@@ -40,7 +40,10 @@ _Arguments = TypeVarTuple("_Arguments")
 _numbers = itertools.count(1)
 
 _shut_down: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
-"""The loops whose shutdown has closed a session. They accept no more asynchronous generators."""
+"""The loops whose shutdown has closed a session. They accept no more asynchronous generators.
+
+Each loop is added during its own shutdown, and nothing iterates over the set, so it has no mutex.
+"""
 
 
 class Session:

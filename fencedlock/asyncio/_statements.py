@@ -143,7 +143,11 @@ class LostEvent:
 
 
 class Cancelling:
-    """An ``async with`` whose body is cancelled when the lease is lost."""
+    """An ``async with`` whose body is cancelled when the lease is lost.
+
+    Only the thread of the event loop changes the fields, so there is no mutex. The thread that
+    detects the loss merely schedules :meth:`_cancel` in the loop.
+    """
 
     def __init__(self, lock: _TaskLock) -> None:
         self._lock = lock

@@ -1,5 +1,9 @@
 """Holds a native lock for exactly as long as the key of another library's lock is held.
 
+During a migration, old code locks a Redis key with redis-py or python-redis-lock, and new code
+takes a native fencedlock lock of the same name. They do not exclude each other. A *bridge* holds
+both, so it excludes old and new code alike.
+
 A bridge has two halves, the key and the native lock, and the key is authoritative. The native half
 is a detached hold with the same expiry as the key. It belongs to no process, so anyone who can
 extend or release the key can do the same to the native half. The holder of the key may also end a

@@ -1,12 +1,13 @@
 """The native clients that bridges use, one for each server that a redis-py client connects to.
 
-Only :func:`client_of` changes the cache of clients, under ``_mutex``.
+A bridge is a drop-in lock that also holds a native fencedlock lock (see ``_bridge.py``). Only
+:func:`client_of` changes the cache of clients, under ``_mutex``.
 """
 
 from __future__ import annotations
 
 import hashlib
-from typing import Any
+from typing import Any, Protocol
 
 import redis
 
@@ -24,7 +25,12 @@ _mutex = make_mutex()
 unlock_in_child(_mutex)
 
 
-def client_of(server: Any) -> Client:
+class _BridgeLock(Protocol):
+    @property
+    def client(self) -> object: ...
+
+
+def client_of(server: object) -> Client:
     """Return the client that bridges use for the server of a redis-py client.
 
     Args:
@@ -44,7 +50,7 @@ def client_of(server: Any) -> Client:
         return _clients[identity]
 
 
-def client_of_bridge(lock: Any, server: Any) -> Client:
+def client_of_bridge(lock: _BridgeLock, server: object) -> Client:
     """Return the native client of a bridge: its ``client`` attribute, or that of its server."""
     if isinstance(lock.client, Client):
         return lock.client
@@ -79,11 +85,11 @@ def _identity_of(server: Any) -> str:
     if not _is_fake(pool):
         return repr((pool.connection_class.__name__, address))
     shared = pool.connection_kwargs.get("server")
-    place = [address.get(name) for name in ("host", "port", "path")]
-    return repr(("fakeredis", id(shared) if shared else place, address.get("db")))
+    location = [address.get(name) for name in ("host", "port", "path")]
+    return repr(("fakeredis", id(shared) if shared else location, address.get("db")))
 
 
-def _target_of(server: Any, identity: str) -> Any:
+def _target_of(server: Any, identity: str) -> object:
     """Return the argument of ``connect`` for this server."""
     pool: Any = getattr(server, "connection_pool", None)
     if pool is not None and _is_fake(pool):

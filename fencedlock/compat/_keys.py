@@ -34,7 +34,11 @@ _NO_EXPIRY = -1
 _NOT_OURS = -2
 
 _without_token_key: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The clients whose server never allows the token key and a lock's key in the same script."""
+"""The clients whose server never allows the token key and a lock's key in the same script.
+
+Any thread adds to the set, without a mutex. A thread that misses an entry only repeats the refused
+request.
+"""
 
 
 @dataclass(frozen=True, slots=True)

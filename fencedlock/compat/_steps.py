@@ -14,7 +14,10 @@ from typing import Any, TypeVar, cast
 _T = TypeVar("_T")
 
 _tasks: set[asyncio.Task[Any]] = set()
-"""Strong references to our running tasks, because an event loop keeps only weak references."""
+"""Strong references to our running tasks, because an event loop keeps only weak references.
+
+The thread of each loop adds and discards its own tasks, in single operations and without a mutex.
+"""
 
 
 async def result_of(call: Awaitable[_T] | _T) -> _T:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.client import Client
@@ -33,7 +33,14 @@ WAIT_SECONDS = 10.0
 """How long these tools wait for callbacks, and for a lock."""
 
 
-def lose(lock: Any) -> None:
+class _Named(Protocol):
+    """A lock, a semaphore or any other object that has the name of a lock."""
+
+    @property
+    def name(self) -> str: ...
+
+
+def lose(lock: str | _Named | BaseMultiLock[Any]) -> None:
     """End the lease of a held lock now, as an outage or an operator could. Any thread may call it.
 
     Afterwards the lock is free, ``lost`` is set, and ``on_lost`` has returned or is waiting for its
@@ -53,7 +60,7 @@ def lose(lock: Any) -> None:
 
 
 @contextmanager
-def at_risk(lock: Any) -> Iterator[None]:
+def at_risk(lock: str | _Named | BaseMultiLock[Any]) -> Iterator[None]:
     """Make the renewals of a held lock fail for the duration of a ``with`` statement.
 
     ``on_at_risk`` is called before the body, and ``on_safe`` after it. For an asyncio lock, the
@@ -80,7 +87,11 @@ def at_risk(lock: Any) -> Iterator[None]:
 
 
 @contextmanager
-def hold_elsewhere(lock: Any, *, client: Client | None = None) -> Iterator[FencingToken]:
+def hold_elsewhere(
+    lock: str | BaseLock | BaseSemaphore[Any] | BaseRWLock | BaseElection[Any],
+    *,
+    client: Client | None = None,
+) -> Iterator[FencingToken]:
     """Have another owner hold a lock for the duration of a ``with`` statement.
 
     Args:
@@ -120,7 +131,7 @@ class _OtherOwner(Lock):
         self._handle = ObjectOwned(self, spec, request)
 
 
-def _holds(lock: Any) -> list[tuple[ClientState, Hold]]:
+def _holds(lock: str | _Named | BaseMultiLock[Any]) -> list[tuple[ClientState, Hold]]:
     if isinstance(lock, BaseMultiLock):
         return [each for member in lock.locks for each in _holds(member)]
     name = lock if isinstance(lock, str) else lock.name

@@ -26,7 +26,7 @@ _IS_SUPPORTED = hasattr(pytest, "StashKey") and (
 )
 
 _clients: dict[pytest.Config, Client] = {}
-"""The value of ``fencedlock_client`` while it is set up."""
+"""The value of ``fencedlock_client`` while it is set up. Only that fixture changes it."""
 
 
 def _wrapper(*, tryfirst: bool = False) -> Callable[[Callable[..., object]], Any]:

@@ -114,12 +114,12 @@ def test_a_process_of_another_namespace_keeps_its_lease(
 def test_a_zombie_and_an_earlier_process_with_the_same_id_have_ended() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         start = liveness.process_status(process.pid).start_ticks
-        neighbour = liveness.Neighbour(liveness._place(), process.pid, start)
+        neighbour = liveness.Neighbour(liveness._pid_scope(), process.pid, start)
         assert not neighbour.has_ended()
         assert neighbour._replace(start=start - 1).has_ended()
         os.kill(process.pid, signal.SIGKILL)
         eventually(neighbour.has_ended)
-        assert not neighbour._replace(place="0").has_ended()
+        assert not neighbour._replace(pid_scope="0").has_ended()
 
 
 KILLS = int(os.environ.get("FENCEDLOCK_KILLS", "10"))

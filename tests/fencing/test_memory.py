@@ -102,7 +102,7 @@ def test_guards_are_not_kept() -> None:
 
 def test_two_tasks_of_a_thread_are_not_inside_together(monkeypatch: pytest.MonkeyPatch) -> None:
     """A reentrant mutex would let both in. No client of a lock server is needed to see tasks."""
-    monkeypatch.setattr(owners, "_get_running_loop", owners._first_look)
+    monkeypatch.setattr(owners, "_get_running_loop", owners._find_asyncio_loop)
     fence = MonotonicFence()
 
     async def visit(token: FencingToken) -> None:
