@@ -90,8 +90,8 @@ class Numbers:
 
     def withdraw(self) -> None:
         before = self.claim_state.withdrawals
-        self.places.withdrawn(self.claim_state)
-        self.places.give_back(self.claim_state, before + 1)
+        self.places.begin_withdrawal(self.claim_state)
+        self.places.give_back(self.claim_state, own_withdrawals=before + 1)
 
     def are_unique(self) -> bool:
         more = [self.places.take() for _ in range(2)]

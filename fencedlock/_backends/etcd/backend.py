@@ -257,7 +257,7 @@ class _Round:
             lease = claim_state_of(hold).lease
             # The lengths differ if an earlier change of the lease length got no response.
             if lease.length != leases.length(hold.lease_seconds):
-                lease = leases.good(hold.lease_seconds, self._seconds_left())
+                lease = leases.obtain(hold.lease_seconds, self._seconds_left())
             self._refresh(lease)
             return self._renewed(hold, lease)
 
@@ -266,7 +266,7 @@ class _Round:
         leases = self._session.leases
         with _lock_of(hold).changing:
             asked_at = now_seconds()
-            lease = leases.good(hold.lease_seconds, self._seconds_left())
+            lease = leases.obtain(hold.lease_seconds, self._seconds_left())
             if lease.asked_at < asked_at:
                 leases.renew(lease, self._seconds_left())
             return self._renewed(hold, lease)
@@ -284,7 +284,10 @@ class _Round:
         return Renewed(state.lease.deadline) if ours else NotOurs()
 
     def _refresh(self, lease: Lease) -> None:
-        if lease.is_fresh(now_seconds()) and lease.asked_at >= self._session.disconnected_at:
+        if (
+            lease.is_recently_renewed(now_seconds())
+            and lease.asked_at >= self._session.disconnected_at
+        ):
             return
         if lease in self._failed:
             raise self._failed[lease]

@@ -13,13 +13,20 @@ from fencedlock._platform.interrupts import make_mutex
 class EtcdClaimState:
     """The lease of a claim or its hold, and the keys that were created for the claim.
 
-    Only this module assigns to the fields:
+    The object has no mutex. Only this module assigns to the fields. The *requester* below is the
+    thread that sends the claim's current request for the lock. There is one at a time.
 
-    - Until the grant, the thread that sends the claim's requests calls the methods, without a
-      mutex. The heartbeat and a thread that withdraws the claim read the fields.
-    - After the grant, :meth:`wrote` is called under ``EtcdLock.changing``.
-    - :class:`Places` counts :attr:`withdrawals` and takes :attr:`place_number` back under its own
-      mutex.
+    - ``unanswered``, ``place_revision``, ``permit_key``, ``marks``, ``revision``, ``asked_ms``,
+      ``since`` and ``operation_offset``: the requester, up to the grant, with no guard.
+    - ``maybe_lease`` and ``written_operation``: the requester up to the grant, with no guard.
+      Afterwards the thread that renews the hold, in :meth:`wrote`, under ``EtcdLock.changing``.
+    - ``place_number``: the requester reserves or abandons it, with no guard. The thread that
+      completes the grant, release or withdrawal resets it, under the mutex of :class:`Places`.
+    - ``withdrawals``: each thread that withdraws the claim, under the mutex of :class:`Places`.
+
+    The heartbeat and a withdrawing thread may read the fields while a request is in progress.
+    ``Claiming.send`` explains why a withdrawal cannot overlook such a request. The module ``keys``
+    defines place, mark, floor and tombstone.
     """
 
     __slots__ = (
@@ -81,7 +88,7 @@ class EtcdClaimState:
         assert self.maybe_lease is not None
         return self.maybe_lease
 
-    def tie(self, lease: Lease) -> None:
+    def use_lease(self, lease: Lease) -> None:
         """Use this lease from now on. The keys that were tied to the previous lease are gone."""
         self.maybe_lease = lease
         self.place_revision = 0
@@ -174,7 +181,9 @@ class Places:
     make every read of a queue slower. A number is reused only after all requests about it got their
     responses, so that no delayed request can affect the place of another claim.
 
-    Any thread may call the methods. :meth:`take` needs no mutex, because its steps are atomic.
+    Any thread may call the methods. The reentrant ``_mutex`` makes counting a withdrawal and giving
+    a number back exclude each other. :meth:`take` changes ``_free`` and ``_numbers`` without the
+    mutex, because each of its steps is atomic.
     """
 
     def __init__(self) -> None:
@@ -189,19 +198,21 @@ class Places:
         except IndexError:
             return next(self._numbers)
 
-    def withdrawn(self, state: EtcdClaimState) -> int:
+    def begin_withdrawal(self, state: EtcdClaimState) -> int:
         """Record that a withdrawal begins. Return the number of the place that it deletes, or 0."""
         with self._mutex:
             state.withdrawals += 1
             return state.place_number
 
-    def give_back(self, state: EtcdClaimState, withdrawals: int) -> None:
-        """Make the claim's number available again, unless more withdrawals than these have begun.
+    def give_back(self, state: EtcdClaimState, *, own_withdrawals: int) -> None:
+        """Make the claim's place number available again.
 
-        The caller must know that the place is gone, and that no request about it is in flight.
+        The caller must know that the place is gone, and that none of its own requests about the
+        place is in flight. ``own_withdrawals`` is how many withdrawals the caller has completed. If
+        any other withdrawal has begun, it may still delete the place, so the number is not reused.
         """
         with self._mutex:
-            if state.place_number and state.withdrawals == withdrawals:
+            if state.place_number and state.withdrawals == own_withdrawals:
                 number = state.place_number
                 state.place_number = 0
                 self._free.append(number)

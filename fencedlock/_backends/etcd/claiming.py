@@ -1,4 +1,13 @@
-"""The steps of an acquisition that exclusive and shared locks have in common."""
+"""The steps of an acquisition that exclusive and shared locks have in common.
+
+A request whose response is lost may still be executed later, even after its claim was withdrawn. It
+would then take a lock that nobody releases. :meth:`Claiming.send` therefore records whether such a
+request may exist. If so, the end of the claim writes a *tombstone*, a key whose existence makes
+every later acquisition by that claim fail.
+
+A *place* is a claim's key in the queue. A key is *tied* to a lease if etcd deletes the key when
+that lease ends.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +32,9 @@ class ClaimClosedError(Exception):
 class Claiming:
     """Prepares, sends and records the requests of the claims on one lock.
 
-    The threads that receive grants update :attr:`last_grant`, without a mutex.
+    Only :attr:`last_grant` changes. Any thread that receives a grant updates it, without a mutex.
+    If two threads race, the older revision may win, and ``EtcdLock.is_superseded`` then misses a
+    hold that has ended.
     """
 
     __slots__ = ("keys", "last_grant", "session")
@@ -34,15 +45,15 @@ class Claiming:
         self.last_grant: int = 0
         """The revision of the latest grant to a claim of this client."""
 
-    def state_with_lease(self, claim: Claim, give_up_at: float) -> EtcdClaimState:
+    def ensure_lease(self, claim: Claim, give_up_at: float) -> EtcdClaimState:
         """Return the claim's state, after giving it a lease with enough time left for a grant."""
         leases = self.session.leases
         state = claim_state_of(claim)
         lease = state.maybe_lease
-        if lease is not None and not lease.is_good(now_seconds()):
+        if lease is not None and not lease.suffices_for_grant(now_seconds()):
             leases.renew(lease, give_up_at - now_seconds())
         if lease is None or lease.gone:
-            state.tie(leases.good(claim.lease_seconds, give_up_at - now_seconds()))
+            state.use_lease(leases.obtain(claim.lease_seconds, give_up_at - now_seconds()))
         return state
 
     def send(self, claim: Claim, request: TxnRequest, give_up_at: float) -> TxnResponse:
@@ -52,8 +63,9 @@ class Claiming:
         """
         state = claim_state_of(claim)
         was_unanswered = state.begin_request()
-        # A thread that closes the client sets ``closed`` and then reads ``unanswered``. With the
-        # opposite order here, either the withdrawal leaves a tombstone or nothing is sent.
+        # This thread sets ``unanswered`` and then reads ``closed``. A thread that closes the client
+        # sets ``closed`` and then reads ``unanswered``. At least one of them sees the other's
+        # write, so either nothing is sent, or the withdrawal leaves a tombstone.
         if claim.closed:
             state.end_request(others_unanswered=was_unanswered)
             raise ClaimClosedError
@@ -63,7 +75,8 @@ class Claiming:
             TXN, request, give_up_at - now_seconds()
         )
         response, sent = result
-        if sent == 1:
+        was_sent_once = sent == 1  # otherwise another copy may still be executed
+        if was_sent_once:
             state.end_request(others_unanswered=was_unanswered)
         session.saw_revision(response.header.revision, at_least)
         return response
@@ -76,11 +89,13 @@ class Claiming:
         state.granted(revision, now_seconds())
         self.last_grant = max(self.last_grant, revision)
         self.session.watcher.give_up(self.keys, claim.id)
-        # The key of a hold on a shared lock contains the number, which is kept until the release.
+        # The grant has deleted the place, so its number can be reused, with two exceptions. A
+        # delayed request may still refer to the place. And the key of a hold on a shared lock
+        # (``permit_key``) ends in the place number, which stays in use until the release.
         if not (state.unanswered or state.permit_key):
-            self.session.places.give_back(state, 0)
+            self.session.places.give_back(state, own_withdrawals=0)
         lease = state.lease
-        is_brief = not lease.is_fresh(now_seconds())
+        is_brief = not lease.is_recently_renewed(now_seconds())
         return floors.token_of(revision), lease.deadline, abandoned, is_brief
 
     def tie_hold(self, holder: KeyValue, lease: Lease, give_up_at: float) -> None:
@@ -107,6 +122,6 @@ class Claiming:
         if not self.session.connections.call(TXN, request, give_up_at - now_seconds()).succeeded:
             raise LeaseGoneError("the grant ended together with its lease")
 
-    def leave_queue(self, claim: Claim, place_number: int) -> list[Operation]:
+    def place_deletion(self, claim: Claim, place_number: int) -> list[Operation]:
         """Return the operation that deletes the claim's place, or none if the number is 0."""
         return [delete(self.keys.place_of(claim.id, place_number))] if place_number else []

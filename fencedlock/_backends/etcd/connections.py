@@ -200,10 +200,18 @@ def call_under(
 class Connections:
     """The channels of one client, one for each endpoint in use. All threads share them.
 
-    ``_mutex`` guards changes of the channels, the cached callables and the current endpoint. A call
-    reads these fields without the mutex, and retries or fails if its channel was closed meanwhile.
-    ``_authenticating`` lets only one thread log in at a time. The remaining fields are changed by
-    single assignments, from any thread.
+    Any thread that makes a call may change the fields. Both mutexes are reentrant.
+
+    - ``_channels``, ``_calls``, ``_retired``, ``_opened_at``, ``_index`` and ``_has_failed`` change
+      under ``_mutex``. A call reads them without the mutex, and retries or fails if its channel was
+      closed meanwhile.
+    - ``_auth_token`` is set under ``_authenticating``, so that only one thread logs in at a time.
+      An expired token is cleared under ``_mutex``.
+    - ``_used_at``, ``_streams`` and ``_proxies`` have no mutex, because each change is one
+      operation of a built-in container.
+    - The closing thread sets ``_closed``, and a forking thread counts ``_forks``, without a mutex.
+    - In a forked child, :meth:`forget` replaces the channels, the streams, the gate and the mutexes
+      themselves, without a mutex.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -783,7 +791,9 @@ def _endpoint_of(client: object) -> str:
 class ReadyConnections(Connections):
     """Makes calls through the channel of an ``etcd3.client()``.
 
-    The channel belongs to the owner of that client and is never closed here.
+    The channel belongs to the owner of that client and is never closed here. Any thread that finds
+    that the client has a new channel updates ``_known_channel`` and clears ``_calls``, without a
+    mutex. ``_hang_up`` also clears ``_calls`` without a mutex.
     """
 
     def __init__(self, client: Any, pid: int) -> None:

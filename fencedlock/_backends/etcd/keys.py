@@ -1,7 +1,18 @@
 """The keys of a lock on etcd, and the format of their values.
 
 The keys of a lock are adjacent, so that one range request reads them all. Values are words that are
-separated by spaces.
+separated by spaces. The whole backend uses these names for the keys:
+
+- The *holder* of an exclusive lock exists while the lock is held. A shared lock has one key for
+  each hold instead.
+- A *place* is the entry of one waiting claim in the queue.
+- A *mark* is written by a grant and deleted by its release. It outlives the holder's lease, so a
+  mark that is still there shows that a hold was abandoned.
+- A *tombstone* records that a claim has ended, so that a delayed request cannot grant it.
+- The *floor* records what is added to revisions to get tokens, after a user has required that
+  tokens be above some number.
+
+A key is *tied* to a lease if etcd deletes the key when that lease ends.
 """
 
 from __future__ import annotations

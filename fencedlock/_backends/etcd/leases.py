@@ -1,7 +1,13 @@
 """The etcd leases of a client.
 
-A client has one lease for each lease length in use, which all its claims and holds of that length
+etcd deletes the keys that are *tied* to a lease when the lease ends, which frees the locks of a
+dead client. A lease for each hold would cost an extra request for each acquisition. A client
+therefore has one lease for each lease length in use, which all its claims and holds of that length
 share. Their keepalives and renewals keep the lease alive.
+
+A new hold gets only what is left of the lease, so the lease is renewed first if less than
+:data:`MIN_FRACTION` remains. After its local deadline a lease is never used again, even if the
+server still has it.
 """
 
 from __future__ import annotations
@@ -40,7 +46,7 @@ END_SECONDS = 0.25
 timeout of each attempt.
 """
 
-FRESH_FRACTION = 1 / 6
+RECENT_FRACTION = 1 / 6
 """The fraction of a lease after its renewal during which further renewals send no request. All
 locks share the lease, so they would only renew it again.
 """
@@ -72,11 +78,11 @@ class Lease:
         """The keys that were tied to the lease at ``checked_at``, or a little earlier."""
         self.checked_at: float = 0.0
 
-    def is_fresh(self, now: float) -> bool:
+    def is_recently_renewed(self, now: float) -> bool:
         """Return True if the lease was renewed so recently that it needs no further renewal."""
-        return not self.gone and now < self.asked_at + self.seconds * FRESH_FRACTION
+        return not self.gone and now < self.asked_at + self.seconds * RECENT_FRACTION
 
-    def is_good(self, now: float) -> bool:
+    def suffices_for_grant(self, now: float) -> bool:
         """Return True if enough of the lease is left for a grant."""
         return not self.gone and now < self.deadline - self.seconds * MIN_FRACTION
 
@@ -95,9 +101,17 @@ class Leases:
     The client has its own lease for each length in use. In addition, all clients of a namespace
     share leases for keys that have to outlive the clients.
 
-    Any thread may call the methods. There is a mutex for each length, which is held while the lease
-    of that length is granted, renewed or given up, including the request to the server. The shared
-    leases need no mutex, because concurrent threads compute the same id.
+    Any thread may call the methods, except that only the heartbeat calls :meth:`maintain`. There is
+    a mutex for each length, which is held while the lease of that length is granted, renewed or
+    given up, including the request to the server. :func:`call_under` needs it to be reentrant.
+
+    - ``_by_length``: any thread, under the mutex of the length. It is read without the mutex.
+    - ``_unended``: any thread appends, under the mutex of the lease's length. The heartbeat removes
+      entries and sets ``_end_at``, without a mutex.
+    - ``_shared``: any thread, without a mutex, because concurrent threads compute the same id.
+    - ``_mutexes``: any thread, with an atomic ``setdefault``.
+    - The closing thread sets ``_closed`` and replaces ``_by_length`` and ``_unended`` in
+      :meth:`revoke_all`, without a mutex.
     """
 
     def __init__(
@@ -122,26 +136,26 @@ class Leases:
         """Return the length to request from the server, which counts in whole seconds."""
         return max(1, math.ceil(lease_seconds))
 
-    def good(self, lease_seconds: float, timeout_seconds: float) -> Lease:
+    def obtain(self, lease_seconds: float, timeout_seconds: float) -> Lease:
         """Return a lease of this length, rounded up to seconds, with enough left for a grant.
 
-        Raises BackendError.
+        If necessary, this renews the client's lease or requests a new one. Raises BackendError.
         """
         length = self.length(lease_seconds)
         lease = self._by_length.get(length)
-        if lease is not None and lease.is_good(now_seconds()):
+        if lease is not None and lease.suffices_for_grant(now_seconds()):
             return lease
         give_up_at = now_seconds() + timeout_seconds
 
-        def make_good() -> Lease:
+        def renew_or_replace() -> Lease:
             lease = self._by_length.get(length)
-            if lease is not None and not lease.is_good(now_seconds()):
+            if lease is not None and not lease.suffices_for_grant(now_seconds()):
                 self._renew(lease, give_up_at - now_seconds())
             if lease is None or lease.gone:
                 lease = self._by_length[length] = self._grant(length, give_up_at - now_seconds())
             return lease
 
-        return self._under_mutex(length, timeout_seconds, make_good)
+        return self._under_mutex(length, timeout_seconds, renew_or_replace)
 
     def renew(self, lease: Lease, timeout_seconds: float) -> None:
         """Renew this lease, and read which keys are tied to it.
@@ -224,7 +238,7 @@ class Leases:
         self._shared[period_seconds] = _SharedLease(lease_id, until)
         return lease_id
 
-    def separate(self, seconds: float, timeout_seconds: float) -> Lease:
+    def create_separate(self, seconds: float, timeout_seconds: float) -> Lease:
         """Return a new lease of this length, rounded up to seconds, that no other claim uses.
 
         The lease expires unless :meth:`renew` is called for it. The server may extend it to the

@@ -1,4 +1,13 @@
-"""One lock on etcd: the transactions that act on it, and what their responses mean."""
+"""One lock on etcd: the transactions that act on it, and what their responses mean.
+
+An acquisition is one transaction, which creates the holder's key if the lock is free and nobody is
+ahead, and otherwise may add the claim to the queue. Any request may be executed twice, or long
+after its sender has given up. Each transaction therefore has conditions that make a late copy
+harmless, and after a failed transaction the code checks whether an earlier copy has succeeded.
+
+The module ``keys`` defines place, mark, tombstone and floor. The module ``queues`` explains turns
+and passing over.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +54,7 @@ from fencedlock._backends.etcd.messages import (
     rewrite,
 )
 from fencedlock._backends.etcd.session import EtcdSession
-from fencedlock._backends.etcd.shared_lock import EtcdSharedLock, unmark
+from fencedlock._backends.etcd.shared_lock import EtcdSharedLock, mark_deletions
 from fencedlock._backends.etcd.transactions import LockTransactions
 from fencedlock._backends.etcd.turns import GRACE_SECONDS
 from fencedlock._backends.etcd.view import View
@@ -96,7 +105,9 @@ class EtcdLock:
         self.keys: Final[LockKeys] = keys
         self.session: Final[EtcdSession] = session
         self.changing: Final[AbstractContextManager[bool]] = make_mutex()
-        """Held while the heartbeat or the owner renews a hold, or moves it to another lease."""
+        """A reentrant mutex, held while a hold is renewed or moved to another lease. It guards
+        ``maybe_lease`` and ``written_operation`` in the :class:`EtcdClaimState` of each hold.
+        """
         self._claiming = Claiming(session, keys)
         self.shared: Final[EtcdSharedLock] = EtcdSharedLock(name, self._claiming)
         self._transactions = LockTransactions.of(keys)
@@ -132,7 +143,7 @@ class EtcdLock:
     def _acquire(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse:
         """Request an exclusive lock once."""
         shared_id = self.session.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
-        state = self._claiming.state_with_lease(claim, give_up_at)
+        state = self._claiming.ensure_lease(claim, give_up_at)
         if join:
             state.reserve_place_number(self.session.places)
         request = self._request_in_turn(claim, shared_id, join=join)
@@ -220,7 +231,7 @@ class EtcdLock:
     def try_request(self, claim: Claim, give_up_at: float) -> TxnRequest:
         """Return the transaction of a non-blocking claim, for a caller that sends many at once."""
         shared_id = self.session.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
-        self._claiming.state_with_lease(claim, give_up_at)
+        self._claiming.ensure_lease(claim, give_up_at)
         return self._acquire_request(claim, shared_id, join=False, pass_over=False)
 
     def _raise_if_shared(self, claim: Claim, response: TxnResponse) -> None:
@@ -276,7 +287,7 @@ class EtcdLock:
         put_holder.lease = state.lease.id
         writes[2].request_put.lease = shared_id
         if state.place_revision or state.unanswered:
-            writes.extend(self._claiming.leave_queue(claim, state.place_number))
+            writes.extend(self._claiming.place_deletion(claim, state.place_number))
         if join:
             take_place = request.failure[2].request_txn
             place_key = self.keys.place_of(claim.id, state.place_number)
@@ -336,7 +347,7 @@ class EtcdLock:
         returned_marks = state.marks[hold.permits :] if hold.returned else []
         request = messages().TxnRequest(
             compare=self._may_write(state, value),
-            success=[put(key, value, lease.id), *unmark(hold.claim, returned_marks)],
+            success=[put(key, value, lease.id), *mark_deletions(hold.claim, returned_marks)],
             failure=[get(key)],
         )
         response: TxnResponse = self.session.connections.call(TXN, request, timeout_seconds)
@@ -365,7 +376,7 @@ class EtcdLock:
         if state.permit_key:
             request.compare[0].key = state.permit_key
             request.success[0].CopyFrom(delete(state.permit_key))
-            request.success.extend(unmark(hold.claim, state.marks))
+            request.success.extend(mark_deletions(hold.claim, state.marks))
             if state.marks:
                 request.failure[0].CopyFrom(get(state.marks[0]))
         return request
@@ -375,10 +386,10 @@ class EtcdLock:
             return self._leave_to_successor(hold, timeout_seconds, attempts)
         state = claim_state_of(hold)
 
-        def make_request(marks: list[Operation]) -> TxnRequest:
+        def make_request(notices: list[Operation]) -> TxnRequest:
             request = self.release_request(hold)
-            if marks:
-                cleanup = [*self._claiming.leave_queue(hold.claim, state.place_number), *marks]
+            if notices:
+                cleanup = [*self._claiming.place_deletion(hold.claim, state.place_number), *notices]
                 request.success.extend(cleanup)
                 request.failure.extend(cleanup)
             return request
@@ -387,7 +398,7 @@ class EtcdLock:
             hold.claim, make_request, timeout_seconds, attempts=attempts
         )
         if state.permit_key and not state.unanswered:
-            self.session.places.give_back(state, 0)
+            self.session.places.give_back(state, own_withdrawals=0)
         return release_response(hold, response, sent)
 
     def _leave_to_successor(
@@ -404,10 +415,10 @@ class EtcdLock:
         # If the mark of the grant stays, the next holder learns that the hold was abandoned.
         delete_mark = [delete(keys.grant)] if hold.successor == KEPT else []
 
-        def make_request(marks: list[Operation]) -> TxnRequest:
+        def make_request(notices: list[Operation]) -> TxnRequest:
             cleanup = []
-            if marks:
-                cleanup = [*self._claiming.leave_queue(hold.claim, state.place_number), *marks]
+            if notices:
+                cleanup = [*self._claiming.place_deletion(hold.claim, state.place_number), *notices]
             request: TxnRequest = messages().TxnRequest(
                 compare=self._may_write(state, value),
                 success=[put(self.hold_key(state), value, lease_id), *delete_mark, *cleanup],
@@ -443,10 +454,10 @@ class EtcdLock:
         stored = read_holder(holder.value)
         if stored.owner not in (claim.id, claim.detached):
             return Gone()
-        if state.maybe_lease is None or not state.lease.is_good(now_seconds()):
+        if state.maybe_lease is None or not state.lease.suffices_for_grant(now_seconds()):
             # If no response arrives and nobody retries, the lock opens when this lease expires. The
             # client's own lease would keep the lock closed for as long as the client has any lock.
-            state.tie(leases.separate(claim.lease_seconds, give_up_at - now_seconds()))
+            state.use_lease(leases.create_separate(claim.lease_seconds, give_up_at - now_seconds()))
         if stored.owner == claim.id:
             # An earlier attempt of the request has attached the hold, and its response was lost.
             state.attaching(stored.operation, stored.since_ms)
@@ -485,8 +496,10 @@ class EtcdLock:
             self._detach_again(claim, timeout_seconds)
             return
         classes = messages()
-        leave_queue = self._claiming.leave_queue(claim, self.session.places.withdrawn(state))
-        delete_marks = self._delete_unused_marks(claim)
+        delete_place = self._claiming.place_deletion(
+            claim, self.session.places.begin_withdrawal(state)
+        )
+        delete_marks = self._unused_mark_deletions(claim)
         key = self.hold_key(state)
         bounds = first_values_of(claim.id)
         is_granted = [
@@ -494,8 +507,8 @@ class EtcdLock:
             classes.Compare(result=LESS, target=VALUE, key=key, value=bounds.above),
         ]
 
-        def make_request(marks: list[Operation]) -> TxnRequest:
-            cleanup = [*leave_queue, *marks]
+        def make_request(notices: list[Operation]) -> TxnRequest:
+            cleanup = [*delete_place, *notices]
             request: TxnRequest = classes.TxnRequest(
                 compare=is_granted,
                 success=[delete(self.hold_key(state)), *delete_marks, *cleanup],
@@ -505,17 +518,18 @@ class EtcdLock:
 
         leaving = state.unanswered or state.place_revision > 0
         sent = self._end_claim(claim, make_request, timeout_seconds, leaving=leaving).sent
-        if sent == 1 and not state.unanswered:
-            self.session.places.give_back(state, 1)
+        was_sent_once = sent == 1  # otherwise another copy may still delete the place
+        if was_sent_once and not state.unanswered:
+            self.session.places.give_back(state, own_withdrawals=1)
 
-    def _delete_unused_marks(self, claim: Claim) -> list[Operation]:
+    def _unused_mark_deletions(self, claim: Claim) -> list[Operation]:
         """Return the operations that delete the marks of a grant that nobody has used.
 
         A mark that existed before the grant belongs to an earlier, abandoned hold, and stays.
         """
         state = claim_state_of(claim)
         if state.permit_key:
-            return unmark(claim, state.marks, is_unused=True)
+            return mark_deletions(claim, state.marks, is_unused=True)
         classes = messages()
         is_new = classes.Compare(result=EQUAL, target=VERSION, key=self.keys.grant, version=1)
         request = classes.TxnRequest(compare=[is_new], success=[delete(self.keys.grant)])
@@ -530,10 +544,11 @@ class EtcdLock:
         attempts: int = 1,
         leaving: bool = False,
     ) -> Counted[TxnResponse]:
-        """Send the transaction that ends a claim. ``make_request`` gets the marks to write.
+        """Send the transaction that ends a claim. ``make_request`` gets the notices to write.
 
-        If a request of the claim may still be in flight, a tombstone marks the claim as ended. If
-        the claim is ``leaving`` the queue without the lock, a mark notifies the other waiters.
+        There are two possible notices. If a request of the claim may still be in flight, a
+        tombstone records that the claim has ended. If the claim is ``leaving`` the queue without
+        the lock, a write of the key ``left`` notifies the other waiters.
         """
         connections = self.session.connections
         state = claim_state_of(claim)
@@ -546,14 +561,14 @@ class EtcdLock:
         is_retry = False
         while True:
             lease_id = leases.shared_id(TOMBSTONE_SECONDS, give_up_at - now_seconds())
-            marks = []
+            notices = []
             if state.unanswered:
-                marks.append(put(self.keys.tombstone_of(claim.id), b"", lease_id))
+                notices.append(put(self.keys.tombstone_of(claim.id), b"", lease_id))
             if leaving:
-                marks.append(put(self.keys.left, claim.id.encode(), lease_id))
+                notices.append(put(self.keys.left, claim.id.encode(), lease_id))
             try:
                 response, sent = connections.call_counted(
-                    TXN, make_request(marks), give_up_at - now_seconds(), attempts=attempts
+                    TXN, make_request(notices), give_up_at - now_seconds(), attempts=attempts
                 )
             except LeaseGoneError:
                 leases.forget_shared()

@@ -1,4 +1,14 @@
-"""What a client knows about the queue of a lock, and when its claims should send a request."""
+"""What a client knows about the queue of a lock, and when its claims should send a request.
+
+etcd does not hand a released lock to the next waiter. That waiter has to request it, and requests
+by the other waiters would only fail. Each client therefore keeps a copy of the queue, updated by
+the watcher's events, and wakes one of its claims only when that claim is likely to succeed.
+
+A *place* is a claim's key in the queue. A claim's *turn* begins when the lock is free and no claim
+ahead is still being waited for. A claim that does not take the lock within ``GRACE_SECONDS`` has
+*missed its turn*, and the claims behind it may *pass it over*: take the lock ahead of it. The
+module ``turns`` has the rules for shared locks.
+"""
 
 from __future__ import annotations
 
@@ -80,8 +90,9 @@ class LockQueue:
         """The claims that have left the queue most recently."""
         self._suspects: dict[str, float] = {}
         """Maps each claim that has missed a turn to the local time until which it is skipped."""
-        self._silent: dict[str, float] = {}
-        """The same for other clients that have shown no sign of life since a claim missed a turn.
+        self._suspect_clients: dict[str, float] = {}
+        """Maps each client that has shown no sign of life since one of its claims missed a turn to
+        the local time until which all its claims are skipped.
         """
         self._heard_of: set[str] = set()
         """The claims in the last call of :meth:`were_passed_over`."""
@@ -155,7 +166,9 @@ class LockQueue:
     def _suspect(self, claim_ids: Iterable[str]) -> None:
         for claim_id in claim_ids:
             if claim_id not in self._suspects and claim_id not in self._ours:
-                self._silent.setdefault(client_id_of(claim_id), self._now + SUSPICION_SECONDS)
+                self._suspect_clients.setdefault(
+                    client_id_of(claim_id), self._now + SUSPICION_SECONDS
+                )
             self._suspects.setdefault(claim_id, self._now + SUSPICION_SECONDS)
 
     def were_passed_over(self, claim_ids: list[str], now: float) -> None:
@@ -172,7 +185,7 @@ class LockQueue:
 
         A dead client therefore causes only one wait, however many claims it has.
         """
-        return claim_id in self._suspects or client_id_of(claim_id) in self._silent
+        return claim_id in self._suspects or client_id_of(claim_id) in self._suspect_clients
 
     def ahead_of(self, claim_ids: set[str]) -> list[str]:
         """Return the claims ahead of the first of these claims, or all if none has a place."""
@@ -194,7 +207,7 @@ class LockQueue:
     def forget(self) -> None:
         """Distrust the state until the next :meth:`read`, because events may have been missed."""
         self.revision = 0
-        self._silent = {}  # their signs of life may be among the missed events
+        self._suspect_clients = {}  # their signs of life may be among the missed events
 
     def held_by(self, claim_id: str, revision: int) -> None:
         """Record a grant to this claim. The claims ahead of it in the queue were passed over."""
@@ -211,15 +224,17 @@ class LockQueue:
         self._now = now
         for claim_id in [each for each, until in self._suspects.items() if until <= now]:
             del self._suspects[claim_id]  # the claim may only have been slow, so wait for it again
-        if self._silent:
-            self._silent = {client: until for client, until in self._silent.items() if until > now}
+        if self._suspect_clients:
+            self._suspect_clients = {
+                client: until for client, until in self._suspect_clients.items() if until > now
+            }
 
     def left(self, claim_id: str, revision: int) -> None:
         """Record that a claim has no place any more."""
         self._departures.append(_Departure(revision, claim_id))
         self._places.pop(claim_id, None)
         self._suspects.pop(claim_id, None)
-        self._silent.pop(client_id_of(claim_id), None)
+        self._suspect_clients.pop(client_id_of(claim_id), None)
         if self._woken == claim_id:
             self._woken = ""
 
@@ -236,7 +251,7 @@ class LockQueue:
         return frozenset(self._ours)
 
     def has_room_beside(self, holders: View) -> bool:
-        """Return True unless these holders keep all of our claims waiting."""
+        """Return True if one of our claims might be granted while these holders remain."""
         return holders.kind != "lock"
 
     def has_changed_its_request(self, claim: Claim) -> bool:  # noqa: ARG002 - for the subclass
@@ -260,9 +275,9 @@ class LockQueue:
         """Return True if there are claims ahead of this claim, and all have missed a turn."""
         if not self.revision or not self._are_all or claim_id not in self._places:
             return False
-        for place, ahead in enumerate(self._places):
+        for position, ahead in enumerate(self._places):
             if ahead == claim_id:
-                return place > 0
+                return position > 0
             if not self._is_suspect(ahead):
                 return False
         return False
@@ -275,25 +290,25 @@ class LockQueue:
         self._now = now
         if self._free_since is None or not self.revision or not self._ours:
             return _NOTHING
-        passed: list[str] = []
+        ahead: list[str] = []
         # The clients whose turn it may be. All claims of a dead client together cost one wait.
         clients: set[str] = set()
         for claim_id in self._places:
             if claim_id in self._ours:
                 if len(clients) > 2:
-                    return self._give_up_on_first(passed, claim_id, now)
+                    return self._give_up_on_first(ahead, claim_id, now)
                 due = self._free_since + GRACE_SECONDS * len(clients)
                 if now < due:
                     return NextStep(None, due)
-                if not all(map(self._is_suspect, passed)):
-                    self._suspect(passed)
+                if not all(map(self._is_suspect, ahead)):
+                    self._suspect(ahead)
                     self._free_since = now  # the turn of the claims behind them begins now
                 if self._woken == claim_id and now < self._woken_at + GRACE_SECONDS:
                     return NextStep(None, self._woken_at + GRACE_SECONDS)
                 self._woken = claim_id
                 self._woken_at = now
                 return NextStep(claim_id, now + GRACE_SECONDS)
-            passed.append(claim_id)
+            ahead.append(claim_id)
             if not self._is_suspect(claim_id):
                 clients.add(client_id_of(claim_id))
         return _NOTHING
@@ -315,7 +330,10 @@ class LockQueue:
 
 
 class SharedLockQueue(LockQueue):
-    """The queue of a shared lock. Unlike for an exclusive lock, all keys are followed."""
+    """The queue of a shared lock. Unlike for an exclusive lock, all keys are followed.
+
+    As in the base class, the fields change only under the watcher's mutex.
+    """
 
     def __init__(self, keys: LockKeys, turns: Turns) -> None:
         super().__init__()
@@ -384,10 +402,12 @@ class SharedLockQueue(LockQueue):
         blocked_limit = -1
         for place in view.places:
             waiter = place.waiter
-            if waiter.owner in self._ours and (place.is_passed or waiter.limit > blocked_limit):
-                turn = self._turns.turn_of(view, waiter)
+            if waiter.owner in self._ours and (
+                place.is_passed_over or waiter.limit > blocked_limit
+            ):
+                turn = self._turns.update_and_decide(view, waiter)
                 # A claim that was passed over sends a request too, to show that it is alive.
-                should_wake = turn.may_go or place.is_passed
+                should_wake = turn.may_go or place.is_passed_over
                 if should_wake or turn.is_pending:
                     again_at = now + GRACE_SECONDS / 4
                 # A claim on another kind of lock is woken anyway, in order to be refused.

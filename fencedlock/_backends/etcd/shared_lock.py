@@ -1,12 +1,13 @@
 """Semaphores and read-write locks on etcd.
 
-A claim reads the holders and the waiters, and then takes its allocation in a transaction that
-checks that what the claim has read is still true.
+An etcd transaction cannot add up permits. A claim therefore reads the holders and the waiters, and
+then takes its allocation in a transaction that checks that what the claim has read is still true.
+If another client came in between, the transaction fails (a *conflict*) and the claim tries again.
 
 Each holder has a key under ``permits/``, whose ``create_revision`` is the number of its grant.
-Places, leases and tombstones work as for an exclusive lock. An exclusive lock is granted only while
-there is no key under ``permits/``, and a shared lock only while there is no key ``holder``. The
-last release leaves no key behind.
+Places, marks and tombstones are defined in the module ``keys``, and the order of waiters in
+``turns``. An exclusive lock is granted only while there is no key under ``permits/``, and a shared
+lock only while there is no key ``holder``. The last release leaves no key behind.
 """
 
 from __future__ import annotations
@@ -85,6 +86,9 @@ class EtcdSharedLock:
     """Acquires the semaphore or read-write lock with one name.
 
     Holds are renewed and released by ``EtcdLock``, in almost the same way for all kinds of lock.
+
+    Only ``_was_alone`` changes. The thread that receives a grant sets it, under the reentrant mutex
+    ``_requesting``.
     """
 
     __slots__ = ("_claiming", "_keys", "_name", "_requesting", "_session", "_was_alone")
@@ -103,7 +107,7 @@ class EtcdSharedLock:
 
     def acquire(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse | None:
         """Request the claim's permits. Return None if the claim now waits in the queue."""
-        self._claiming.state_with_lease(claim, give_up_at)
+        self._claiming.ensure_lease(claim, give_up_at)
         retry_until = min((now_seconds() + give_up_at) / 2, now_seconds() + 2 * GRACE_SECONDS)
         request = partial(self._take_or_join, claim, join=join, give_up_at=give_up_at)
         while True:
@@ -147,7 +151,7 @@ class EtcdSharedLock:
             place = view.kvs.get(place_key)
             waiter = permit_request.waiter(claim.id, claim.owner.holder, 0.0)
             value = place_value(claim.id, f"{permit_request} {waiter.holder}")
-            turn = self._session.watcher.turns.turn_of(view, waiter)
+            turn = self._session.watcher.turns.update_and_decide(view, waiter)
             # Other claims defer to a claim that has a place, and they do so for longer.
             max_conflicts = MAX_CONFLICTS if waiter.permits == 1 else 1
             needs_place = claim.blocking and conflicts >= max_conflicts
@@ -303,7 +307,7 @@ class EtcdSharedLock:
         value = holder_value(0, claim.id, permits, holder, state.stamp())
         writes = [
             put(state.permit_key, value, state.lease.id),
-            *self._claiming.leave_queue(claim, state.place_number),
+            *self._claiming.place_deletion(claim, state.place_number),
         ]
         if marks := _marks(self._keys, permits, allocation):
             lease_id = self._session.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
@@ -368,7 +372,7 @@ def _marks(keys: LockKeys, permits: int, allocation: Allocation) -> list[bytes]:
     return [keys.grant] if permits == WRITE else [keys.mark_of(slot) for slot in allocation.slots]
 
 
-def unmark(claim: Claim, marks: list[bytes], *, is_unused: bool = False) -> list[Operation]:
+def mark_deletions(claim: Claim, marks: list[bytes], *, is_unused: bool = False) -> list[Operation]:
     """Return the operations that delete these marks, unless another claim has written them since.
 
     The owner of a grant that ``is_unused`` has not repaired what an abandoned hold left behind, so

@@ -1,4 +1,26 @@
-"""Whose turn it is at a shared lock, and which waiters seem to be dead."""
+"""Decides whose turn it is at a semaphore or read-write lock.
+
+Waiters should get their permits in the order of the queue, but etcd does not hand permits out: each
+waiter has to notice that its permits are free, and take them itself. A waiter that was killed never
+does, and its *place* (its key in the queue) remains until its lease expires. Waiting for that would
+stall the lock. Each client therefore times the waiters ahead of its own claims, by its own clock. A
+wrong decision affects only fairness and delay, because the transaction of a grant checks the
+holders again.
+
+A waiter *has room* if its permits fit within its limit, beside those of the holders and those
+reserved for the waiters ahead of it. Its *turn* begins when this client first sees that it has
+room. A claim treats each waiter ahead of it as follows:
+
+- If the waiter has no room, the claim waits, unless :func:`may_overtake` allows otherwise.
+- During the waiter's turn, its permits are reserved, and the claim may take what is left. The claim
+  waits instead if its grant could hinder the waiter: because the waiter has a lower limit, or as
+  described at :data:`DEFER_SECONDS`.
+- After :data:`GRACE_SECONDS`, the waiter has *missed its turn* and is skipped. If its client has
+  written no key since the turn began, the client seems dead, and its other waiters are skipped too.
+  A claim that goes ahead flags their places as *passed over*, so that other clients skip them at
+  once.
+- After :data:`SUSPICION_SECONDS`, or when the waiter writes its place again, it gets a new turn.
+"""
 
 from __future__ import annotations
 
@@ -28,29 +50,35 @@ be dead, and the next claim may go ahead.
 
 
 SUSPICION_SECONDS = 10.0
-"""How long a claim that has missed its turn is skipped. After that, others wait for the claim
-again, because it may only have been slow.
+"""How long after the start of a missed turn the waiter gets a new turn, because it may only have
+been slow.
 """
 
 
 DEFER_SECONDS = 0.03
-"""The time after which other claims wait for a claim that has room, because their grants may be
-what keeps that claim from getting its slots.
+"""How far into a waiter's turn the claims behind it stop taking the remaining permits.
+
+The transaction of a writer, or of a claim on several permits, fails if anybody else was granted
+permits since the claim read the holders. A stream of such grants could starve the waiter. The rule
+also protects any waiter that has had to write its place again.
 """
 
 
-MAX_GRACES = 8
-"""A waiter gets one more grace period each time that it writes its place, up to this number."""
+MAX_GRACE_FACTOR = 8
+"""A turn lasts ``GRACE_SECONDS`` times the number of writes of the place, up to this factor.
+
+A slow waiter writes its place again after each missed turn, and so gets more time for the next.
+"""
 
 
-class _Noted(NamedTuple):
-    """When a waiter was first seen to have room."""
+class _TurnStart(NamedTuple):
+    """The local time and the revision at which a waiter was first seen to have room."""
 
     at: float
     revision: int
 
 
-_NEVER = _Noted(-SUSPICION_SECONDS, 0)
+_NEVER = _TurnStart(-SUSPICION_SECONDS, 0)
 
 
 class _PlaceVersion(NamedTuple):
@@ -70,17 +98,23 @@ class Turn(NamedTuple):
 
 
 class Turns:
-    """Remembers since when each waiter could have taken its permits, in order to skip dead waiters.
+    """Remembers when the turn of each waiter began, in order to skip dead waiters.
 
-    A client has one instance for all its shared locks. The claimants and the watcher use it without
-    a common mutex. A lost update only makes a claim wait for a dead waiter once more.
+    A client has one instance for all its shared locks. Only :meth:`update_and_decide` changes the
+    single field. Threads that send requests call that method under the mutex of one
+    ``EtcdSharedLock``, and the watcher calls it under its own mutex, so calls may overlap. There is
+    deliberately no common mutex: a lost update only makes a claim wait for a dead waiter once more.
     """
 
     def __init__(self) -> None:
-        self._since: dict[_PlaceVersion, _Noted] = {}
+        self._since: dict[_PlaceVersion, _TurnStart] = {}
 
-    def turn_of(self, view: View, claim: Waiter) -> Turn:
-        """Decide whether the claim may take its permits now, given the waiters ahead of it."""
+    def update_and_decide(self, view: View, claim: Waiter) -> Turn:
+        """Decide whether the claim may take its permits now, by the rules at the top of the module.
+
+        This also records the start of the turn of each waiter ahead that is newly seen to have
+        room.
+        """
         now = now_seconds()
         held = [each.permits for each in view.holders]
         is_pending = False
@@ -90,21 +124,23 @@ class Turns:
             if waiter.owner == claim.owner:
                 break
             client = client_id_of(waiter.owner)
-            if place.is_passed or client in dead or place.kind != view.kind:
+            if place.is_passed_over or client in dead or place.kind != view.kind:
                 continue
             if self._has_missed_turn(place, now):
                 if self._seems_dead(view, place, claim):
                     dead.add(client)  # so that its other claims do not each cause a wait
                 continue
-            age = now - self._noted(place).at
+            age = now - self._turn_start(place).at
             if not fits(waiter.permits, held, waiter.limit):
                 if may_overtake(waiter, view.permits_older_than(place.arrival), claim.limit):
                     continue
-                return Turn(False, is_pending or waiter.limit < claim.limit)
+                return Turn(may_go=False, is_pending=is_pending or waiter.limit < claim.limit)
             if age >= SUSPICION_SECONDS:
-                self._note(_PlaceVersion(waiter.owner, place.version), _Noted(now, view.revision))
-            may_be_disturbed = waiter.permits not in (READ, 1) or place.version > 1
-            is_deferred_to = may_be_disturbed and DEFER_SECONDS <= age < SUSPICION_SECONDS
+                self._record_start(
+                    _PlaceVersion(waiter.owner, place.version), _TurnStart(now, view.revision)
+                )
+            is_prone_to_conflicts = waiter.permits not in (READ, 1) or place.version > 1
+            is_deferred_to = is_prone_to_conflicts and DEFER_SECONDS <= age < SUSPICION_SECONDS
             could_lose_room = waiter.limit < claim.limit  # through a grant to our claim
             if is_deferred_to or could_lose_room:
                 return Turn(may_go=False, is_pending=True)
@@ -112,23 +148,23 @@ class Turns:
             is_pending = True
         return Turn(fits(claim.permits, held, claim.limit), is_pending)
 
-    def _noted(self, place: Place) -> _Noted:
+    def _turn_start(self, place: Place) -> _TurnStart:
         return self._since.get(_PlaceVersion(place.waiter.owner, place.version), _NEVER)
 
     def _has_missed_turn(self, place: Place, now: float) -> bool:
-        age = now - self._noted(place).at
-        return GRACE_SECONDS * min(place.version, MAX_GRACES) <= age < SUSPICION_SECONDS
+        age = now - self._turn_start(place).at
+        return GRACE_SECONDS * min(place.version, MAX_GRACE_FACTOR) <= age < SUSPICION_SECONDS
 
     def _seems_dead(self, view: View, place: Place, claim: Waiter) -> bool:
-        """Return True if the place is of another client that has been silent since its turn."""
+        """Return True if the place is of another client, with no write since the turn began."""
         client = client_id_of(place.waiter.owner)
         is_ours = client == client_id_of(claim.owner)
-        return not is_ours and view.last_write_of(client) <= self._noted(place).revision
+        return not is_ours and view.last_write_of(client) <= self._turn_start(place).revision
 
     def places_of_the_dead(self, view: View, claim: Waiter) -> list[KeyValue]:
         """Return the places of the clients that seem dead, except places already passed over."""
         now = now_seconds()
-        places = [each for each in view.places if not each.is_passed]
+        places = [each for each in view.places if not each.is_passed_over]
         dead = {
             client_id_of(each.waiter.owner)
             for each in places
@@ -151,7 +187,7 @@ class Turns:
         suspects = {
             client_id_of(each.waiter.owner)
             for each in ahead
-            if each.is_passed or self._noted(each) is not _NEVER
+            if each.is_passed_over or self._turn_start(each) is not _NEVER
         }
         return [
             view.kvs[each.key]
@@ -161,11 +197,11 @@ class Turns:
             and client_id_of(each.waiter.owner) not in suspects
         ]
 
-    def _note(self, place: _PlaceVersion, noted: _Noted) -> None:
-        self._since[place] = noted
+    def _record_start(self, place: _PlaceVersion, start: _TurnStart) -> None:
+        self._since[place] = start
         if len(self._since) % 1000 == 0:
             self._since = {
                 known: earlier
                 for known, earlier in self._since.copy().items()
-                if noted.at - earlier.at < SUSPICION_SECONDS
+                if start.at - earlier.at < SUSPICION_SECONDS
             }

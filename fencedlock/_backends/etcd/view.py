@@ -36,7 +36,7 @@ _PERMIT_REQUEST = re.compile(r"(-?\d+,\d+,\S*) (.*)")
 
 
 class Place(NamedTuple):
-    """A claim in the queue."""
+    """The entry of one waiting claim in the queue."""
 
     waiter: Waiter
     kind: str
@@ -45,8 +45,8 @@ class Place(NamedTuple):
     version: int
     """How often the claim has written its place."""
     key: bytes
-    is_passed: bool
-    """True if another client has passed the claim over."""
+    is_passed_over: bool
+    """True if another client has flagged the place with :data:`PASSED_OVER`."""
 
 
 class HoldKey(NamedTuple):

@@ -1,4 +1,10 @@
-"""The watcher of an etcd client: one watch stream for all queues in which the client waits."""
+"""The watcher of an etcd client: one watch stream for all queues in which the client waits.
+
+Waiters should learn of a release at once, without polling, and without each release waking every
+waiting process. :class:`Watcher` chooses which keys to watch, and applies their events to the
+client's copy of each queue. The module ``queues`` decides from that copy which claim to wake, and
+defines place, turn and passing over.
+"""
 
 from __future__ import annotations
 
@@ -155,8 +161,16 @@ class Watcher:
     therefore begins at the current revision, and the queue is read after the server has confirmed
     the watch. Everything that happens after that read arrives as events.
 
-    The claimants, the heartbeat and the watcher's thread all change the watches and their queues,
-    always under ``_mutex``. The listener is notified only after the mutex has been released.
+    The fields change as follows. The listener is notified only after ``_mutex``, which is
+    reentrant, has been released.
+
+    - ``_watches`` with their queues and markers, ``_by_id``, ``_ids`` and ``_due``: threads that
+      request or withdraw a claim, the heartbeat and the watcher's thread, under ``_mutex``.
+    - ``_requests``: the watcher's thread, under ``_mutex``.
+    - ``_responses`` and ``_warned``: only the watcher's thread, without the mutex. Other threads
+      read ``_responses`` to cancel the stream.
+    - ``_listener``: :meth:`open`, before it starts the thread, without the mutex.
+    - :attr:`turns` is also used without the mutex. See :class:`Turns`.
     """
 
     def __init__(self, connections: Connections, timeout_seconds: float) -> None:
@@ -204,11 +218,11 @@ class Watcher:
         client_id = client_id_of(claim_id)
         ahead = itertools.takewhile(lambda each: client_id_of(each) != client_id, places)
         with self._mutex:
-            watch = self._watch(keys, is_shared=False)
+            watch = self._ensure_watch(keys, is_shared=False)
             watch.places.update(places)
             before = [places[each] for each in ahead]
             if not watch.queue.is_awaited:
-                self._begin(watch, [kv for kv in before if kv.version == 1])
+                self._choose_keys_to_watch(watch, [kv for kv in before if kv.version == 1])
             else:
                 self._check_markers(watch, before)
             watch.idle_events = 0
@@ -221,23 +235,23 @@ class Watcher:
                 self._responses.cancel()  # the next stream begins with a read of everything
             watch.queue.were_passed_over(_passed_over(places), now_seconds())
             self._forget_places(watch, places)
-            step = self._next(watch)
+            step = self._schedule_next(watch)
         self._notify(step)
 
     def wait_for_shared_lock(self, keys: LockKeys, claim_id: str, view: View) -> None:
         """Follow all keys of a shared lock for a claim that has its place in this view."""
         before = self.turns.places_that_block(view, [claim_id])
         with self._mutex:
-            watch = self._watch(keys, is_shared=True)
+            watch = self._ensure_watch(keys, is_shared=True)
             assert isinstance(watch.queue, SharedLockQueue)
             watch.queue.note_permit_request(claim_id, view)
             if not watch.queue.is_awaited:
-                self._begin(watch, before)
+                self._choose_keys_to_watch(watch, before)
             else:
                 self._check_markers(watch, before)
             watch.idle_events = 0
             watch.queue.wait(claim_id)
-            step = self._next(watch)
+            step = self._schedule_next(watch)
         self._notify(step)
 
     def begin_poll(self, keys: LockKeys, claim: Claim) -> bool:
@@ -250,7 +264,7 @@ class Watcher:
             return not watch.queue.has_changed_its_request(claim)
 
     def polled(self, keys: LockKeys, holders: View) -> None:
-        """Follow the holder if a poll has found room that the waiters ahead have not taken."""
+        """Follow the holder if a poll has found that one of our claims might be granted."""
         with self._mutex:
             watch = self._watches.get(keys.queue)
             if watch is not None and watch.is_far and watch.queue.has_room_beside(holders):
@@ -264,7 +278,7 @@ class Watcher:
                 return
             watch.queue.give_up(claim_id)
             if watch.queue.is_awaited:
-                step = self._next(watch)
+                step = self._schedule_next(watch)
             else:
                 if watch.markers:  # the client's next claim will probably be far back again
                     self._leave_holder(watch)
@@ -321,7 +335,7 @@ class Watcher:
                     # If the last poll has not begun, the thread or event loop of its claim may be
                     # blocked, while other claims could go on.
                     self._follow_holder(watch)
-                    claim_ids.append(self._next(watch).claim_id)
+                    claim_ids.append(self._schedule_next(watch).claim_id)
             next_at = min(self._due.values(), default=None)
         for claim_id in claim_ids:
             self._notify(NextStep(claim_id, None))
@@ -348,7 +362,7 @@ class Watcher:
 
     # --- called with the mutex held
 
-    def _watch(self, keys: LockKeys, *, is_shared: bool) -> _Watch:
+    def _ensure_watch(self, keys: LockKeys, *, is_shared: bool) -> _Watch:
         watch = self._watches.get(keys.queue)
         if watch is None or isinstance(watch.queue, SharedLockQueue) != is_shared:
             if watch is not None:  # the name is now used for another kind of lock
@@ -357,13 +371,13 @@ class Watcher:
             watch = self._watches[keys.queue] = _Watch(keys, queue)
         return watch
 
-    def _begin(self, watch: _Watch, before: list[KeyValue]) -> None:
+    def _choose_keys_to_watch(self, watch: _Watch, before: list[KeyValue]) -> None:
         """Choose what to watch for the client's first claim, which is behind these places."""
-        if not self._step_back(watch, before):
+        if not self._switch_to_markers(watch, before):
             self._set_markers(watch, [])
             self._follow_holder(watch)
 
-    def _step_back(self, watch: _Watch, before: list[KeyValue]) -> bool:
+    def _switch_to_markers(self, watch: _Watch, before: list[KeyValue]) -> bool:
         """Watch markers instead of the holder, if many clients have places ahead of ours.
 
         For an exclusive lock, the marker is the last place of the second client ahead. If that
@@ -429,7 +443,7 @@ class Watcher:
             known = {*latest, *watch.queue.ahead_of(set())}
             watch.places = {each: kv for each, kv in watch.places.items() if each in known}
 
-    def _next(self, watch: _Watch) -> NextStep:
+    def _schedule_next(self, watch: _Watch) -> NextStep:
         """Decide the next step for this queue, and record when it is due."""
         if watch.is_far:
             return NextStep(None, self._due.get(watch.keys.queue))
@@ -506,7 +520,7 @@ class Watcher:
                 if self._closed.is_set():
                     return
                 for response in responses:
-                    self._take(response)
+                    self._handle_response(response)
         finally:
             with self._mutex:
                 self._requests = None
@@ -518,7 +532,7 @@ class Watcher:
                     watch.is_served = False
             requests.put(None)
 
-    def _take(self, response: WatchResponse) -> None:
+    def _handle_response(self, response: WatchResponse) -> None:
         if response.canceled and "permission" in response.cancel_reason:
             raise BackendError(f"etcd says: {response.cancel_reason}")
         if response.canceled and response.watch_id < 0:
@@ -575,7 +589,7 @@ class Watcher:
                 found.header.revision, held=held, claim_ids=list(places), now=now_seconds()
             )
             watch.queue.were_passed_over(_passed_over(places), now_seconds())
-            step = self._next(watch)
+            step = self._schedule_next(watch)
         self._notify(step)
 
     def _follow(self, watch: _Watch, response: WatchResponse) -> None:
@@ -604,9 +618,9 @@ class Watcher:
             # and events up to that revision may still be in flight.
             queue.applied_up_to(response.events[-1].kv.mod_revision)
             if has_new_holder and queue.is_awaited:
-                self._step_back(watch, self._living_ahead(watch))
+                self._switch_to_markers(watch, self._living_ahead(watch))
             self._end_if_idle(watch, len(response.events))
-            step = self._next(watch)
+            step = self._schedule_next(watch)
         self._notify(step)
 
     def _living_ahead(self, watch: _Watch) -> list[KeyValue]:

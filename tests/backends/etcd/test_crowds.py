@@ -211,7 +211,7 @@ def test_a_slow_writer_that_was_passed_over_gets_its_place_back(
         kv = bound.shared.read(now_seconds() + 60).kvs[place.key]
         request = messages().TxnRequest(success=[rewrite(kv, kv.value + PASSED_OVER)])
         bound.session.connections.call(TXN, request, 60)
-        eventually(lambda: not places()[0].is_passed)
+        eventually(lambda: not places()[0].is_passed_over)
         assert places()[0].version > place.version
         reader = connect(etcd_server.url).RWLock(name).read
         assert not threads.submit(reader.acquire, blocking=False).result()
