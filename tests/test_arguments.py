@@ -66,3 +66,29 @@ def test_both_sides_of_an_rwlock_have_the_signatures_of_an_rlock(package: Any) -
         expected = inspect.signature(getattr(package.RLock("x"), method))
         assert inspect.signature(getattr(rw.read, method)) == expected
         assert inspect.signature(getattr(rw.write, method)) == expected
+
+
+@pytest.mark.parametrize("base", [fencedlock.Semaphore, fencedlock.RWLock, fencedlock.Election])
+def test_a_pickle_keeps_a_none_that_overrides_the_default_of_a_subclass(base: Any) -> None:
+    received = []
+
+    class Limited(base):  # type: ignore[misc]
+        def __init__(self, name: str, *, max_hold: float | None = 60, **options: Any) -> None:
+            received.append(max_hold)
+            super().__init__(name, max_hold=max_hold, **options)
+
+    with fencedlock.connect("memory://") as client:
+        make, arguments, *_ = Limited("x", client=client, max_hold=None).__reduce__()
+        make(*arguments, client=client)
+    assert received == [None, None]
+
+
+def test_acquire_uses_the_timeout_of_an_overridden_permit() -> None:
+    class Impatient(fencedlock.Semaphore):
+        def permit(self, n: int = 1, *, timeout: float | None = None) -> fencedlock.Permit:
+            return super().permit(n, timeout=0.01 if timeout is None else timeout)
+
+    with fencedlock.connect("memory://") as client:
+        semaphore = Impatient("x", client=client)
+        assert semaphore.acquire()
+        assert not semaphore.acquire()

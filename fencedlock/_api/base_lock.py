@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self
 from fencedlock._api.arguments import explaining_arguments
 from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import Handle
-from fencedlock._api.spec import LockKind, LockOptions, LockSpec
+from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
@@ -111,8 +111,7 @@ class BaseLock:
         return f"<locked {what} owner={hold.claim_id} count={hold.depth} at {id(self):#x}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Options that are None are passed too, because a subclass may have other defaults.
-        options = dict.fromkeys(LockOptions.__annotations__) | self._handle.spec.pickled_options()
+        options = self._handle.spec.pickled_options(type(self))
         return _unpickle, (type(self), self.name, options)
 
     def __copy__(self) -> Self:

@@ -118,7 +118,9 @@ class BaseElection(Primitive, Generic[_Term]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         client = self._spec.bind().client
-        make = partial(type(self), candidate=self.candidate, client=client, **self._spec.options())
+        make = partial(
+            type(self), candidate=self.candidate, client=client, **self._spec.options(type(self))
+        )
         return make, (self.name,)
 
 

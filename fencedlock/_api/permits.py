@@ -214,3 +214,8 @@ def _report_fewer_permits(handle: Handle) -> None:
         sync_depth(state, hold)
         with suppress(NotOwnedError):  # another thread has released the remaining permits
             raise_if_lost(state, hold)
+
+
+def timeout_of(permit: BasePermit) -> float:
+    """Return the timeout that was passed to ``Semaphore.permit``, or -1 if there is none."""
+    return permit._timeout  # noqa: SLF001 - this module defines the field

@@ -140,7 +140,7 @@ class BaseRWLock(Primitive):
     """What the read-write locks for threads and for tasks have in common."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return partial(type(self), **self._spec.pickled_options()), (self.name,)
+        return partial(type(self), **self._spec.pickled_options(type(self))), (self.name,)
 
 
 class RWLock(BaseRWLock):

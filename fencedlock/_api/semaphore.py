@@ -15,7 +15,15 @@ from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import handle_of
 from fencedlock._api.ledger import Ledger, Returned, Statement
 from fencedlock._api.locks import Lock
-from fencedlock._api.permits import MAX_VALUE, PERMIT, BasePermit, Counter, PermitHandle, give_back
+from fencedlock._api.permits import (
+    MAX_VALUE,
+    PERMIT,
+    BasePermit,
+    Counter,
+    PermitHandle,
+    give_back,
+    timeout_of,
+)
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._api.statement import ExitWatch, WithStatement
 from fencedlock._core.claims import Hold
@@ -107,16 +115,16 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         """
         return self._permit_class(self._spec, self._counter.request(n), timeout)
 
-    def _checked_timeout(self, blocking: bool, timeout: float | None) -> float:
-        """Check the arguments of ``acquire``, and return the timeout for ``Lock.acquire``."""
+    def _permit_for_acquire(self, blocking: bool, timeout: float | None, n: int) -> _Permit:
+        """Check the arguments of ``acquire``, and return a permit that has their timeout."""
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
         if blocking is not True and blocking not in (0, 1):
             raise TypeError(f"the first argument is blocking: write acquire(n={blocking!r})")
         if not blocking:
-            return 0
+            return self.permit(n, timeout=0)
         # A negative timeout makes one attempt, as in threading.Semaphore.
-        return -1 if timeout is None else max(0, timeout)
+        return self.permit(n, timeout=None if timeout is None else max(0, timeout))
 
     def _take_back(
         self, n: int, *, ends_statement: bool = False, entered: Hold | None = None
@@ -141,7 +149,9 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         return returned
 
     def __reduce__(self) -> tuple[Any, ...]:
-        make = partial(type(self), value=self._counter.limit, **self._spec.pickled_options())
+        make = partial(
+            type(self), value=self._counter.limit, **self._spec.pickled_options(type(self))
+        )
         return make, (self.name,), {"_is_unpickled": True}
 
     def __repr__(self) -> str:
@@ -205,8 +215,8 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
                 semaphore, and every holder has such a call waiting.
             FencedLockError: For the reasons that :meth:`Lock.acquire` lists.
         """
-        seconds = self._checked_timeout(blocking, timeout)
-        permit = self.permit(n, timeout=seconds)
+        permit = self._permit_for_acquire(blocking, timeout, n)
+        seconds = timeout_of(permit)
         if not Lock.acquire(permit, True, seconds, cancel=cancel):
             return False
         self._ledger.add(current_owner(), permit, n, None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple, Protocol, Self, TypedDict
 
@@ -106,7 +107,7 @@ class LockSpec:
         max_hold: float | None = None,
         callbacks: Callbacks = Callbacks(),  # noqa: B008 - it is immutable
     ) -> None:
-        if client is not None and not hasattr(client, "_state"):
+        if client is not None and not isinstance(client, BaseClient):
             raise ConfigurationError(
                 f"client must be what fencedlock.connect() returns, and not a "
                 f"{type(client).__name__}"
@@ -137,12 +138,23 @@ class LockSpec:
         entry = state.entry(self.name, self.kind.mode)
         return Binding(client, entry, lease_seconds, max_hold_seconds)
 
-    def options(self) -> dict[str, Any]:
-        """Return the :class:`LockOptions` that were given."""
-        options = {"ttl": self.ttl, "max_hold": self.max_hold, **self.callbacks._asdict()}
-        return {name: value for name, value in options.items() if value is not None}
+    def options(self, cls: type) -> dict[str, Any]:
+        """Return the :class:`LockOptions` with which ``cls`` creates the same lock again.
 
-    def pickled_options(self) -> dict[str, Any]:
+        An option that is None is included too, because a subclass may have another default. It is
+        left out only if the subclass does not accept it.
+        """
+        options = {"ttl": self.ttl, "max_hold": self.max_hold, **self.callbacks._asdict()}
+        parameters = inspect.signature(cls).parameters
+        if inspect.Parameter.VAR_KEYWORD in [each.kind for each in parameters.values()]:
+            return options
+        return {
+            name: value
+            for name, value in options.items()
+            if value is not None or name in parameters
+        }
+
+    def pickled_options(self, cls: type) -> dict[str, Any]:
         """Return the keyword arguments with which a pickle creates the lock again.
 
         The length of the lease is always included, because the copy may get a client with a
@@ -150,7 +162,7 @@ class LockSpec:
         """
         binding = self.bind()
         client = ClientForLock(binding.client, self.name)
-        return {**self.options(), "ttl": binding.lease_seconds, "client": client}
+        return {**self.options(cls), "ttl": binding.lease_seconds, "client": client}
 
 
 class Primitive:

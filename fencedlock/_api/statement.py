@@ -121,7 +121,7 @@ def leave(
     _trace: object,
 ) -> None:
     """End the ``with`` statement of a lock. See :meth:`WithStatement._leave`."""
-    handle = handle_of(lock)
+    handle = lock._handle  # noqa: SLF001 - a call of handle_of() could be interrupted
     hold = None
     depth = -1
     owner = None

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from fencedlock._api.handle import handle_of
 from fencedlock._api.ledger import Returned, Statement
-from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, give_back
+from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, give_back, timeout_of
 from fencedlock._api.semaphore import BaseSemaphore
 from fencedlock._core.claims import Hold
 from fencedlock._core.owners import Owner
@@ -95,8 +95,8 @@ class Semaphore(BaseSemaphore[Permit]):
 
         The arguments, the result and the errors are those of :meth:`fencedlock.Semaphore.acquire`.
         """
-        seconds = self._checked_timeout(blocking, timeout)
-        permit = self.permit(n, timeout=seconds)
+        permit = self._permit_for_acquire(blocking, timeout, n)
+        seconds = timeout_of(permit)
         return self._take(permit, n, seconds, current_owner(), None)
 
     async def _take(
