@@ -78,7 +78,8 @@ def test_a_pickle_keeps_a_none_that_overrides_the_default_of_a_subclass(base: An
             super().__init__(name, max_hold=max_hold, **options)
 
     with fencedlock.connect("memory://") as client:
-        make, arguments, *_ = Limited("x", client=client, max_hold=None).__reduce__()
+        original: Any = Limited("x", client=client, max_hold=None)
+        make, arguments, *_ = original.__reduce__()
         make(*arguments, client=client)
     assert received == [None, None]
 

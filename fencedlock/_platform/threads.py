@@ -123,7 +123,8 @@ class Worker:
                 _starting.discard(started)
                 # Python 3.12 and newer refuse new threads in all exit handlers, including those
                 # that run before ours.
-                _ending = _ending or "interpreter shutdown" in str(error)
+                if "interpreter shutdown" in str(error):
+                    _ending = True
                 raise
             # If an interrupt arrives before this line, the next call starts a second helper thread,
             # which fails to acquire the role and exits.
