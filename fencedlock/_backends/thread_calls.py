@@ -1,4 +1,10 @@
-"""Adapts a backend with blocking calls to asyncio, by running the calls in threads."""
+"""Adapts a backend with blocking calls to asyncio, by running the calls in threads.
+
+A loop can have far more tasks than there are threads, so requests queue up inside the client. That
+queue must not reorder fair claims, delay releases, or keep a task beyond its timeout while a server
+is down. Each server therefore has its own threads (a *lane*), and the tasks that wait for the same
+lock send their requests in turn.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +31,8 @@ RELEASE_ATTEMPTS = 2
 class _Lane:
     """The threads for one server, so that an unresponsive server does not delay the others.
 
-    The request threads record their times here without a mutex, because each is one assignment.
+    The request threads set ``responded_at`` and ``_failed_at``. There is no mutex, because each
+    change is one assignment.
     """
 
     def __init__(self) -> None:
@@ -45,7 +52,7 @@ class _Lane:
         """Record that a lock request has ended without a response."""
         self._failed_at = now_seconds()
 
-    def raise_if_silent(self, since: float) -> None:
+    def raise_if_unresponsive(self, since: float) -> None:
         """Raise BackendUnavailableError if a request failed after ``since`` and the last response.
 
         Otherwise a long wait only means that the server is serving many tasks in turn.
@@ -95,8 +102,14 @@ class _Contenders:
 class ThreadCalls:
     """Implements :class:`~fencedlock._core.backend.LoopCalls` with a backend's blocking calls.
 
-    There is no mutex. Worker threads only add or remove single entries of the collections, which is
-    atomic, and the loop copies a collection before it iterates over it.
+    There is no mutex. Each change is one operation on a collection, and a collection is copied
+    before it is iterated over. The writers are:
+
+    - ``_requests``: the loop adds an entry, and the thread that completes the future removes it.
+    - ``_releases``: the same, but a withdrawal that had to wait for a request is added by the
+      thread of that request.
+    - ``_lanes``: whichever of those threads first needs a lane.
+    - ``_contenders``: the loop adds entries, and the garbage collector removes them.
     """
 
     def __init__(self, backend: Backend, threads: Executor) -> None:
@@ -137,7 +150,7 @@ class ThreadCalls:
                 asked_at = now_seconds()
                 await asyncio.wait((next_turn,), timeout=min(timeout_seconds, left))
                 if not next_turn.done():
-                    self._lane(claim.bound).raise_if_silent(asked_at)
+                    self._lane(claim.bound).raise_if_unresponsive(asked_at)
             return await self._acquire(claim, join, timeout_seconds)
         finally:
             if not (next_turn.cancel() or next_turn.cancelled()):
@@ -159,7 +172,7 @@ class ThreadCalls:
         contenders = self._contenders_for(claim)
 
         def send() -> ClaimResponse:
-            lane.raise_if_silent(asked_at)
+            lane.raise_if_unresponsive(asked_at)
             if contenders.may_give_up(claim, asked_at):
                 return Busy()
             left = claim.give_up_at - now_seconds()
@@ -182,7 +195,7 @@ class ThreadCalls:
             if claim.give_up_at != math.inf:
                 seconds = max(claim.give_up_at - asked_at, MIN_REQUEST_SECONDS)
                 await asyncio.wait((response,), timeout=seconds)
-                # Callers with longer timeouts may occupy every thread while the server is silent.
+                # Callers with longer timeouts may occupy every thread while the server is down.
                 if lane.responded_at < asked_at and request.cancel():
                     raise _not_sent()
             return await response

@@ -186,7 +186,7 @@ def asks_from_the_cohort() -> None:
 def no_quarantine() -> None:
     """A server of a quorum that has lost its data grants locks at once."""
     Node.raise_if_quarantined = Node.learn_run  # type: ignore[method-assign]
-    Node.counts = lambda self: True  # type: ignore[method-assign]
+    Node.is_trusted = lambda self: True  # type: ignore[method-assign]
 
 
 def one_server_is_enough() -> None:

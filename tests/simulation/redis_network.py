@@ -311,7 +311,7 @@ class Connections:
     def hang_up(self) -> None:
         pass
 
-    mistrust = hang_up
+    shut_down_all = hang_up
 
     def close(self) -> None:
         pass

@@ -78,13 +78,13 @@ def _reserve(folder: Path) -> tuple[int, int]:
     name = socket.socket(socket.AF_UNIX)
     parent = folder.parent.resolve()
     # Containers may share a network namespace and have the same path on different devices.
-    place = hashlib.sha256(os.fsencode(f"{parent.stat().st_dev}:{parent / folder.name}"))
+    digest = hashlib.sha256(os.fsencode(f"{parent.stat().st_dev}:{parent / folder.name}"))
     give_up_at = time.monotonic() + RESERVE_SECONDS
     while True:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if sys.platform.startswith("linux"):
-                name.bind(f"\0fencedlock-{place.hexdigest()}")
+                name.bind(f"\0fencedlock-{digest.hexdigest()}")
         except OSError:
             if is_responding(folder):
                 sys.exit("ready")

@@ -46,7 +46,7 @@ class MemoryBackend(Backend):
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        # Places in the queue never expire here. Gone makes each waiter repeat its own request.
+        # Queue entries never expire here. Gone makes each waiter repeat its own request.
         return [Gone() for _ in claims]
 
     def renew(

@@ -39,7 +39,10 @@ _EXCLUSIVE_REQUEST = PermitRequest(WRITE)
 _EXCLUSIVE_ALLOCATION = Allocation(joined=0, limit=0, slots=())
 
 _mutex = make_mutex()
-"""Guards every :class:`StoredLock` of the process."""
+"""Guards every :class:`StoredLock` of the process.
+
+It is reentrant, because a destructor or a signal handler may use a lock while its thread holds it.
+"""
 unlock_in_child(_mutex)
 
 
@@ -87,7 +90,7 @@ class _Grant:
         return claim.owner.kind != "handle" and not claim.owner.alive()
 
 
-class _Place(NamedTuple):
+class _QueueEntry(NamedTuple):
     """One waiter in the queue of a lock."""
 
     claim: Claim
@@ -130,7 +133,7 @@ class StoredLock:
         self._name = name
         self.grants: dict[str, _Grant] = {}
         """The holders by owner: a claim id, ``KEPT``, or the owner of a detached hold."""
-        self.queue: dict[str, _Place] = {}
+        self.queue: dict[str, _QueueEntry] = {}
         """The waiters by claim id, in order of arrival."""
         self._kind = "lock"
         """The kind of the latest claim. It applies only while the name has holders or waiters."""
@@ -194,7 +197,7 @@ class StoredLock:
             return True
 
     def withdraw(self, claim: Claim) -> None:
-        """Remove the place and the grant of a claim. A hold that it attached is detached again."""
+        """Remove a claim's queue entry and grant. A hold that it attached is detached again."""
         with _mutex:
             self.queue.pop(claim.id, None)
             grant = self.grants.pop(claim.id, None)
@@ -219,17 +222,17 @@ class StoredLock:
                     grant.until = now + lock_delay_of(grant.claim)
                     if grant.until == now:
                         self._end(owner, abandoned=True)
-            for place in list(self.queue.values()):
-                if not self._may_enter(place.claim):
+            for entry in list(self.queue.values()):
+                if not self._may_enter(entry.claim):
                     break  # A waiter that may overtake this one finds out at its next poll.
-                self._grant(place.claim)
-                changes.granted.append(place.claim)
+                self._grant(entry.claim)
+                changes.granted.append(entry.claim)
         return changes
 
     def info(self) -> LockInfo:
         """Return the holders and the queue."""
         with _mutex:
-            waiters = [place.waiter() for place in self.queue.values()]
+            waiters = [entry.waiter() for entry in self.queue.values()]
             info = info_of(self._name, self._holders(), waiters)
             info = replace(info, issued=self._issued or None)
             if self._kind != "lock":
@@ -277,20 +280,20 @@ class StoredLock:
         if not fits(request.permits, [grant.permits for grant in grants], request.limit.value):
             return False
         long_ago = time.time() - LONG_HOLD_SECONDS
-        for place in self.queue.values():
-            if place.claim is claim:
+        for entry in self.queue.values():
+            if entry.claim is claim:
                 break
             older = [
                 grant.permits
                 for grant in grants
-                if grant.token <= place.issued or grant.since < long_ago
+                if grant.token <= entry.issued or grant.since < long_ago
             ]
-            if not may_overtake(place.waiter(), older, request.limit.value):
+            if not may_overtake(entry.waiter(), older, request.limit.value):
                 return False
         return True
 
     def _enqueue(self, claim: Claim) -> Waiting:
-        self.queue.setdefault(claim.id, _Place(claim, self._issued))
+        self.queue.setdefault(claim.id, _QueueEntry(claim, self._issued))
         now = now_seconds()
         return Waiting(asked_at=now, issued=self._issued, recheck_at=now + POLL_SECONDS)
 
@@ -358,6 +361,7 @@ class Store:
 
 
 _stores: dict[tuple[str, str], Store] = {}
+"""Any thread adds stores, with one ``setdefault`` and no mutex. A forked child clears them all."""
 in_child("mutexes", _stores.clear)
 
 

@@ -9,12 +9,12 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Any, Protocol, TypeAlias, TypeVar, cast
 
-from fencedlock._backends.redis.connections import left_of
+from fencedlock._backends.redis.connections import remaining_timeout
 from fencedlock._backends.redis.diagnose import ServerDiagnosis
-from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, released_or_not
+from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, read_release_response
 from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
-from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jumps
+from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jump_error
 from fencedlock._backends.redis.wire import LineReply, Wire
 from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
@@ -100,7 +100,7 @@ class RedisBackend(RedisServer, Backend):
         responses = self._ask(claims, make, self.read_claim_response, timeout_seconds, repeated)
         for claim, response in zip(claims, responses, strict=True):
             if claim not in repeated and not isinstance(response, Exception):
-                claim.backend_state.settled(0)
+                claim.backend_state.settled(earlier_us=0)
         return responses
 
     def release_each(
@@ -112,7 +112,7 @@ class RedisBackend(RedisServer, Backend):
             return _bound(hold).pack_release(hold)
 
         def read(hold: Hold, reply: bytes, _asked_at: float) -> ReleaseResponse:
-            return released_or_not(reply, 2 if hold in repeated else 1)
+            return read_release_response(reply, sent=2 if hold in repeated else 1)
 
         return self._ask(holds, make, read, timeout_seconds, repeated)
 
@@ -273,8 +273,8 @@ class RedisBackend(RedisServer, Backend):
                 unanswered = [target for target in unanswered if target not in responses]
                 if not unanswered:
                     break
-                timeout_seconds = left_of(timeout_seconds, asked_at)
-            responses.update({target: clock_jumps() for target in unanswered})
+                timeout_seconds = remaining_timeout(timeout_seconds, asked_at)
+            responses.update({target: clock_jump_error() for target in unanswered})
         return [responses[target] for target in targets]
 
     def _read_or_error(

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias
 from urllib.parse import quote, urlencode
 
+from fencedlock._backends.redis.redis_py import ClientConnection
 from fencedlock._backends.urls import Address, Host
 
 REDIS_PORT = 6379
@@ -27,18 +28,18 @@ _CLUSTER_CLASSES = {("redis.cluster", "RedisCluster"), ("valkey.cluster", "Valke
 RedisClient: TypeAlias = Any
 """A client of redis-py or valkey-py. The two packages have no common base class."""
 
-Place: TypeAlias = tuple[str, int]
+Endpoint: TypeAlias = tuple[str, int]
 """A host and a port, as redis-py writes the address of a node."""
 
 
 class ClusterSeeds(NamedTuple):
     """What is needed to discover the nodes of a cluster."""
 
-    places: list[Place]
+    endpoints: list[Endpoint]
     """The nodes to contact first."""
-    make_client: Callable[[Place], RedisClient]
+    make_client: Callable[[Endpoint], RedisClient]
     """Creates a client for any node of the cluster."""
-    remap: Callable[[Place], Place] | None = None
+    remap: Callable[[Endpoint], Endpoint] | None = None
     """Translates the address that a node announces to the address at which it can be reached."""
 
 
@@ -156,11 +157,11 @@ def nodes_of(address: Address, timeout_seconds: float) -> ClusterSeeds:
     cluster. Creating a node's client raises the errors of :func:`client_of`.
     """
 
-    def client_at(place: Place) -> RedisClient:
-        return servers_of(replace(address, hosts=(Host(*place),)), timeout_seconds)[0]
+    def client_at(endpoint: Endpoint) -> RedisClient:
+        return servers_of(replace(address, hosts=(Host(*endpoint),)), timeout_seconds)[0]
 
-    places = [(host.name or "localhost", host.port or REDIS_PORT) for host in address.hosts]
-    return ClusterSeeds(places, client_at)
+    endpoints = [(host.name or "localhost", host.port or REDIS_PORT) for host in address.hosts]
+    return ClusterSeeds(endpoints, client_at)
 
 
 def nodes_of_client(cluster: RedisClient) -> ClusterSeeds:
@@ -176,16 +177,16 @@ def nodes_of_client(cluster: RedisClient) -> ClusterSeeds:
     if prepare is not None:
         (name,) = cluster.get_connection_kwargs().keys() - settings.keys()
 
-        def on_connect(connection: Any) -> None:
+        def on_connect(connection: ClientConnection) -> None:
             connection.on_connect()
             prepare(connection)
 
         settings[name] = on_connect
     # With dynamic_startup_nodes=False, the startup nodes are host names that outlive addresses.
     nodes = (*cluster.get_nodes(), *manager.startup_nodes.values())
-    places = list(dict.fromkeys((node.host, node.port) for node in nodes))
+    endpoints = list(dict.fromkeys((node.host, node.port) for node in nodes))
     remap = getattr(manager, "address_remap", None)
-    return ClusterSeeds(places, lambda place: make(*place, **settings), remap)
+    return ClusterSeeds(endpoints, lambda endpoint: make(*endpoint, **settings), remap)
 
 
 def servers_of(address: Address, timeout_seconds: float) -> list[RedisClient]:

@@ -83,9 +83,9 @@ def _cluster(seeds: ClusterSeeds, settings: BackendSettings) -> BackendFactory:
     from fencedlock._backends.redis.cluster.backend import ClusterBackend
     from fencedlock._backends.redis.cluster.topology import ClusterNodes
 
-    nodes = ClusterNodes(seeds.places, seeds.make_client, seeds.remap)
-    for place in seeds.places:
-        nodes.connector_of(place)  # raises ConfigurationError now instead of at the first use
+    nodes = ClusterNodes(seeds.endpoints, seeds.make_client, seeds.remap)
+    for endpoint in seeds.endpoints:
+        nodes.connector_of(endpoint)  # raises ConfigurationError now instead of at the first use
     return partial(ClusterBackend, nodes, settings)
 
 

@@ -1,4 +1,11 @@
-"""The connection pool of one client. It opens connections on demand, and keeps few of them."""
+"""The connection pool of one client. It opens connections on demand, and keeps few of them.
+
+redis-py's pool does not suit a lock. The caller must learn how often a request was sent, because a
+request without a response may still have been executed. A request must also end within its timeout,
+even if a middlebox has dropped the idle connection. Finally, a signal handler may raise an
+exception or use a lock in the middle of a request. All our requests are safe to repeat, so the pool
+handles any such failure by closing the connection, and retries if there is time.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +58,7 @@ _LINE_BYTES = 256
 """The buffer size for the reply of a script. Python allocates small buffers faster."""
 
 
-def left_of(timeout_seconds: float, asked_at: float) -> float:
+def remaining_timeout(timeout_seconds: float, asked_at: float) -> float:
     """Return the rest of a timeout that began at ``asked_at``, but enough for one more request."""
     return max(MIN_WAIT_SECONDS, asked_at + timeout_seconds - now_seconds())
 
@@ -85,9 +92,19 @@ class Connections:
     The pool counts its connections through weak references. A connection that is lost to an
     interrupt therefore stops counting as soon as it is garbage-collected.
 
-    Any thread may call any method. There is no mutex, because a signal handler or a destructor may
-    need a connection while its thread is anywhere in this class. Instead, every change is a single
-    assignment or a single operation on a set, dict or deque.
+    Any thread may call any method. There is deliberately no mutex, because a signal handler or a
+    destructor may need a connection while its thread is anywhere in this class. The writers are:
+
+    - ``_idle``: any thread, by single deque operations. Removing a connection makes it that
+      thread's own.
+    - ``_known``, ``_kept``: the threads that open and close a connection, and the garbage
+      collector, by single set operations.
+    - ``_waiting``: each waiting thread adds and removes its own entry.
+    - ``_generation``: any thread, in :meth:`hang_up`. The increment is not atomic, but the value is
+      only compared for equality.
+    - ``_has_lost_one``: set by whoever closes a connection, cleared by :meth:`was_disconnected`.
+    - ``_trim_at``: :meth:`trim`.
+    - ``_closed``: :meth:`close` and :meth:`forget`. It is never cleared.
     """
 
     def __init__(self, connector: Connector, callbacks: ConnectionCallbacks) -> None:
@@ -163,13 +180,13 @@ class Connections:
                 self._idle.append(wire)
         except BaseException as error:
             self.drop(wire)
-            if not self._connector.is_ours(error):
+            if not self._connector.is_from_connection(error):
                 raise raised_by_handler(error) or error from None
             return None
         if reply is None:
             self.drop(wire)
         elif self._waiting or self._closed:
-            self._attend()
+            self._wake_waiter_or_close()
         return reply
 
     def converse(  # noqa: C901, PLR0912, PLR0915 - inlined, because every request runs it
@@ -248,12 +265,12 @@ class Connections:
                 now, until, attempts = self._after_failure(
                     error, wire, sent, attempts, timeout_seconds, until, began_at
                 )
-                if wire is not None and self.is_left(wire):
+                if wire is not None and self.predates_failover(wire):
                     sent = 0
                 waited = True
             else:
                 if self._waiting or self._closed:
-                    self._attend()
+                    self._wake_waiter_or_close()
                 if type(reply) is bytes or by_text or not lacks_script(reply):
                     return reply, sent
                 packed = with_text(packed)
@@ -261,7 +278,7 @@ class Connections:
                 waited = True
                 sent -= 1
 
-    def is_left(self, wire: Wire) -> bool:
+    def predates_failover(self, wire: Wire) -> bool:
         """Return True if the connection was opened before the master changed."""
         return wire.generation != self._generation
 
@@ -292,20 +309,20 @@ class Connections:
         try:
             if wire is not None:
                 self.drop(wire)
-            if not self._connector.is_ours(error):
+            if not self._connector.is_from_connection(error):
                 raise raised_by_handler(error) or error
             assert isinstance(error, Exception)
             if wire is not None:
                 now = now_seconds()
-                silent = self._connector.is_silent(error)
+                timed_out = self._connector.is_timeout(error)
                 cut = self._connector.is_cut(error)
                 closed_while_idle = cut and wire.has_replied
-                probe_failed = silent and wire.timeout_seconds < timeout_seconds
+                probe_failed = timed_out and wire.timeout_seconds < timeout_seconds
                 if now < until and (closed_while_idle or probe_failed):
                     self._callbacks.on_failure()
                     self.close_idle()
                     return _Retry(now, until, attempts)
-                if attempts > 1 and (silent or cut):
+                if attempts > 1 and (timed_out or cut):
                     self._callbacks.on_failure()
                     return _Retry(now, now + timeout_seconds, attempts - 1)
             ours = self.refusal(error)
@@ -354,7 +371,7 @@ class Connections:
             self._waiting.pop(wakeup, None)
         return self._open(self._known, until)
 
-    def take_new(self, timeout_seconds: float) -> Wire:
+    def open_dedicated(self, timeout_seconds: float) -> Wire:
         """Open a dedicated connection, which the caller must later pass to :meth:`drop`.
 
         Raises BackendError if the connection can't be opened.
@@ -382,18 +399,18 @@ class Connections:
             if not isinstance(error, Exception):
                 raise
             raise self._connector.connecting_error(error) from error
-        if self.is_left(wire):  # The connection leads to the former master.
+        if self.predates_failover(wire):  # The connection leads to the former master.
             self.drop(wire)
             return self._open(known, until)
         self._callbacks.on_new()
         return wire
 
     def drop(self, wire: Wire) -> None:
-        """Close a connection, and make room for a new one."""
+        """Close a connection, and wake a thread that waits for one."""
         with suppress(ValueError):
             self._idle.remove(wire)  # It is idle if Ctrl-C came just after it was returned.
         self._end(wire)
-        self._attend()
+        self._wake_waiter_or_close()
 
     def _end(self, wire: Wire) -> None:
         # This may have been the last connection that could reveal a restart of the server.
@@ -407,7 +424,7 @@ class Connections:
         self._known.discard(reference)
         self._kept.discard(reference)
 
-    def _attend(self) -> None:
+    def _wake_waiter_or_close(self) -> None:
         """Wake the first waiting thread, because a connection is idle or can be opened.
 
         If the pool is closed, close the idle connections instead.
@@ -446,7 +463,7 @@ class Connections:
                     except ValueError:
                         continue  # Another thread has taken it meanwhile.
                     self._close(wire)
-                    self._attend()
+                    self._wake_waiter_or_close()
         return self._trim_at if len(self._idle) > 1 else None
 
     def close(self) -> None:
@@ -463,10 +480,10 @@ class Connections:
         """
         self._generation += 1
         self._callbacks.on_failure()
-        self.mistrust()
+        self.shut_down_all()
         self._callbacks.on_switch()
 
-    def mistrust(self) -> None:
+    def shut_down_all(self) -> None:
         """Shut down all connections, even those in use."""
         for wire in self._all():
             wire.hang_up()

@@ -60,9 +60,13 @@ An exception that one of them raises is an I/O error, or the result of a garbled
 
 
 class Connector:
-    """Creates connections with the settings of an existing redis-py or valkey-py client."""
+    """Creates connections with the settings of an existing redis-py or valkey-py client.
 
-    def __init__(self, client: Any) -> None:
+    Any thread that opens a connection may add to the cache ``_classes``. There is no mutex, because
+    a race only creates an equivalent class twice. The other fields never change.
+    """
+
+    def __init__(self, client: object) -> None:
         self._client = client
         connection_class = getattr(self._pool, "connection_class", None)
         if connection_class is None or "asyncio" in connection_class.__module__:
@@ -144,11 +148,11 @@ class Connector:
             error, (TimeoutError, BlockingIOError)
         )
 
-    def is_silent(self, error: BaseException) -> bool:
+    def is_timeout(self, error: BaseException) -> bool:
         """Return True if the error means that no reply arrived in time."""
         return isinstance(error, (BlockingIOError, TimeoutError, self.exceptions.TimeoutError))
 
-    def is_ours(self, error: BaseException) -> bool:
+    def is_from_connection(self, error: BaseException) -> bool:
         """Return True if the error comes from the connection or the server.
 
         Return False if a signal handler or the application raised it.
@@ -174,7 +178,7 @@ class Connector:
         It can be of any class, because a credential provider or a connection class may raise
         anything.
         """
-        if self.is_ours(error):
+        if self.is_from_connection(error):
             assert isinstance(error, Exception)
             ours = self.error_for(error)
             hint = self._tls_hint(error)
@@ -190,7 +194,7 @@ class Connector:
         A server without TLS waits for more input when it receives a handshake. A server with TLS
         closes the connection when it receives anything but a handshake.
         """
-        if self.is_silent(error) and "handshake" in str(error.__context__):
+        if self.is_timeout(error) and "handshake" in str(error.__context__):
             return "if this port is not for TLS, use redis://"
         hung_up = "reset by peer" in str(error) or "closed by server" in str(error)
         if hung_up and self._pool.connection_class.__name__ == "Connection":
@@ -212,7 +216,7 @@ class Connector:
             return BackendUnavailableError(f"{where} can't serve now: {said}")
         if meaning is Meaning.MISCONFIGURED:
             return BackendMisconfiguredError(f"{where} refuses: {said}")
-        if self.is_silent(error) or isinstance(error, (self.exceptions.ConnectionError, OSError)):
+        if self.is_timeout(error) or isinstance(error, (self.exceptions.ConnectionError, OSError)):
             return BackendUnavailableError(f"{where} gave no answer: {words}")
         if isinstance(error, self.exceptions.ResponseError):
             return BackendError(f"{where} refused: {words}")

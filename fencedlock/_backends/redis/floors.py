@@ -1,4 +1,9 @@
-"""Token floors: numbers that a client sends to the server, so that new tokens exceed them."""
+"""Token floors: numbers that a client sends to the server, so that new tokens exceed them.
+
+Fencing tokens must keep increasing, but a server can forget its last token in a restart or a
+failover. Each client therefore remembers a lower bound for future tokens, the *floor*, and sends it
+with every acquire request.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +23,16 @@ class Floors:
     """One floor for all locks, and one for each lock whose tokens are ahead of the server's clock.
 
     Tokens usually follow the server's clock, so a single number is enough, and no memory is needed
-    per lock. But a lock that was lifted by :meth:`Client.raise_floor` must not lift the other
-    locks.
+    per lock. But :meth:`Client.raise_floor` can *lift* the tokens of one lock ahead of that clock,
+    and this must not affect the other locks.
 
     The floor of a lifted lock is stored as an offset from the local clock, so that it keeps rising.
     With a fixed number, the tokens of other clients would pass the floor, and a server that forgot
     those tokens would issue them again. The offset is not relative to the server's clock, because
     the server that takes over in a failover may have a different time.
 
-    Any thread may raise the floors, under the object's own mutex. Reading needs no mutex.
+    Any thread may raise ``of_all`` and ``of_lifted``, under ``_mutex``. The mutex is reentrant,
+    because a signal handler may acquire a lock meanwhile. Reading needs no mutex.
     """
 
     __slots__ = ("_mutex", "of_all", "of_lifted")

@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from fencedlock._backends.redis.connections import left_of
+from fencedlock._backends.redis.connections import remaining_timeout
 from fencedlock._backends.redis.scripts import bulks, whole_ms
 from fencedlock._backends.redis.server import (
     MAX_LATE,
     RedisServer,
-    clock_jumps,
+    clock_jump_error,
 )
 from fencedlock._backends.redis.wire import LineReply
 from fencedlock._core.claims import Claim, Hold
@@ -36,11 +36,11 @@ from fencedlock._platform.clock import now_seconds
 
 
 class RedisClaimState:
-    """A claim's place in the queue, and the deadline of its unanswered requests.
+    """A claim's queue entry, and the deadline of its unanswered requests.
 
     There is no mutex. The code that sends a request for the claim calls :meth:`sending` and
-    :meth:`settled`; :meth:`RedisLock.acquire` has both inlined for speed. :attr:`place` is set
-    once, by :meth:`RedisLock.pack_acquire`. Releases and withdrawals only read the fields.
+    :meth:`settled`; :meth:`RedisLock.acquire` has both inlined for speed. :attr:`queue_entry` is
+    set once, by :meth:`RedisLock.pack_acquire`. Releases and withdrawals only read the fields.
     """
 
     not_after_us: int = 0
@@ -50,7 +50,7 @@ class RedisClaimState:
     """
     joins: str = "queue"
     """The mode with which acquire.lua adds the claim to the queue."""
-    place: str = ""
+    queue_entry: str = ""
     """The claim's entry in the queue, or empty if the claim has not tried to join the queue.
 
     All requests carry the same entry, because the scripts find it by its text. For a claim on a
@@ -129,14 +129,14 @@ class RedisLock:
                 raise
             if type(reply) is not bytes:
                 raise server.refused(reply)
-            if sent == 1:
+            if sent == 1:  # No other copy of the request can still reach the server.
                 backend_state.not_after_us = before_us
             response = server.read_claim_response(claim, reply, asked_at)
             if response is not None:
                 return response
             late += 1
-            timeout_seconds = left_of(timeout_seconds, asked_at)
-        raise clock_jumps()
+            timeout_seconds = remaining_timeout(timeout_seconds, asked_at)
+        raise clock_jump_error()
 
     def pack_acquire(self, claim: Claim, not_after_us: int, mode: str) -> bytes:
         """Return the packed call of acquire.lua."""
@@ -157,12 +157,12 @@ class RedisLock:
         arguments = server.acquire_arguments[holder, claim.lease_seconds, mode, claim.fair]
         if mode != "try":
             backend_state: RedisClaimState = claim.backend_state
-            if not backend_state.place:
+            if not backend_state.queue_entry:
                 holder = server.holder_text(holder, claim.lease_seconds)
-                backend_state.place = claim.detached or (
+                backend_state.queue_entry = claim.detached or (
                     f"{claim_id} {whole_ms(claim.waiter_ttl_seconds)} {floor} {holder}"
                 )
-            arguments += bulks(backend_state.place)
+            arguments += bulks(backend_state.queue_entry)
         return (
             f"{head}{self._keys}${len(claim_id)}\r\n{claim_id}\r\n"
             f"${len(floor)}\r\n{floor}\r\n${len(not_after)}\r\n{not_after}\r\n{arguments}"
@@ -201,7 +201,7 @@ class RedisLock:
             raise self._server.refused(reply)
         if reply == b"+released\r\n":
             return RELEASED
-        return released_or_not(reply, sent)
+        return read_release_response(reply, sent)
 
     def pack_release(self, hold: Hold) -> bytes:
         """Return the packed call of release.lua."""
@@ -246,7 +246,7 @@ class RedisLock:
             claim.id,
             str(claim.backend_state.not_after_us),
             self._server.channels,
-            claim.backend_state.place,
+            claim.backend_state.queue_entry,
         )
 
     def force_release(self, token: int, timeout_seconds: float) -> bool:
@@ -364,17 +364,17 @@ def _host_and_thread(holder: bytes) -> str:
 
 
 def response_to_release(reply: LineReply, sent: int) -> ReleaseResponse | FencedLockError:
-    """Like :func:`released_or_not`, but accept an error as the reply, and return errors."""
+    """Like :func:`read_release_response`, but accept an error as the reply, and return errors."""
     if isinstance(reply, FencedLockError):
         return reply
     assert isinstance(reply, bytes), "RedisServer.refused has translated every other error"
     try:
-        return released_or_not(reply, sent)
+        return read_release_response(reply, sent)
     except FencedLockError as error:
         return error
 
 
-def released_or_not(reply: bytes, sent: int) -> ReleaseResponse:
+def read_release_response(reply: bytes, sent: int) -> ReleaseResponse:
     """Parse the reply to a release request that was sent ``sent`` times."""
     if reply == b"+released\r\n":
         return RELEASED

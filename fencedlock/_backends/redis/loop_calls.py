@@ -14,7 +14,7 @@ from functools import partial
 from typing import Protocol
 
 from fencedlock._backends.redis.connections import (
-    left_of,
+    remaining_timeout,
 )
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, mode_of, response_to_release
 from fencedlock._backends.redis.pipe import (
@@ -22,7 +22,7 @@ from fencedlock._backends.redis.pipe import (
     Pipe,
     Request,
 )
-from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jumps
+from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jump_error
 from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.redis.wire import LineReply
 from fencedlock._backends.thread_calls import ThreadCalls
@@ -69,7 +69,7 @@ class RedisLoopCalls:
             # Without the server's time, the first requests would be rejected as late, and later
             # requests would overtake them.
             self._server.ask_time(timeout_seconds)
-        self._subscriber.open(listener, left_of(timeout_seconds, began_at))
+        self._subscriber.open(listener, remaining_timeout(timeout_seconds, began_at))
 
     async def acquire(  # noqa: C901 - it mirrors its twin step by step
         self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
@@ -111,14 +111,14 @@ class RedisLoopCalls:
                 if not error.sent:
                     backend_state.settled(before_us)
                 raise
-            if sent == 1:
+            if sent == 1:  # No other copy of the request can still reach the server.
                 backend_state.settled(before_us)
             response = waiting or server.read_claim_response(claim, reply, asked_at)
             if response is not None:
                 return response
             late += 1
-            timeout_seconds = left_of(timeout_seconds, asked_at)
-        raise clock_jumps()
+            timeout_seconds = remaining_timeout(timeout_seconds, asked_at)
+        raise clock_jump_error()
 
     async def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
@@ -142,8 +142,8 @@ class RedisLoopCalls:
             response = server.read_claim_response(claim, reply, asked_at)
             if response is not None:
                 return response
-            timeout_seconds = left_of(timeout_seconds, asked_at)
-        raise clock_jumps()
+            timeout_seconds = remaining_timeout(timeout_seconds, asked_at)
+        raise clock_jump_error()
 
     def release(
         self,

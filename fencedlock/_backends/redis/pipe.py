@@ -1,4 +1,10 @@
-"""The pipelined connection that all tasks of one event loop share."""
+"""The pipelined connection that all tasks of one event loop share.
+
+The loop does its own non-blocking I/O, so a request needs no worker thread, and many tasks need
+only one connection. Redis replies in the order of the requests, and that order is all that matches
+a reply to its request. Most of this module keeps the order intact across timeouts, cancelled tasks,
+broken connections and exceptions from signal handlers.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +54,8 @@ class Request:
     may lead to a different server, which must receive the raised floors. The reply and the number
     of sends go to ``on_reply``, or else become the result of :attr:`future`.
 
-    Only the request itself and the :class:`Pipe` that sends it change its fields.
+    :meth:`deliver` clears ``on_reply``, and the :class:`Pipe` changes ``sent`` and ``with_text``.
+    Both run in the thread that may use the pipe, so there is no mutex.
     """
 
     __slots__ = (
@@ -297,7 +304,7 @@ class Pipe:
             return
         seconds = max(request.give_up_at for request in self._backlog) - now_seconds()
         try:
-            self._opening = self._threads.submit(self._connections.take_new, seconds)
+            self._opening = self._threads.submit(self._connections.open_dedicated, seconds)
         except RuntimeError as error:  # The interpreter is shutting down.
             self._fail(self._backlog, BackendUnavailableError(f"no thread can be started: {error}"))
             return
@@ -350,9 +357,9 @@ class Pipe:
             error = ConnectionAbortedError("an exception came while the connection was in use")
         refusal = self._connections.refusal(error)
         now = now_seconds()
-        is_left = self._connections.is_left(wire)
+        predates_failover = self._connections.predates_failover(wire)
         for request in list(self._in_flight):
-            if is_left:
+            if predates_failover:
                 request.sent = 0  # Sends to the former master do not count.
             if garbled or request.sent > 1 or now >= request.give_up_at:
                 self._fail(deque([request]), refusal)
@@ -408,7 +415,7 @@ class Pipe:
         self._timer = self._loop.call_later(at - now, self._check_timeouts)
 
     def _check_timeouts(self) -> None:
-        """Fail the requests that have timed out, and close a connection that has become silent."""
+        """Fail the requests that have timed out, and close a connection that no longer replies."""
         self._timer = None
         self._timer_at = _NEVER
         if self._wire is not None:
@@ -423,13 +430,13 @@ class Pipe:
                 late.append(request)
             else:
                 next_at = min(next_at, request.give_up_at)
-        silent = TimeoutError("no reply in time")
+        timeout_error = TimeoutError("no reply in time")
         if late:
             self._backlog = deque(each for each in self._backlog if each.give_up_at > now)
-            self._fail(late, self._connections.refusal(silent))
+            self._fail(late, self._connections.refusal(timeout_error))
         oldest = self._in_flight[0].asked_at if self._in_flight else _NEVER
         if now >= self._probe_until or now - oldest >= self._silence_seconds:
             next_at = now
-            self._cut(self._wire, silent)
+            self._cut(self._wire, timeout_error)
         if next_at < self._timer_at and self.busy:
             self._wake_by(next_at, now)

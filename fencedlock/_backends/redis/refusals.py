@@ -99,7 +99,6 @@ _BY_WORDS: dict[str, str] = {
     "can't access at least one of the keys": "NOPERM",
     "SELECT is not allowed in cluster mode": "MOVED",
     "DB index is out of range": "SELECT",  # also a node of a Valkey cluster
-    "max number of clients": "LOADING",
     "no password is set": "WRONGPASS",
     "without any password configured": "WRONGPASS",
 }
@@ -122,22 +121,23 @@ def meaning_of(error: Exception) -> Explanation:
     """Return what an error of the server means, and the advice to show with its message."""
     # The rest of the message quotes our own command, which may contain the name of a lock.
     words = str(error).partition(", with args beginning with")[0]
+    if "max number of clients" in words:  # This error has no code, and needs no advice.
+        return Explanation(Meaning.TRANSIENT)
     for phrase, code in _BY_WORDS.items():
         if phrase in words:
-            return _known(code, words)
+            return _explain_code(code, words)
     for code in _CODE.findall(words):
         if code in _BY_CODE:
-            return _known(code, words)
+            return _explain_code(code, words)
     for cls in type(error).__mro__:
         if cls.__name__ in _BY_CLASS:
-            return _known(_BY_CLASS[cls.__name__], words)
+            return _explain_code(_BY_CLASS[cls.__name__], words)
     return Explanation(Meaning.REFUSED)
 
 
-def _known(code: str, words: str) -> Explanation:
+def _explain_code(code: str, words: str) -> Explanation:
+    """Look up a code. The advice names the code, unless the message ``words`` already does."""
     meaning, advice = _BY_CODE[code]
-    if "max number of clients" in words or not advice:
-        return Explanation(meaning)
     return Explanation(meaning, advice if code in words else f"{code}: {advice}")
 
 

@@ -29,7 +29,11 @@ KEYS: Final = 4
 
 
 _TEXTS: dict[bytes, str] = {}
-"""The texts of all scripts by their SHA-1."""
+"""The texts of all scripts by their SHA-1.
+
+Any thread may add an entry, in :meth:`Script.prepare`. There is no mutex, because an entry is never
+removed and a key always gets the same text.
+"""
 
 
 class Script:
@@ -113,6 +117,9 @@ class Scripts:
     """The scripts for all clients that have the same ``token_memory_seconds``.
 
     That setting is the minimum time for which the server remembers the last token of a lock.
+
+    Only ``_shared`` changes after construction. Any thread may set it without a mutex, because a
+    race only builds the same scripts twice.
     """
 
     def __init__(self, token_memory_seconds: float, keys: int) -> None:

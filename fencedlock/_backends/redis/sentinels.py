@@ -10,7 +10,7 @@ from importlib import import_module
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
-from fencedlock._backends.redis.clients import Place, RedisClient
+from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
 from fencedlock._errors import (
@@ -33,7 +33,7 @@ LAGGARD_SECONDS = 0.1
 POLL_SECONDS = 2.0
 """The interval at which all sentinels are polled, in case a failover message is missed."""
 
-ANEW_SECONDS = 10.0
+LOWER_EPOCH_SECONDS = 10.0
 """How long most sentinels must agree on a lower epoch before it is accepted.
 
 Sentinels inform each other of a failover within two seconds.
@@ -47,7 +47,7 @@ class _Master(NamedTuple):
     """The master according to one sentinel. The one with the highest epoch is current."""
 
     epoch: int
-    address: Place
+    address: Endpoint
 
 
 class Sentinels:
@@ -57,9 +57,12 @@ class Sentinels:
     that is cut off from the others keeps naming the old master. This object also stands in for the
     connection pool of redis-py's connections, which read ``is_master`` and ``check_connection``.
 
-    The monitor thread and any thread that opens a connection query the sentinels. They update
-    ``_master`` and ``_anew_since`` under the mutex, except that ``_anew_since`` is cleared without
-    the mutex when no sentinel responds.
+    The monitor thread and any thread that opens a connection query the sentinels. The writers are:
+
+    - ``_master``: a querying thread, under ``_mutex``.
+    - ``_lower_epoch_since``: the same, but it is cleared without the mutex if no sentinel responds.
+    - ``_on_switch``: :meth:`report_switches_to`, while the backend is created.
+    - ``_closed``: :meth:`close`, in any thread, without the mutex. It is never cleared.
     """
 
     is_master = True
@@ -77,7 +80,7 @@ class Sentinels:
         ]
         self._forced_host = _forced_master_host(pool.sentinel_manager)
         self._master: _Master | None = None
-        self._anew_since: float | None = None
+        self._lower_epoch_since: float | None = None
         """The local time since which most sentinels have agreed on a lower epoch than ours."""
         self._mutex = make_mutex()
         self._monitor = Worker(self._watch, "fencedlock-sentinels")
@@ -95,7 +98,7 @@ class Sentinels:
         named = ", ".join(f"{host.get('host')}:{host.get('port')}" for host in hosts)
         return f"{self.service_name} (by the sentinels {named})"
 
-    def get_master_address(self, timeout_seconds: float = REQUEST_SECONDS) -> Place:
+    def get_master_address(self, timeout_seconds: float = REQUEST_SECONDS) -> Endpoint:
         """Return the host and port of the current master.
 
         Raises:
@@ -138,7 +141,7 @@ class Sentinels:
             else:
                 errors.append(response)
         if not found:
-            self._anew_since = None
+            self._lower_epoch_since = None
             raise self._no_master_error(errors)
         agreed = len(found) > len(self._clients) // 2 and len(set(found)) == 1
         return self._newest(max(found), agreed=agreed)
@@ -164,15 +167,15 @@ class Sentinels:
         with self._mutex:
             now = now_seconds()
             before = self._master
-            since = self._anew_since
-            self._anew_since = None
+            since = self._lower_epoch_since
+            self._lower_epoch_since = None
             if before is not None and reported.epoch < before.epoch:
                 if not agreed:
                     # Too few agree now, but none has reported a higher epoch.
-                    self._anew_since = since
+                    self._lower_epoch_since = since
                     return before
-                if since is None or now - since < ANEW_SECONDS:
-                    self._anew_since = now if since is None else since
+                if since is None or now - since < LOWER_EPOCH_SECONDS:
+                    self._lower_epoch_since = now if since is None else since
                     return before
             self._master = reported
         if before is not None and reported.address != before.address:

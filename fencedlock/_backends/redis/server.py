@@ -48,7 +48,8 @@ MAX_LATE = 3
 class ServerTime:
     """An estimate of a server's clock, as two bounds on its offset from the local clock.
 
-    Any thread that parses a reply updates the bounds, without a mutex.
+    Any thread that parses a reply updates ``ahead_us`` and ``min_ahead_us``. There is no mutex, so
+    a thread may overwrite a tighter bound, or read two bounds that come from different replies.
     """
 
     def __init__(self) -> None:
@@ -81,7 +82,7 @@ class ServerTime:
         self.min_ahead_us = max(self.min_ahead_us, least)
 
 
-def clock_jumps() -> BackendUnavailableError:
+def clock_jump_error() -> BackendUnavailableError:
     """Return the error for a server that rejects every request as late."""
     return BackendUnavailableError(
         f"the lock server's clock jumps: it called {MAX_LATE} requests in a row late"
@@ -127,6 +128,8 @@ class _AcquireArguments(dict[tuple[str, float, str, bool], str]):
 
     A key consists of the holder, the lease in seconds, the mode, and whether the claim is fair. A
     value contains the holder and the options, and for the mode ``try`` also the empty queue entry.
+
+    Any thread may fill or clear the cache without a mutex, because a lost entry is computed again.
     """
 
     def __init__(self, channels: str, holder_text: Callable[[str, float], str]) -> None:
@@ -149,10 +152,16 @@ class _AcquireArguments(dict[tuple[str, float, str, bool], str]):
 class RedisServer(ServerTime):
     """The connections, scripts, clock estimate and floors that all locks of one client share.
 
-    Any thread may call the methods. The class has no mutex: each field that changes is replaced by
-    one assignment or one operation on a dict. The cached arguments change when a connection fails
-    (:meth:`suspect_failover`) and when the heartbeat ends that suspicion. Subscribers are added and
-    removed as event loops begin and end. :class:`Floors` has its own mutex.
+    Any thread may call the methods. The class has no mutex. The writers are:
+
+    - ``channels``, ``release_arguments``, ``acquire_arguments``: any thread in
+      :meth:`suspect_failover`, and the heartbeat when the suspicion ends. They are replaced one
+      after another, and each is valid by itself.
+    - ``_suspects_until``: any thread, in :meth:`suspect_failover`.
+    - ``_subscribers``: whoever creates or forgets a subscriber, by single dict operations.
+    - ``floors``, ``_on_switch``: replaced only before the first request. :class:`Floors` has its
+      own mutex.
+    - The clock estimate: see :class:`ServerTime`.
     """
 
     def __init__(
@@ -229,7 +238,7 @@ class RedisServer(ServerTime):
             self._use_channels(self._usual_channels)
         return None
 
-    def subscriber_of(self, client_id: str) -> Subscriber:
+    def ensure_subscriber(self, client_id: str) -> Subscriber:
         """Return the subscriber of the client or of one of its event loops. Create it if needed."""
         return self._subscribers.get(client_id) or self._make_subscriber(client_id)
 
@@ -411,5 +420,5 @@ class RedisServer(ServerTime):
         The reply may belong to a different request. In that case all later replies on the same
         connection would be mismatched as well.
         """
-        self.connections.mistrust()
+        self.connections.shut_down_all()
         return BackendError(f"the lock server's reply makes no sense: {reply!r:.200}")

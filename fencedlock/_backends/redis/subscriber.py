@@ -1,4 +1,10 @@
-"""The subscriber, which receives the notifications of hand-offs on a client's pub/sub channel."""
+"""The subscriber, which receives the notifications of hand-offs on a client's pub/sub channel.
+
+When a lock is released, the script grants it to the next waiter and publishes a notification on the
+channel of that waiter's client. Pub/sub loses messages while a connection is down, so notifications
+only make a hand-off faster: waiters also poll the server. A connection on which nothing has arrived
+for :data:`SILENCE_SECONDS` is called *silent*, and is checked with ``PING``.
+"""
 
 from __future__ import annotations
 
@@ -71,10 +77,17 @@ class Subscriber:
     waiter to poll the server. Messages are lost while the connection is down, so the listener is
     notified of each reconnection, and its waiters then send a keepalive at once.
 
-    Only the worker opens the connection and stores a new ``_stream``. Whoever finds that stream
-    broken clears the field and wakes the worker. A thread must hold the mutex ``_turn`` to read the
-    stream or to change ``_reader``. Each waiting thread adds itself to ``_sleepers`` and removes
-    itself. Any thread may set the flags ``_closed`` and ``_doubted``, without a mutex.
+    A thread must hold the reentrant mutex ``_turn`` to read the stream. An event loop is the only
+    reader of its stream, and does not take the mutex. The writers are:
+
+    - ``_reader``: the waiting thread that holds ``_turn``. No other field is guarded by a mutex.
+    - ``_stream``: only the worker stores a stream. Whoever finds it broken or closes it clears it.
+    - ``_wire``, ``_opened_at``, ``_warned``: the worker. :meth:`close` also clears ``_wire``, once
+      the worker has ended.
+    - ``_sleepers``: each waiting thread adds and removes its own entry.
+    - ``_doubted``: set by any thread, cleared by the worker.
+    - ``_closed``: set by any thread, never cleared.
+    - ``_loop``, ``_listener``: :meth:`read_in` and :meth:`open`, before they start the worker.
     """
 
     def __init__(
@@ -304,7 +317,7 @@ class Subscriber:
         return min(MAX_PAUSE_SECONDS, 2 * pause + 0.01)
 
     def _subscribe(self, listener: Listener) -> None:
-        wire = self._wire = self._connections.take_new(self._timeout_seconds)
+        wire = self._wire = self._connections.open_dedicated(self._timeout_seconds)
         self._opened_at = now_seconds()
         try:
             wire.limit(self._timeout_seconds)

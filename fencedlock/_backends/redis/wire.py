@@ -128,9 +128,9 @@ class BoundedSocket:
         self._count(len(received))
         return received
 
-    def recv_into(self, *arguments: Any) -> int:
+    def recv_into(self, buffer: bytearray | memoryview, *arguments: int) -> int:
         self._wait()
-        size = self.sock.recv_into(*arguments)
+        size = self.sock.recv_into(buffer, *arguments)
         self._count(size)
         return size
 

@@ -156,7 +156,7 @@ def test_a_silent_master_costs_no_lock_at_the_others(
         lock.acquire()
     backend: Any = client._state.backend
     silent = backend._topology._map[0].master  # it is asked first who has which slots
-    others = [lock for lock in locks if backend._topology.place_of(lock_slot(lock)) != silent]
+    others = [lock for lock in locks if backend._topology.endpoint_of(lock_slot(lock)) != silent]
     frozen = next(node for node in cluster.nodes if node.port == silent[1])
     frozen.freeze()
     try:
@@ -193,7 +193,7 @@ def test_the_node_that_has_failed_is_asked_last_who_has_which_slots(
         return ask(place, *rest)
 
     backend._topology._ask_slots = ask_and_note
-    failed = backend._topology.place_of(SLOT)
+    failed = backend._topology.endpoint_of(SLOT)
     backend._topology._refresh_from = 0.0
     backend._topology.learn(BackendUnavailableError("CLUSTERDOWN"), SLOT)
     assert asked
@@ -244,7 +244,7 @@ def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
             pass
     backend: Any = client._state.backend
     source = next(
-        node for node in cluster.nodes if node.port == backend._topology.place_of(SLOT)[1]
+        node for node in cluster.nodes if node.port == backend._topology.endpoint_of(SLOT)[1]
     )
     target = next(node for node in cluster.nodes if node is not source)
     with client.RLock("x") as token, moving_slot(SLOT, source, target):

@@ -249,12 +249,12 @@ def test_a_connection_that_opens_after_the_end_of_its_loop_is_closed(
 ) -> None:
     """The garbage collector would close it too, but sometimes with a ResourceWarning."""
     backend: Any = client._state.backend
-    take_new = backend.connections.take_new
+    open_dedicated = backend.connections.open_dedicated
     opened = queue.Queue[Any]()
     has_ended = threading.Event()
 
     def take_late(timeout_seconds: float) -> Any:
-        connection = take_new(timeout_seconds)
+        connection = open_dedicated(timeout_seconds)
         opened.put(connection)
         has_ended.wait(60)
         return connection
@@ -266,7 +266,7 @@ def test_a_connection_that_opens_after_the_end_of_its_loop_is_closed(
         await asyncio.gather(trying, return_exceptions=True)
         return connection
 
-    monkeypatch.setattr(backend.connections, "take_new", take_late)
+    monkeypatch.setattr(backend.connections, "open_dedicated", take_late)
     connection = asyncio.run(main())
     has_ended.set()
     eventually_here(lambda: connection.sock.fileno() == -1, 10)

@@ -312,7 +312,7 @@ def test_a_renewal_by_a_token_that_is_being_replaced_loses_no_server(
     with lock:
         eventually(lambda: has_all(lock, nodes))
         hold: Any = handle_of(lock).own_hold()
-        vote = hold.bound.ballot_of(hold.claim).votes[0]
+        vote = hold.bound.ensure_ballot(hold.claim).votes[0]
         at_node, until = hold.bound.hold_at(hold, vote), vote.claim.grant[1]
         for lifts_to, token in ((at_node.token + 1, at_node.token), (0, at_node.token + 1)):
             vote.lifts_to, vote.claim.grant = lifts_to, (token, until, False, False)
@@ -712,7 +712,7 @@ def test_a_response_from_before_a_message_takes_no_grant_away(
     with lock:
         (hold,) = handle_of(lock).settings.entry.holds.values()
         bound: Any = hold.bound
-        vote = bound.ballot_of(hold.claim).votes[0]
+        vote = bound.ensure_ballot(hold.claim).votes[0]
         granted = vote.claim.grant
         for response in (Waiting(0, 0, 0), Busy(), Gone()):
             vote.record_response(
@@ -731,7 +731,7 @@ def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
     lock.acquire()
     (hold,) = handle_of(lock).settings.entry.holds.values()
     bound: Any = hold.bound
-    ballot = bound.ballot_of(hold.claim)
+    ballot = bound.ensure_ballot(hold.claim)
     votes, now = ballot.votes, now_seconds()
     until = now + 60
     for vote, is_abandoned in zip(votes, (True, False, False), strict=True):
@@ -830,6 +830,6 @@ def test_a_message_of_a_server_that_may_have_forgotten_holds_makes_the_claim_ask
         maintain_by=None,
         reconnected=lambda: None,
     )
-    node: Any = SimpleNamespace(counts=lambda: counts)
+    node: Any = SimpleNamespace(is_trusted=lambda: counts)
     NodeListener(node, listener).notify("c-1/2/3", 1, False)
     assert output == ["granted" if counts else "ask"]

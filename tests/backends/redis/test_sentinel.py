@@ -227,7 +227,7 @@ def test_sentinels_that_were_set_up_anew_are_believed_after_a_while(
     service: SentinelService, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They count from 0 again, as if they were behind."""
-    monkeypatch.setattr(sentinels, "ANEW_SECONDS", 3.0)
+    monkeypatch.setattr(sentinels, "LOWER_EPOCH_SECONDS", 3.0)
     client, before = connect(service.url, ttl=TTL_SECONDS), service.master
     service.fail_over()
     now = service.wait_for_another(before)
@@ -261,7 +261,7 @@ def test_sentinels_that_respond_late_do_not_put_that_off(monkeypatch: pytest.Mon
     assert known._newest(before, agreed=True) is before
     for agreed in (True, False):  # the second time, most of them are silent
         assert known._newest(anew, agreed=agreed) is before
-    monkeypatch.setattr(sentinels, "ANEW_SECONDS", 0.0)
+    monkeypatch.setattr(sentinels, "LOWER_EPOCH_SECONDS", 0.0)
     assert known._newest(anew, agreed=True) is anew
 
 

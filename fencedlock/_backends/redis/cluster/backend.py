@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from fencedlock._backends.redis.backend import CHUNK, RedisBackend
-from fencedlock._backends.redis.clients import Place
+from fencedlock._backends.redis.clients import Endpoint
 from fencedlock._backends.redis.cluster.lock import ClusterLock
 from fencedlock._backends.redis.cluster.redirects import redirect_of, with_asking
 from fencedlock._backends.redis.cluster.subscribers import Subscribers
@@ -56,9 +56,9 @@ class ClusterBackend(Backend):
         self._topology = Topology(nodes, settings, client_id, self._subscribers)
         self._threads = ThreadPool(MAX_THREADS, "fencedlock-cluster")
 
-    def server_of(self, bound: BoundLock) -> Place | None:
+    def server_of(self, bound: BoundLock) -> Endpoint | None:
         assert isinstance(bound, ClusterLock)
-        return self._topology.place_of(bound.slot)
+        return self._topology.endpoint_of(bound.slot)
 
     # --- the operations of many locks
 
@@ -80,7 +80,7 @@ class ClusterBackend(Backend):
             except BackendError as error:
                 responses[target] = error
                 continue
-            bound.at(node)
+            bound.bind_to(node)
             groups.setdefault(node, []).append(target)
         calls: list[Callable[[], list[_Result]]] = [
             partial(ask, node, group) for node, group in groups.items()
@@ -142,15 +142,15 @@ class ClusterBackend(Backend):
         redirect = redirect_of(response) if isinstance(response, Exception) else None
         if redirect is None:
             return response
-        node = self._topology.node_at(redirect.place)
-        _bound(hold).at(node)
+        node = self._topology.node_at(redirect.endpoint)
+        _bound(hold).bind_to(node)
         return with_asking(node).renew([hold], timeout_seconds)[0]
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         node = self._topology.master_of(_bound(holds[0]).slot)
         some = holds[:CHUNK]
         for hold in some:
-            _bound(hold).at(node)
+            _bound(hold).bind_to(node)
         return node.release_some(some, timeout_seconds)
 
     def saw(self, name: str, token: int, now: float) -> None:

@@ -1,4 +1,11 @@
-"""The operations on one lock in a cluster, which follow its slot from node to node."""
+"""The operations on one lock in a cluster, which follow its slot from node to node.
+
+All keys of a lock are in one hash slot. While that slot is migrated, it is *half moved*: some keys
+may be on the old node and some on the new one, and the cluster refuses a script that names them
+all. A request waits :data:`MOVE_SECONDS` for the migration to end. After that it uses only the
+lock's hash, which is a single key, unless ``min_replicas`` is set. The lock still excludes then,
+but its waiters poll instead of queueing.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +45,10 @@ _Result = TypeVar("_Result")
 
 
 class ClusterClaimState(RedisClaimState):
-    """The backend state of a claim in a cluster. Only the claim's acquire requests change it."""
+    """The backend state of a claim in a cluster.
+
+    Only the claim's acquire requests set ``node`` and ``polls``, without a mutex.
+    """
 
     node: RedisBackend | None = None
     """The master on which the claim waits for a notification."""
@@ -55,7 +65,7 @@ class ClusterClaimState(RedisClaimState):
 
 
 class _HashOnly(RedisLock):
-    """A lock that uses only its hash, without its queue and its tombstones."""
+    """A lock that uses only its hash, without its queue and its record of withdrawn claims."""
 
 
 class _Binding(NamedTuple):
@@ -68,7 +78,8 @@ class _Binding(NamedTuple):
 class ClusterLock:
     """Implements :class:`fencedlock._core.backend.BoundLock` on the master of the lock's slot.
 
-    Its only changing state is a cache of the last node used, which any thread may replace.
+    Only ``_binding`` changes. It caches the last node used, and any thread may replace it without a
+    mutex, in :meth:`bind_to`.
     """
 
     __slots__ = ("_binding", "_key", "_min_replicas", "_subscribers", "_topology", "name", "slot")
@@ -88,7 +99,7 @@ class ClusterLock:
         self.slot: int = key_slot(self._key.encode())
         self._binding: _Binding | None = None
 
-    def at(self, node: RedisBackend) -> RedisLock:
+    def bind_to(self, node: RedisBackend) -> RedisLock:
         """Return the operations on the lock at this node, and remember them as :attr:`present`."""
         if self._binding is None or self._binding.node is not node:
             self._binding = _Binding(node, RedisLock(node, self.name, keys_of(self._key)))
@@ -123,7 +134,7 @@ class ClusterLock:
                 waiting.backend_state.waits_at(node)
                 self._subscribers.of(waiting).open_at(node, deadline.left() / 2)
             try:
-                response = ask(self.at(node), max(0.01, deadline.left()))
+                response = ask(self.bind_to(node), max(0.01, deadline.left()))
             except BackendUnavailableError as error:
                 if not is_half_moved(error):
                     moves += 1
@@ -156,7 +167,7 @@ class ClusterLock:
             redirect = redirect_of(error)
             if redirect is None:
                 raise
-        return ask_at(self._topology.node_at(redirect.place))
+        return ask_at(self._topology.node_at(redirect.endpoint))
 
     def _half_moved(self) -> BackendUnavailableError:
         return BackendUnavailableError(

@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple, Protocol, cast
 
 from fencedlock._backends.redis.backend import RedisBackend
-from fencedlock._backends.redis.clients import Place, RedisClient
+from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.redis_py import ClientConnection, parse_cluster_errors
@@ -22,7 +22,7 @@ from fencedlock._errors import BackendUnavailableError, FencedLockError
 class Redirect(NamedTuple):
     """The node to which an error refers the request."""
 
-    place: Place
+    endpoint: Endpoint
     is_permanent: bool
     """True for MOVED. False for ASK, which is sent while the slot is being migrated."""
 
@@ -32,7 +32,7 @@ class _RedirectError(Protocol):
 
     host: str
     port: int | str
-    reached_at: Place
+    reached_at: Endpoint
     """Where this client reaches the named node. :class:`NodeConnector` adds this attribute."""
 
 
@@ -40,10 +40,10 @@ class NodeConnector(Connector):
     """Opens connections to one node, and reports redirections as BackendUnavailableError."""
 
     def __init__(
-        self, client: RedisClient, place: Place, reached_at: Callable[[Place], Place]
+        self, client: RedisClient, endpoint: Endpoint, reached_at: Callable[[Endpoint], Endpoint]
     ) -> None:
         super().__init__(client)
-        self._place = place
+        self._place = endpoint
         self._reached_at = reached_at
 
     def __call__(self) -> ClientConnection:
@@ -56,7 +56,7 @@ class NodeConnector(Connector):
             return super().error_for(error)
         redirect = cast("_RedirectError", error)
         if not hasattr(redirect, "reached_at"):
-            named = named_place(redirect.host, int(redirect.port), self._place)
+            named = named_endpoint(redirect.host, int(redirect.port), self._place)
             redirect.reached_at = self._reached_at(named)
         return BackendUnavailableError(f"the lock server at {self.where} has given the slot away")
 
@@ -79,7 +79,7 @@ def _is_redirection(error: BaseException | None, kind: str = "AskError") -> bool
     return kind in [cls.__name__ for cls in type(error).__mro__]
 
 
-def named_place(host: str, port: int, asked: Place) -> Place:
+def named_endpoint(host: str, port: int, asked: Endpoint) -> Endpoint:
     """Return the address that a node has named. A missing host means the node's own host."""
     if host in ("", "?"):
         host = asked[0]

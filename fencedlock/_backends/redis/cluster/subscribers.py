@@ -21,7 +21,9 @@ if TYPE_CHECKING:
 class SubscriberGroup:
     """The subscribers of a client, or of one of its event loops.
 
-    Any thread may open a subscriber. The mutex ensures that each node gets only one.
+    Any thread may add to ``_opened``, under ``_mutex``, so that each node gets only one subscriber.
+    :meth:`leave` removes an entry without the mutex. ``_loop`` and ``_listener`` are set without it
+    too, by :meth:`read_in` and :meth:`open`, before claims wait.
     """
 
     def __init__(self, client_id: str) -> None:
@@ -44,7 +46,7 @@ class SubscriberGroup:
         subscriber = self._opened.get(node)
         if subscriber is None:
             with self._mutex:
-                subscriber = self._opened.get(node) or node.subscriber_of(self._client_id)
+                subscriber = self._opened.get(node) or node.ensure_subscriber(self._client_id)
                 if self._loop is not None:
                     subscriber.read_in(self._loop)
                 self._opened[node] = subscriber

@@ -1,4 +1,9 @@
-"""The masters of a cluster, and which of them serves which hash slots."""
+"""The masters of a cluster, and which of them serves which hash slots.
+
+A client only learns that a slot has a new master when a request fails, by a redirection or by
+getting no response. It then requests the slot map again. Any node may be down or have an outdated
+map, so the nodes that have failed most recently are asked last.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from fencedlock._backends.redis.backend import RedisBackend
-from fencedlock._backends.redis.clients import Place, RedisClient
-from fencedlock._backends.redis.cluster.redirects import NodeConnector, named_place, redirect_of
+from fencedlock._backends.redis.clients import Endpoint, RedisClient
+from fencedlock._backends.redis.cluster.redirects import NodeConnector, named_endpoint, redirect_of
 from fencedlock._backends.redis.cluster.subscribers import Subscribers
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.floors import Floors
@@ -32,18 +37,18 @@ class ClusterNodes:
 
     def __init__(
         self,
-        first: Sequence[Place],
-        client_of: Callable[[Place], RedisClient],
-        reached_at: Callable[[Place], Place] | None = None,
+        first: Sequence[Endpoint],
+        client_of: Callable[[Endpoint], RedisClient],
+        reached_at: Callable[[Endpoint], Endpoint] | None = None,
     ) -> None:
-        self.first: tuple[Place, ...] = tuple(first)
+        self.first: tuple[Endpoint, ...] = tuple(first)
         self._client_of = client_of
-        self.reached_at: Callable[[Place], Place] = reached_at or (lambda place: place)
+        self.reached_at: Callable[[Endpoint], Endpoint] = reached_at or (lambda endpoint: endpoint)
         """Maps the address that the cluster uses for a node to the one that this client uses."""
 
-    def connector_of(self, place: Place) -> Connector:
+    def connector_of(self, endpoint: Endpoint) -> Connector:
         """Return a connector for the node at this address."""
-        return NodeConnector(self._client_of(place), place, self.reached_at)
+        return NodeConnector(self._client_of(endpoint), endpoint, self.reached_at)
 
 
 class _SlotRange(NamedTuple):
@@ -51,15 +56,20 @@ class _SlotRange(NamedTuple):
 
     first: int
     last: int
-    master: Place
+    master: Endpoint
 
 
 class Topology:
     """The slot map of a cluster, and a backend for each master. The masters share their floors.
 
-    Any thread may call any method. ``_masters`` and ``_map`` change only under the mutex, which is
-    never held during I/O. The map is replaced rather than modified, so it can be read without the
-    mutex. The remaining fields are hints that are updated without it.
+    Any thread may call any method. ``_mutex`` is never held during I/O. The writers are:
+
+    - ``_masters``, ``_map``: any thread, under ``_mutex``. The map is replaced rather than
+      modified, so it can be read without the mutex.
+    - ``_refresh_from``: :meth:`refresh`, under the mutex when it begins and without it when it
+      ends.
+    - ``_half_moved``, ``_doubted``: any thread, without the mutex. They are only hints.
+    - ``floors`` and the two callbacks: replaced only before the first request.
     """
 
     def __init__(
@@ -74,13 +84,13 @@ class Topology:
         self._client_id = client_id
         self._subscribers = subscribers
         self.floors: Floors = Floors()
-        self._masters: dict[Place, RedisBackend] = {}
+        self._masters: dict[Endpoint, RedisBackend] = {}
         self._map: list[_SlotRange] = []
         self._half_moved: dict[int, float] = {}
         """For each slot whose keys are on two nodes, the local time when that was first seen."""
         self._refresh_from = 0.0
         """The local time from which the slot map may be requested again."""
-        self._doubted: dict[Place, float] = {}
+        self._doubted: dict[Endpoint, float] = {}
         """When each node last failed to return a complete map. The most recent is asked last."""
         self._mutex = make_mutex()
         self._verify_holds: Callable[[], object] = lambda: None
@@ -99,23 +109,23 @@ class Topology:
 
     # --- looking up nodes
 
-    def _node(self, place: Place) -> RedisBackend:
+    def _node(self, endpoint: Endpoint) -> RedisBackend:
         """Return the backend of a node, and create it if needed. The caller holds the mutex."""
-        node = self._masters.get(place)
+        node = self._masters.get(endpoint)
         if node is None:
-            node = self._masters[place] = RedisBackend(
-                self._nodes.connector_of(place), self._settings, self._client_id, in_cluster=True
+            node = self._masters[endpoint] = RedisBackend(
+                self._nodes.connector_of(endpoint), self._settings, self._client_id, in_cluster=True
             )
             node.share_floors(self.floors)
             node.set_callbacks(self._verify_holds, self._maintain_by)
         return node
 
-    def node_at(self, place: Place) -> RedisBackend:
+    def node_at(self, endpoint: Endpoint) -> RedisBackend:
         """Return the backend of the node at this address."""
         with self._mutex:
-            return self._node(place)
+            return self._node(endpoint)
 
-    def place_of(self, slot: int) -> Place | None:
+    def endpoint_of(self, slot: int) -> Endpoint | None:
         """Return the address of a slot's master, or None if it is not known.
 
         This does no I/O and takes no mutex, because event loops call it.
@@ -127,20 +137,23 @@ class Topology:
 
     def master_of(self, slot: int, deadline: Deadline | None = None) -> RedisBackend:
         """Return the master of a slot. Raise BackendUnavailableError if none can be found."""
-        place = self.place_of(slot)
-        if place is None:
+        endpoint = self.endpoint_of(slot)
+        if endpoint is None:
             self.refresh(deadline)
-            place = self.place_of(slot)
-        if place is None:
+            endpoint = self.endpoint_of(slot)
+        if endpoint is None:
             raise BackendUnavailableError(f"no node of the cluster serves slot {slot}")
-        return self.node_at(place)
+        return self.node_at(endpoint)
 
     def masters(self) -> list[RedisBackend]:
         """Return all masters. Raise BackendUnavailableError if none can be found."""
         if not self._map:
             self.refresh()
         with self._mutex:
-            return [self._node(place) for place in dict.fromkeys(each.master for each in self._map)]
+            return [
+                self._node(endpoint)
+                for endpoint in dict.fromkeys(each.master for each in self._map)
+            ]
 
     def nodes_in_use(self) -> list[RedisBackend]:
         """Return the backends that have been created so far, without I/O or the mutex."""
@@ -162,17 +175,17 @@ class Topology:
         """Update the map after a failed request. Return True if the slot has a new master."""
         redirect = redirect_of(error)
         if redirect is None:
-            before = self.place_of(slot)
+            before = self.endpoint_of(slot)
             if before is not None:
                 # A master that is cut off from the others keeps reporting its old slots.
                 self._doubted[before] = now_seconds()
             self.refresh()
-            return self.place_of(slot) != before
+            return self.endpoint_of(slot) != before
         if not redirect.is_permanent:
             return False  # The slot is being migrated, so the lock's keys may be on both nodes.
         with self._mutex:
-            self._map = [_SlotRange(slot, slot, redirect.place), *self._map]
-            self._node(redirect.place).suspect_failover()
+            self._map = [_SlotRange(slot, slot, redirect.endpoint), *self._map]
+            self._node(redirect.endpoint).suspect_failover()
         self.refresh(deadline)
         return True
 
@@ -188,24 +201,25 @@ class Topology:
                 return
             self._refresh_from = now + MAP_SECONDS
             known = dict.fromkeys((*(each.master for each in self._map), *self._nodes.first))
-            places = sorted(known, key=lambda place: self._doubted.get(place, 0.0))
+            endpoints = sorted(known, key=lambda endpoint: self._doubted.get(endpoint, 0.0))
         deadline = deadline or Deadline(max(MAP_SECONDS, self._settings.socket_timeout_seconds))
-        # A silent node must leave time for the others, and for the request that needs the map.
+        # An unresponsive node must leave time for the others, and for the request that needs the
+        # map.
         each_seconds = min(MAP_SECONDS, max(0.01, deadline.left() / 3))
         try:
             if self._map:
-                self._ask_for_slots(places, each_seconds, each_seconds)
+                self._ask_for_slots(endpoints, each_seconds, each_seconds)
                 return
-            error = self._ask_for_slots(places, each_seconds, deadline.left())
+            error = self._ask_for_slots(endpoints, each_seconds, deadline.left())
             if error is not None and deadline.left():  # The cluster may just be slow.
-                error = self._ask_for_slots(places, deadline.left(), deadline.left())
+                error = self._ask_for_slots(endpoints, deadline.left(), deadline.left())
             if error is not None:
                 raise error
         finally:
             self._refresh_from = now_seconds() + REFRESH_SECONDS
 
     def _ask_for_slots(
-        self, places: list[Place], each_seconds: float, max_seconds: float
+        self, endpoints: list[Endpoint], each_seconds: float, max_seconds: float
     ) -> BackendError | None:
         """Use the map of the first node that returns one. Return the last error if none does.
 
@@ -213,28 +227,28 @@ class Topology:
         """
         give_up_at = now_seconds() + max_seconds
         last_error = None
-        for place in places:
+        for endpoint in endpoints:
             try:
-                found = self._ask_slots(place, each_seconds)
+                found = self._ask_slots(endpoint, each_seconds)
             except BackendError as error:
                 last_error = error
-                self._doubted[place] = now_seconds()
+                self._doubted[endpoint] = now_seconds()
                 if now_seconds() >= give_up_at:
                     break
             else:
                 is_whole = sum([each.last - each.first + 1 for each in found]) >= SLOTS
-                self._doubted[place] = 0.0 if is_whole else now_seconds()
+                self._doubted[endpoint] = 0.0 if is_whole else now_seconds()
                 self._use(found)
                 return None
         return last_error
 
-    def _ask_slots(self, place: Place, seconds: float) -> list[_SlotRange]:
+    def _ask_slots(self, endpoint: Endpoint, seconds: float) -> list[_SlotRange]:
         """Request the slot map from one node. Raise BackendError if that fails."""
-        reply = self.node_at(place).connections.ask(pack("CLUSTER", "SLOTS"), seconds)
+        reply = self.node_at(endpoint).connections.ask(pack("CLUSTER", "SLOTS"), seconds)
         found = []
         try:
             for first, last, (host, port, *_), *_ in reply:
-                known = named_place((host or b"").decode(), int(port), place)
+                known = named_endpoint((host or b"").decode(), int(port), endpoint)
                 found.append(_SlotRange(int(first), int(last), self._nodes.reached_at(known)))
         except (AttributeError, LookupError, TypeError, ValueError):
             raise BackendUnavailableError(
@@ -253,8 +267,8 @@ class Topology:
                 for changed in set(found) - set(before):
                     self._node(changed.master).suspect_failover()
             present = {each.master for each in found}
-            gone = [place for place in list(self._masters) if place not in present]
-            left = [self._masters.pop(place) for place in gone]
+            gone = [endpoint for endpoint in list(self._masters) if endpoint not in present]
+            left = [self._masters.pop(endpoint) for endpoint in gone]
         for node in left:
             self._subscribers.leave(node)
             node.close(0.0)

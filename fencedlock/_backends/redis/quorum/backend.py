@@ -43,9 +43,17 @@ class QuorumBackend(Backend):
     """Implements :class:`fencedlock._core.backend.Backend` on a majority of several servers.
 
     The backend is also the listener of its servers, and passes a notification on to the client once
-    it matters for the whole claim. Its mutex, which it shares with its locks, guards the votes and
-    ballots of all claims. ``_polls_due`` needs no mutex, because each change to it is a single
-    dictionary operation.
+    it matters for the whole claim. ``votes.py`` defines the terms.
+
+    ``_mutex`` is reentrant, and is shared with the backend's locks. It guards the votes and ballots
+    of all claims, with the exceptions that :class:`Vote` and :class:`Ballot` list. The writers of
+    the backend's own fields are:
+
+    - ``_votes``: the locks add entries under ``_mutex``, and the garbage collector removes them.
+    - ``_polls_due``: the notification readers, the renewals and :meth:`maintain`. Each change is a
+      single dict operation, which needs no mutex.
+    - ``_listener``: :meth:`listen`, without the mutex.
+    - ``floors`` and the two callbacks: replaced only before the first request.
     """
 
     capabilities: Capabilities = CAPABILITIES
@@ -71,7 +79,7 @@ class QuorumBackend(Backend):
         for node in nodes:
             node.share_floors(self.floors)
 
-    def _propose(self) -> None:
+    def _propose_token(self) -> None:
         now = now_seconds()
         self.floors.lift_all(max([node.server_us(now) for node in self._nodes]) + AHEAD_US)
 
@@ -120,14 +128,14 @@ class QuorumBackend(Backend):
 
     def bind_lock(self, name: str) -> QuorumLock:
         return QuorumLock(
-            self._nodes, name, self._client_id, self._votes, self._mutex, self._propose
+            self._nodes, name, self._client_id, self._votes, self._mutex, self._propose_token
         )
 
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         asked_at = now_seconds()
-        ballots = [_bound(claim).ballot_of(claim) for claim in claims]
+        ballots = [_bound(claim).ensure_ballot(claim) for claim in claims]
 
         def keep_alive(index: int, node: Node) -> None:
             node.raise_if_quarantined()
@@ -155,7 +163,7 @@ class QuorumBackend(Backend):
             return [error for _ in claims]
         now = now_seconds()
         with self._mutex:
-            # A claim must poll if it has won some servers, or has lost its place on one.
+            # A claim must poll if it has won some servers, or has lost its queue entry on one.
             return [
                 Gone()
                 if ballot.standing(now) is not Standing.WAITS
@@ -186,7 +194,9 @@ class QuorumBackend(Backend):
     ) -> None:
         """Renew the holds on one server, and try to win the server for those that lack it."""
         with self._mutex:
-            votes = {hold: _bound(hold).ballot_of(hold.claim).votes[index] for hold in responses}
+            votes = {
+                hold: _bound(hold).ensure_ballot(hold.claim).votes[index] for hold in responses
+            }
             mine = {
                 hold: _bound(hold).hold_at(hold, vote)
                 for hold, vote in votes.items()
@@ -228,7 +238,7 @@ class QuorumBackend(Backend):
             return
         with self._mutex:
             if vote.claim.issued is not None:
-                vote.begin_anew()  # Its place in the queue would outlive the grant.
+                vote.begin_anew()  # Its queue entry would outlive the grant.
         response = finish(_bound(hold).ask_at(index, vote, False, timeout_seconds))
         if isinstance(response, tuple):
             with self._mutex:
@@ -254,7 +264,7 @@ class QuorumBackend(Backend):
     def _verdict(self, hold: Hold, responses: Sequence[RenewResponse]) -> RenewResponse | None:
         """Return the majority's response to a renewal, or None if there is no majority yet."""
         with self._mutex:
-            ballot = _bound(hold).ballot_of(hold.claim)
+            ballot = _bound(hold).ensure_ballot(hold.claim)
             renewed = [response for response in responses if isinstance(response, Renewed)]
             if len(renewed) >= ballot.majority:
                 return Renewed(ballot.deadline_of(ballot.grants(now_seconds())))

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from fencedlock._backends.redis.connections import left_of
+from fencedlock._backends.redis.connections import remaining_timeout
 from fencedlock._backends.redis.quorum.nodes import Node, RequestPendingError, Steps
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._errors import BackendUnavailableError, FencedLockError
@@ -48,8 +48,8 @@ class _ThreadJob(NamedTuple):
 class _Calls:
     """One call to each server of a quorum, from its start until it has a result.
 
-    The calling thread owns this object. The threads of the servers only store their own result and
-    wake the caller, so there is no mutex.
+    Only the calling thread changes ``_sent`` and ``_for_threads``. Each entry of ``_results`` is
+    stored by whichever thread finishes that call, so there is no mutex.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class _Calls:
             self._nodes[index].begin(partial(self._make, index, call))
 
     def _read_late(self, sent: _SentRequest) -> object:
-        sent.wire.limit(left_of(self._timeout_seconds, sent.sent_at))
+        sent.wire.limit(remaining_timeout(self._timeout_seconds, sent.sent_at))
         reply = self._nodes[sent.server].connections.take_line(sent.wire, sent.sent_at)
         return finish(sent.steps, reply)
 
@@ -209,7 +209,7 @@ def ask_all(
 
 
 def responses_in(results: Sequence[object]) -> list[object]:
-    """Return the results without errors and without those of silent servers."""
+    """Return the results that are neither errors nor :data:`UNDECIDED`."""
     return [
         result
         for result in results
@@ -222,8 +222,8 @@ def majority_responded(results: Sequence[object]) -> bool:
     return len(responses_in(results)) > len(results) // 2
 
 
-def is_clear(results: Sequence[object], votes: int, needed: int) -> bool:
-    """Return True if a majority has responded, and the silent servers cannot change the outcome.
+def is_decided(results: Sequence[object], votes: int, needed: int) -> bool:
+    """Return True if a majority has responded, and the other servers cannot change the outcome.
 
     The outcome is whether ``votes`` reaches ``needed``.
     """
@@ -252,8 +252,8 @@ def no_majority_error(nodes: Sequence[Node], results: Sequence[object]) -> Excep
     If a majority has failed for a reason that a retry will not fix, return the first such error.
     """
     errors = [result for result in results if isinstance(result, Exception)]
-    silent = sum(result is UNDECIDED for result in results)
-    responded = len(nodes) - len(errors) - silent
+    undecided = sum(result is UNDECIDED for result in results)
+    responded = len(nodes) - len(errors) - undecided
     if responded > len(nodes) // 2:
         return None
     final = [error for error in errors if not isinstance(error, BackendUnavailableError)]

@@ -1,4 +1,19 @@
-"""The operations on one lock across all servers of a quorum."""
+"""The operations on one lock across all servers of a quorum.
+
+A claim holds the lock while a majority of the servers have granted it. Any two majorities share a
+server, so there is only one holder, provided that a server that has restarted stays in quarantine
+(``nodes.py``). Three problems make up most of this module:
+
+- Competing claims may each win a minority, which is a *split vote*. The later claims then give up
+  their servers to the earliest one.
+- The servers may issue different tokens. Before the lock is returned, a majority must have been
+  *lifted* to the highest of them.
+- A call returns once a majority has responded, so responses also arrive after the claim has moved
+  on. A grant that is no longer wanted has to be withdrawn.
+
+``votes.py`` has the state of a claim, and ``calls.py`` sends the requests. In the generators here,
+``yield None`` moves the rest of the call to a thread that may block; see :data:`Steps`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +29,7 @@ from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._backends.redis.quorum.calls import (
     MIN_GRACE_SECONDS,
     ask_all,
-    is_clear,
+    is_decided,
     majority_responded,
     no_majority_error,
     raise_if_no_majority,
@@ -86,7 +101,7 @@ class QuorumLock:
     :class:`Ballot`, which is guarded by the backend's mutex.
     """
 
-    __slots__ = ("_client_id", "_locks", "_mutex", "_nodes", "_propose", "_votes", "name")
+    __slots__ = ("_client_id", "_locks", "_mutex", "_nodes", "_propose_token", "_votes", "name")
 
     begin = Ballot
 
@@ -106,12 +121,12 @@ class QuorumLock:
         self._votes = votes
         """The backend's index of votes by the id of their claim, for routing notifications."""
         self._mutex = mutex
-        self._propose = propose
+        self._propose_token = propose
         """Raises the token floor above all servers' clocks, so that they issue the same token."""
 
     # --- the claims on the individual servers
 
-    def ballot_of(self, claim: Claim) -> Ballot:
+    def ensure_ballot(self, claim: Claim) -> Ballot:
         """Return the ballot of a claim, and create its votes on first use."""
         ballot: Ballot = claim.backend_state
         if not ballot.votes:
@@ -179,7 +194,7 @@ class QuorumLock:
                 self._votes[requested.id] = vote
         try:
             response = yield from lock.ask_for(requested, join, timeout_seconds)
-            if not node.counts():  # The request may have been resent after a restart.
+            if not node.is_trusted():  # The request may have been resent after a restart.
                 yield None
                 node.raise_if_quarantined()
             node.served()
@@ -210,16 +225,16 @@ class QuorumLock:
     # --- acquire
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
-        ballot = self.ballot_of(claim)
+        ballot = self.ensure_ballot(claim)
         asked_at = now_seconds()
         give_up_at = asked_at + timeout_seconds
         for _ in range(MAX_SPLITS):
             results = self._ask(ballot, join, give_up_at)
-            grant = self.grant_of(ballot, give_up_at)
+            grant = self.agree_on_grant(ballot, give_up_at)
             if grant is not None:
                 return grant
             now = now_seconds()
-            opens_at = self._opens_at(results, now)
+            opens_at = self._quarantine_ends_at(results, now)
             if claim.blocking and opens_at:
                 reason = str(no_majority_error(self._nodes, results))
                 if join:
@@ -232,7 +247,9 @@ class QuorumLock:
                     each for each in results if isinstance(each, (Busy, Waiting, Gone))
                 ]
                 reason = "" if is_busy else "too few lock servers have confirmed the grant in time"
-                retry_at = ballot.doubtful_until(now) or self._settle(claim, standing, results, now)
+                retry_at = ballot.doubtful_until(now) or self._plan_retry(
+                    claim, standing, results, now
+                )
             if join:
                 return Waiting(asked_at, 0, retry_at, ballot.holder_id, reason)
             # Unless another claim has a majority, retry: the claims that block this one may be
@@ -246,13 +263,14 @@ class QuorumLock:
         """Request the lock from all servers that have not granted it to this claim."""
         now = now_seconds()
         won = ballot.won(now)
-        if len(won) >= ballot.majority and not ballot.after_leases(now):
+        if len(won) >= ballot.majority and not ballot.count_after_expiry(now):
             return []  # Notifications have already reported a majority.
-        self._propose()
+        self._propose_token()
         left = max(0.01, give_up_at - now)
 
         def call_for(index: int, vote: Vote) -> Callable[[], object] | Steps[ClaimResponse] | None:
-            # Stop resting once the claim wins a server, because the holder may have released.
+            # A vote rests after it has left its server to the holder. It stops once the claim wins
+            # a server, because the holder may have released.
             if vote.rests_until > now and not won:
                 earlier = partial(self._withdraw_earlier, vote, self._locks[index], left)
                 return earlier if vote.earlier else None
@@ -266,11 +284,13 @@ class QuorumLock:
             )
 
         def grace_seconds() -> float:
-            return STRAGGLER_SECONDS if ballot.after_leases(now_seconds()) else MIN_GRACE_SECONDS
+            return (
+                STRAGGLER_SECONDS if ballot.count_after_expiry(now_seconds()) else MIN_GRACE_SECONDS
+            )
 
         return ask_all(self._nodes, calls, left, is_enough, grace_seconds=grace_seconds)
 
-    def _opens_at(self, results: Sequence[object], now: float) -> float:
+    def _quarantine_ends_at(self, results: Sequence[object], now: float) -> float:
         """Return the local time at which enough servers leave quarantine to form a majority.
 
         Until then, a holder that they have forgotten may still have the lock. Return 0 if there
@@ -281,7 +301,7 @@ class QuorumLock:
         quarantine_ends = sorted(node.counts_from for node in self._nodes if node.counts_from > now)
         return quarantine_ends[missing - 1] if 0 < missing <= len(quarantine_ends) else 0.0
 
-    def _settle(
+    def _plan_retry(
         self, claim: Claim, standing: Standing, results: Sequence[object], now: float
     ) -> float:
         """Give up servers if that helps another claim. Return the local time for a retry."""
@@ -310,7 +330,7 @@ class QuorumLock:
             retry_at = min(retry_at, now + RETRY_SECONDS)
         return retry_at
 
-    def grant_of(self, ballot: Ballot, give_up_at: float) -> Grant | None:
+    def agree_on_grant(self, ballot: Ballot, give_up_at: float) -> Grant | None:
         """Return the grant if a majority has granted the lock and knows its token, or else None.
 
         The token is the highest one that those servers have issued. Any later majority includes a
@@ -378,7 +398,7 @@ class QuorumLock:
         Return the results, with None for a server that had no hold to release. For a server that is
         unavailable, the withdrawal is postponed until it is back.
         """
-        ballot = self.ballot_of(claim)
+        ballot = self.ensure_ballot(claim)
         with self._mutex:
             ballot.end()
 
@@ -399,7 +419,7 @@ class QuorumLock:
 
         def is_enough(results: Sequence[object]) -> bool:
             lost = len([result for result in results if isinstance(result, NotOurs)])
-            return is_clear(results, lost, len(results) - ballot.majority + 1)
+            return is_decided(results, lost, len(results) - ballot.majority + 1)
 
         calls = [
             end(index) if vote.may_exist() else None for index, vote in enumerate(ballot.votes)
@@ -447,7 +467,7 @@ class QuorumLock:
         raise_if_no_majority(self._nodes, results)
         # The hold was lost only if so many servers did not know it that it had no majority left.
         lost = [result for result in results if isinstance(result, NotOurs)]
-        if len(lost) <= len(self._nodes) - self.ballot_of(hold.claim).majority:
+        if len(lost) <= len(self._nodes) - self.ensure_ballot(hold.claim).majority:
             return RELEASED
         return NotOurs(
             ended=max(response.ended for response in lost),
@@ -491,7 +511,7 @@ class QuorumLock:
 
         def is_enough(results: Sequence[object]) -> bool:
             infos = [result.info for result in results if isinstance(result, _Inspection)]
-            return is_clear(results, _tally(infos).votes, majority)
+            return is_decided(results, _tally(infos).votes, majority)
 
         # The remaining lease depends on the slowest server too, so wait a little longer for it.
         inspections = self._at_all(inspect, timeout_seconds, is_enough, STRAGGLER_SECONDS)
@@ -504,13 +524,13 @@ class QuorumLock:
             return LockInfo(self.name, False, None, None, None, 0, 0.0, issued, waiters)
         same = [info for info in found if info.owner and id_of_whole(info.owner) == owner]
         # The lease remains for as long as no other claim can win a majority. A server in quarantine
-        # grants nothing yet, and a silent server is assumed to know the longest lease.
+        # grants nothing yet, and one that has not responded is assumed to know the longest lease.
         remaining = [
             max(info.remaining if info in same else 0.0, lock.node.counts_from - now)
             for lock, info in inspections
         ]
-        silent = len(self._nodes) - len(inspections)
-        remaining += [max(remaining)] * silent
+        unresponsive = len(self._nodes) - len(inspections)
+        remaining += [max(remaining)] * unresponsive
         remaining.sort(reverse=True)
         return replace(
             same[0],
@@ -558,7 +578,7 @@ def _tally(found: Sequence[LockInfo]) -> _Tally:
 def _waiters_of(found: Sequence[LockInfo], owner: str) -> tuple[Waiter, ...]:
     """Return the claims, other than the owner, that wait or hold on most of these servers.
 
-    They are ordered by arrival, even if a claim has given up its place on one of the servers.
+    They are ordered by arrival, even if a claim has left the queue of one of the servers.
     """
     known = Counter(
         whole
@@ -569,8 +589,8 @@ def _waiters_of(found: Sequence[LockInfo], owner: str) -> tuple[Waiter, ...]:
         }
     )
     waiters: dict[str, Waiter] = {}
-    places = [waiter for info in found for waiter in info.waiters]
-    for waiter in sorted(places, key=lambda waiter: key_of(waiter.owner)):
+    entries = [waiter for info in found for waiter in info.waiters]
+    for waiter in sorted(entries, key=lambda waiter: key_of(waiter.owner)):
         whole = id_of_whole(waiter.owner)
         if whole != owner and known[whole] > len(found) // 2:
             waiters.setdefault(whole, replace(waiter, owner=whole))

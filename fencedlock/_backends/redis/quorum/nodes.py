@@ -9,9 +9,14 @@ from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.backend import RedisBackend
-from fencedlock._backends.redis.connections import left_of
+from fencedlock._backends.redis.connections import remaining_timeout
 from fencedlock._backends.redis.connector import Connector
-from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, mode_of, released_or_not
+from fencedlock._backends.redis.lock import (
+    RedisClaimState,
+    RedisLock,
+    mode_of,
+    read_release_response,
+)
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack
 from fencedlock._core.backend import BackendSettings, Listener
 from fencedlock._core.claims import Claim, Hold
@@ -89,15 +94,15 @@ class LockAtServer(RedisLock):
             if response is not None:
                 return response
             yield None
-        return self.acquire(claim, join, left_of(timeout_seconds, asked_at))
+        return self.acquire(claim, join, remaining_timeout(timeout_seconds, asked_at))
 
     def end(self, hold: Hold, timeout_seconds: float, attempts: int) -> Steps[ReleaseResponse]:
         """Release the hold like :meth:`release`, as steps."""
         asked_at = now_seconds()
         reply = yield self.pack_release(hold)
         if reply:
-            return released_or_not(reply, 1)
-        response = self.release(hold, left_of(timeout_seconds, asked_at), attempts)
+            return read_release_response(reply, sent=1)
+        response = self.release(hold, remaining_timeout(timeout_seconds, asked_at), attempts)
         if reply is None and isinstance(response, NotOurs):
             return response._replace(replayed=True)
         return response
@@ -125,9 +130,14 @@ class Node(RedisBackend):
     A server that has restarted may have forgotten who holds its locks, and would grant them again.
     It is therefore in quarantine: its grants do not count until all earlier leases have ended.
 
-    Any thread may call any method. The mutex guards only ``_withdrawals``. The fields about the run
-    are set by :meth:`learn_run`, which sets ``_checked`` last, so that :meth:`counts` does not
-    trust the server before the other fields are up to date.
+    Any thread may call any method. Besides those of :class:`RedisServer`, the writers are:
+
+    - ``_withdrawals``: any thread, under ``_mutex``, which guards nothing else.
+    - ``_newest``: any thread, in :meth:`may_have_restarted`.
+    - ``run_id``, ``counts_from``, ``_checked``: any thread, in :meth:`learn_run`. It sets
+      ``_checked`` last, so that :meth:`is_trusted` never relies on outdated values of the others.
+    - ``_away_since``: :meth:`failed` and :meth:`served`. A race only affects the log.
+    - ``_closed``: :meth:`close`. It is never cleared.
     """
 
     def __init__(self, connector: Connector, settings: BackendSettings, client_id: str) -> None:
@@ -179,7 +189,7 @@ class Node(RedisBackend):
         """Distrust the server until its uptime has been checked again."""
         self._newest = next(self._numbers)
 
-    def counts(self) -> bool:
+    def is_trusted(self) -> bool:
         """Return True if the server is known to remember who holds its locks."""
         return self._checked >= self._newest and self.counts_from <= now_seconds()
 
@@ -234,7 +244,7 @@ class Node(RedisBackend):
 
     def is_ready(self) -> bool:
         """Return True if the lock can be requested without any preparatory requests."""
-        return not self._withdrawals and self.counts()
+        return not self._withdrawals and self.is_trusted()
 
     def withdraw_later(self, claim: Claim) -> None:
         """Withdraw a claim before the next acquire request to this server."""
@@ -303,7 +313,7 @@ class NodeListener:
 
     def notify(self, claim_id: str, token: int, abandoned: bool, share: object = None) -> None:  # noqa: ARG002
         """See :class:`fencedlock._core.backend.Listener`."""
-        if self._node.counts():
+        if self._node.is_trusted():
             self._listener.notify(claim_id, token, abandoned)
         else:
             self._listener.request_poll(claim_id)

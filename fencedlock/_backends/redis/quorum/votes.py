@@ -1,8 +1,9 @@
 """The votes of a quorum's servers for one claim. Nothing here does I/O or starts threads.
 
 The caller's claim, called the *whole* claim here, has a separate claim on each server. Each of
-those waits, is granted and is withdrawn like any other claim. The whole claim holds the lock while
-a majority of the servers have granted theirs.
+those waits, is granted and is withdrawn like any other claim. A *vote* is the state of one of them,
+and the *ballot* is the list of all votes. The whole claim holds the lock while a majority of the
+servers have granted theirs.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ REGAIN_SECONDS = 0.05
 
 
 _serials = itertools.count(1)
+"""Numbers the claims on the servers. Any thread may take a number, as ``next`` is atomic."""
 
 
 class IdParts(NamedTuple):
@@ -160,7 +162,7 @@ class Vote:
             self.begin_anew()
 
     def begin_anew(self) -> None:
-        """Give up the grant or the place in the queue, and prepare a new claim for this server.
+        """Give up the grant or the queue entry, and prepare a new claim for this server.
 
         The new claim has a new id, so a response or notification that is still in flight cannot be
         mistaken for one about the new claim.
@@ -309,13 +311,13 @@ class Ballot:
         """Return True if another claim has a majority."""
         return max(self._holder_ids(now).values(), default=0) >= self.majority
 
-    def after_leases(self, now: float) -> int:
+    def count_after_expiry(self, now: float) -> int:
         """Return how many servers granted the lock because the previous lease had expired.
 
         A lease expires too early if the server's clock is set forward. The other servers must then
         be consulted about who holds the lock.
         """
-        return len([grant for grant in self.grants(now) if grant[2]])
+        return len([abandoned for _, _, abandoned, _ in self.grants(now) if abandoned])
 
     def doubtful_until(self, now: float) -> float:
         """Return the local time until which the claim's majority is in doubt, or 0 if it is not.
@@ -323,7 +325,7 @@ class Ballot:
         It is in doubt if the servers that still name another claim, together with those on which a
         lease has expired, would form a majority for that claim.
         """
-        over = self.after_leases(now)
+        over = self.count_after_expiry(now)
         if not over:
             return 0.0
         won = self.won(now)
@@ -345,7 +347,7 @@ class Ballot:
 
         No other claim can win a majority before that time.
         """
-        deadlines = sorted([grant[1] for grant in grants])
+        deadlines = sorted([deadline for _, deadline, _, _ in grants])
         return deadlines[-self.majority] if len(deadlines) >= self.majority else 0.0
 
 
