@@ -10,8 +10,6 @@ import os
 import sys
 import warnings
 
-from fencedlock._api.handle import handle_of
-
 LIBRARY, SCENARIO = sys.argv[1:3] if __name__ == "__main__" else ("", "")
 
 if LIBRARY == "gevent" and not SCENARIO.startswith("late"):
@@ -33,6 +31,7 @@ from importlib import import_module
 from typing import Any
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from fencedlock._platform import threads
 
 PATIENCE_SECONDS = 30.0
@@ -208,9 +207,7 @@ def lost(url: str, name: str) -> None:
     lock = client.RLock(name)
     lock.acquire()
     before = handle_of(lock).own_hold().deadline
-    eventually(
-        lambda: handle_of(lock).own_hold().deadline > before
-    )  # the heartbeat's greenlet runs
+    eventually(lambda: handle_of(lock).own_hold().deadline > before)  # the heartbeat runs
     ask_test("freeze")
     with green.timeout(PATIENCE_SECONDS):
         assert lock.lost.wait(PATIENCE_SECONDS)

@@ -181,13 +181,14 @@ class Leases:
         for lease in list(self._by_length.values()):
             if not lease.gone and now >= lease.deadline:
                 self.give_up_if_over(lease)
-        while self._unended and now >= self._end_at:
+        unended = self._unended  # revoke_all may replace the list in the meantime
+        while unended and now >= self._end_at:
             try:
-                self._revoke(self._unended[0].id, END_SECONDS)
+                self._revoke(unended[0].id, END_SECONDS)
             except BackendUnavailableError:
                 self._end_at = now_seconds() + END_SECONDS
             else:
-                del self._unended[0]
+                del unended[0]
         due = [
             max(lease.deadline, now + END_SECONDS)
             for lease in list(self._by_length.values())
