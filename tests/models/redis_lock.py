@@ -4,7 +4,7 @@
 ``--without RULE`` one rule of the protocol is missing, and the shortest way to the damage is told.
 
 The first half of this file is the server: what each script does to a lock. The simulation compares
-the library's scripts with these functions (``tests/simulation/model.py``). The second half is what
+the library's scripts with these functions (``tests/simulation/``). The second half is what
 clients, packets and time may do.
 """
 
