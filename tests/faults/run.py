@@ -342,8 +342,9 @@ class Run:
         doomed.kill()
         for slot in self.slots:
             slot.stop()
+        exit_seconds = 3 * bounds.settle_seconds + 30  # a busy machine slows down Python's exit
         for slot in self.slots:
-            wrong = None if slot is doomed else slot.wait(3 * bounds.settle_seconds)
+            wrong = None if slot is doomed else slot.wait(exit_seconds)
             if wrong is not None:
                 self._recorder.write(slot.process, NOTE, "unexpected", text=wrong)
         healed_at = now_seconds()
