@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from fencedlock import FencingToken
+from fencedlock._backends.floors import Floors
 from fencedlock._backends.redis.backend import RedisBackend
-from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._backends.redis.quorum.votes import Ballot
 from fencedlock._backends.redis.scripts import Script, scripts_of

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import frontrun
 
 from fencedlock._backends.etcd.claim_state import EtcdClaimState, Places
-from fencedlock._backends.redis.floors import Floors
+from fencedlock._backends.floors import Floors
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.wakeup import Wakeup

@@ -15,9 +15,10 @@ from fencedlock._backends.redis.diagnose import ServerDiagnosis
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, read_release_response
 from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
-from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jump_error
+from fencedlock._backends.redis.server import RedisServer
 from fencedlock._backends.redis.settings import ServerSettings
 from fencedlock._backends.redis.wire import LineReply, Wire
+from fencedlock._backends.server_time import MAX_LATE, clock_jump_error
 from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import Claim, Hold

@@ -11,12 +11,9 @@ from typing import Any
 
 from fencedlock._backends.redis.connections import remaining_timeout
 from fencedlock._backends.redis.scripts import bulks, whole_ms
-from fencedlock._backends.redis.server import (
-    MAX_LATE,
-    RedisServer,
-    clock_jump_error,
-)
+from fencedlock._backends.redis.server import RedisServer
 from fencedlock._backends.redis.wire import LineReply
+from fencedlock._backends.server_time import MAX_LATE, clock_jump_error
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (

@@ -22,9 +22,10 @@ from fencedlock._backends.redis.pipe import (
     Pipe,
     Request,
 )
-from fencedlock._backends.redis.server import MAX_LATE, RedisServer, clock_jump_error
+from fencedlock._backends.redis.server import RedisServer
 from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.redis.wire import LineReply
+from fencedlock._backends.server_time import MAX_LATE, clock_jump_error
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold

@@ -1,9 +1,4 @@
-"""The state that all locks of one client share on one Redis server, and the parsing of replies.
-
-Requests that acquire or renew a lock carry a deadline in server time. The scripts reject a request
-that arrives after its deadline as *late*, and return the server's time. The client then corrects
-its estimate of the server's clock, and sends the request again.
-"""
+"""The state that all locks of one client share on one Redis server, and the parsing of replies."""
 
 from __future__ import annotations
 
@@ -12,16 +7,17 @@ import math
 from collections.abc import Callable
 from typing import Self
 
+from fencedlock._backends.floors import SLACK_US, Floors
 from fencedlock._backends.redis.connections import (
     ConfirmedConnections,
     ConnectionCallbacks,
     Connections,
 )
 from fencedlock._backends.redis.connector import Connector
-from fencedlock._backends.redis.floors import MAX_TOKEN, SLACK_US, Floors
 from fencedlock._backends.redis.polling import Advice, Polling
 from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
 from fencedlock._backends.redis.subscriber import Subscriber
+from fencedlock._backends.server_time import ServerTime
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import MAX_TTL_SECONDS
 from fencedlock._core.claims import Claim, Hold, client_id_of
@@ -38,59 +34,12 @@ from fencedlock._core.responses import (
 from fencedlock._core.shared_locks import Allocation, refusal
 from fencedlock._errors import (
     BackendError,
-    BackendUnavailableError,
     FencedLockError,
 )
 from fencedlock._platform.clock import now_seconds
 
-MAX_LATE = 3
-"""How often a request is sent if the server rejects it as late every time."""
-
-
-class ServerTime:
-    """An estimate of a server's clock, as two bounds on its offset from the local clock.
-
-    Any thread that parses a reply updates ``ahead_us`` and ``min_ahead_us``. There is no mutex, so
-    a thread may overwrite a tighter bound, or read two bounds that come from different replies.
-    """
-
-    def __init__(self) -> None:
-        self.ahead_us: float = 0.0
-        """The upper bound of the server time minus the local time, in µs.
-
-        It is 0 until a reply has contained the server's time.
-        """
-        self.min_ahead_us: float = 0.0
-        """The lower bound of the same offset."""
-
-    def server_us(self, at: float) -> int:
-        """Convert a local time to the server time in µs."""
-        return int(at * 1e6 + self.ahead_us)
-
-    def learn_time(self, server_us: int, asked_at: float) -> None:
-        """Update the estimate from the server time in a reply that was just read.
-
-        The server read its clock between ``asked_at`` and now. That interval can be long if the
-        process or the network was stalled, so the new bounds are only used where they are tighter
-        than the old ones. If they contradict the old ones, a clock was set, and they replace them.
-        """
-        most = server_us - asked_at * 1e6
-        least = server_us - now_seconds() * 1e6
-        if not self.ahead_us or least > self.ahead_us or most < self.min_ahead_us:
-            self.ahead_us = most
-            self.min_ahead_us = least
-            return
-        self.ahead_us = min(self.ahead_us, most)
-        self.min_ahead_us = max(self.min_ahead_us, least)
-
-
-def clock_jump_error() -> BackendUnavailableError:
-    """Return the error for a server that rejects every request as late."""
-    return BackendUnavailableError(
-        f"the lock server rejected {MAX_LATE} requests in a row as too late. Check whether the "
-        "server's clock is jumping"
-    )
-
+MAX_TOKEN = 2**53
+"""The upper limit of tokens. Lua's numbers are exact up to here, and the scripts reject more."""
 
 FAILOVER_SECONDS = 5.0
 """The time after a failover within which every live waiter has sent a keepalive.
@@ -296,10 +245,7 @@ class RedisServer(ServerTime):
         least that long. So the previous server can only have issued a higher token if no round trip
         has been fast yet.
         """
-        if self.ahead_us:
-            # If the clock was set back, a fast reply may have lowered only one of the bounds.
-            min_us = int(now_seconds() * 1e6 + min(self.ahead_us, self.min_ahead_us))
-            self.floors.lift_all(min_us)
+        self.floors.lift_all(self.earliest_us())
         for subscriber in list(self._subscribers.values()):
             subscriber.doubt()
 

@@ -5,7 +5,7 @@ There is one number for all locks, and one for each lock that was lifted above t
 
 from __future__ import annotations
 
-from fencedlock._backends.redis.floors import Floors
+from fencedlock._backends.floors import Floors
 
 NOW_US = 1_795_000_000_000_000
 HERE_US = 20_000_000

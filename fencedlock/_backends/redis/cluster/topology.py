@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from fencedlock._backends.contact import Contact
+from fencedlock._backends.floors import Floors
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.cluster.redirects import NodeConnector, named_endpoint, redirect_of
 from fencedlock._backends.redis.cluster.subscribers import Subscribers
 from fencedlock._backends.redis.connector import Connector
-from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._core.backend import BackendSettings
 from fencedlock._errors import BackendError, BackendUnavailableError

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from functools import partial
 
+from fencedlock._backends.floors import Floors
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.diagnose import QuorumDiagnosis
-from fencedlock._backends.redis.floors import Floors
 from fencedlock._backends.redis.quorum.calls import (
     ask_all,
     finish,

@@ -15,10 +15,6 @@ SLACK_US = 1_000_000
 """The tolerance for the estimate of the server time, which is off by at most one round trip."""
 
 
-MAX_TOKEN = 2**53
-"""The upper limit of tokens. Lua's numbers are exact up to here, and the scripts reject more."""
-
-
 class Floors:
     """One floor for all locks, and one for each lock whose tokens are ahead of the server's clock.
 
