@@ -57,6 +57,12 @@ def _etcd(address: Address, settings: BackendSettings) -> BackendFactory:
     return from_url(address, settings)
 
 
+def _postgresql(address: Address, settings: BackendSettings) -> BackendFactory:
+    from fencedlock._backends.postgresql.connect import from_url
+
+    return from_url(address, settings)
+
+
 def _embedded(address: Address, settings: BackendSettings) -> BackendFactory:
     from fencedlock._backends.embedded.connect import from_url
 
@@ -81,6 +87,7 @@ _SCHEMES: dict[str, Callable[[Address, BackendSettings], BackendFactory]] = {
     "rediss+quorum": _redis,
     "etcd": _etcd,
     "etcds": _etcd,
+    "postgresql": _postgresql,
     "embedded": _embedded,
     "memory": _memory,
 }

@@ -19,7 +19,19 @@ _URL = re.compile(
     r"([a-z][a-z0-9+.-]*)://(?:([^/?#]*)@)?([^/?#@]*)(/[^?#@]*)?(?:\?([^#@]*))?",
     re.IGNORECASE,
 )
-_HOST = re.compile(r"(\[[0-9a-f:.]+(?:%25[\w.~-]+)?\]|[\w.-]*)(?::([0-9]{1,5}))?", re.IGNORECASE)
+_LIBPQ_URL = re.compile(
+    # libpq also allows ? and # in a password, and @ and # in the query.
+    r"(postgres[a-z0-9+]*)://(?:([^/]*)@)?([^/?@]*)(/[^?@]*)?(?:\?(.*))?",
+    re.IGNORECASE,
+)
+_HOST = re.compile(
+    # The host is an IPv6 address, the percent-encoded folder of a Unix socket, or a name.
+    r"(\[[0-9a-f:.]+(?:%25[\w.~-]+)?\]|%2F[^:]*|[\w.-]*)(?::([0-9]{1,5}))?",
+    re.IGNORECASE,
+)
+
+_PLACE_OPTIONS = ("db", "host", "hostaddr", "port", "dbname", "service")
+"""The options that say where the locks are stored."""
 
 _INVALID = (
     "the URL of the lock server is not valid: write it as redis://host:6379/0. The port must be "
@@ -38,11 +50,17 @@ _ALIASES = {
     "valkeys+quorum": "rediss+quorum",
     "valkey+unix": "unix",
     "redis+unix": "unix",
+    "postgres": "postgresql",
+    # The URLs of SQLAlchemy
+    "postgresql+asyncpg": "postgresql",
+    "postgresql+psycopg": "postgresql",
+    "postgresql+psycopg2": "postgresql",
 }
 """Other spellings of schemes. The backends only see the scheme that an alias stands for."""
 
 _EXAMPLES = {
     r"^(unix:|/[^/]|[.~]+/)|\.sock(et)?\b": "unix:///path/to.sock",
+    r":[56]432\b|\b(host|dbname)=": "postgresql://user@host:5432/database",
     r":2379\b": "etcd://host:2379",
     r":26379\b": "redis+sentinel://h1:26379,h2:26379/service/0",
     r":[0-9]+,": "redis+cluster://h1:6379,h2:6379 or redis+quorum://h1:6379,h2:6379,h3:6379/0",
@@ -58,11 +76,15 @@ class Host(NamedTuple):
     """One host of a URL."""
 
     name: str
-    """The host name, or an IPv6 address without brackets. Empty if the URL names no host."""
+    """The host name, an IPv6 address without brackets, or a folder. Empty if there is none."""
     port: int | None
 
     def __str__(self) -> str:
-        name = f"[{quote(self.name, safe=':')}]" if ":" in self.name else self.name
+        name = self.name
+        if name.startswith("/"):
+            name = quote(name, safe="")
+        elif ":" in name:
+            name = f"[{quote(name, safe=':')}]"
         return name if self.port is None else f"{name}:{self.port}"
 
 
@@ -83,9 +105,11 @@ class Address:
 
     @property
     def shown(self) -> str:
-        """The URL without its user, its password, and all options except ``db``."""
-        database = self.options.get("db")
-        return f"{self._server}{self.path}{f'?db={database}' if database else ''}"
+        """The URL without its user, its password, and the options that do not name a place."""
+        places = [
+            f"{name}={self.options[name]}" for name in _PLACE_OPTIONS if self.options.get(name)
+        ]
+        return f"{self._server}{self.path}{'?' if places else ''}{'&'.join(places)}"
 
     @property
     def canonical(self) -> str:
@@ -121,11 +145,13 @@ def parsed(url: str) -> Address:
     Raises:
         ConfigurationError: The URL is invalid. The message does not quote the URL.
     """
-    found = _URL.fullmatch(url.strip())
+    found = _LIBPQ_URL.fullmatch(url.strip()) or _URL.fullmatch(url.strip())
     if found is None:
         raise ConfigurationError(_INVALID if "://" in url else _missing_scheme(url.strip()))
     scheme, login, hosts, path, query = found.groups("")
     scheme = scheme.lower()
+    if found.re is _LIBPQ_URL:
+        query = query.replace("+", "%2B")  # For libpq, a plus sign is not a space.
     user, _, password = login.partition(":")
     return Address(
         _ALIASES.get(scheme, scheme),

@@ -333,6 +333,13 @@ class BackendSettings(NamedTuple):
                 "remove the setting"
             )
 
+    def refuse_token_memory(self, server: str) -> None:
+        """Raise ConfigurationError if ``token_memory`` is set. ``server`` names the backend."""
+        if self.token_memory_seconds is not None:
+            raise ConfigurationError(
+                f"token_memory applies only to Redis, not to {server}: remove the setting"
+            )
+
     def refuse_quarantine(self) -> None:
         """Raise ConfigurationError if ``quarantine`` is set. Only a quorum supports it."""
         if self.quarantine_seconds is not None:

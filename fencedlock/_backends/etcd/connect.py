@@ -44,10 +44,7 @@ def from_client(client: object, settings: BackendSettings) -> BackendFactory:
 
 
 def _factory(connect: Callable[[], Connections], settings: BackendSettings) -> BackendFactory:
-    if settings.token_memory_seconds is not None:
-        raise ConfigurationError(
-            "token_memory applies only to Redis, not to etcd: remove the setting"
-        )
+    settings.refuse_token_memory("etcd")
     settings.refuse_replicas("etcd")
     # Not at the top, because accepts() is also called for the clients of other backends.
     from fencedlock._backends.etcd.backend import EtcdBackend

@@ -1,0 +1,12 @@
+"""The ``postgresql://`` backend: a lock is a row with a lease. Decision 33 gives the reasons.
+
+Read it in this order:
+
+- ``schema.sql`` is the protocol: the tables, and one function for each operation.
+- ``lock.py`` and ``backend.py`` call those functions, for one lock and for many.
+- ``server.py`` sends a call, retries it, and creates the schema at first use.
+- ``pool.py`` and ``connection.py`` provide the connections, and ``refusals.py`` explains errors.
+- ``listener.py`` receives the notifications that wake waiters.
+
+The fence imports ``keys.py``, ``schema.py`` and ``open_checks.py``, so they must not need psycopg.
+"""

@@ -1,0 +1,190 @@
+"""The PostgreSQL backend of one client: the operations on many locks, and its life cycle."""
+
+from __future__ import annotations
+
+import json
+import math
+from asyncio import AbstractEventLoop
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor
+from functools import partial
+from typing import TypeVar, cast
+from urllib.parse import unquote
+
+from fencedlock._backends.contact import Contact
+from fencedlock._backends.postgresql.capabilities import CAPABILITIES
+from fencedlock._backends.postgresql.diagnose import PostgreSQLDiagnosis
+from fencedlock._backends.postgresql.keys import full_name
+from fencedlock._backends.postgresql.lock import Pollers, PostgreSQLLock
+from fencedlock._backends.postgresql.server import Reply, Server
+from fencedlock._backends.postgresql.settings import Settings
+from fencedlock._backends.thread_calls import ThreadCalls
+from fencedlock._core.backend import Backend, BackendSettings, Listener
+from fencedlock._core.capabilities import Capabilities
+from fencedlock._core.checks import checked_name
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.responses import ClaimResponse, ReleaseResponse, RenewResponse
+from fencedlock._errors import BackendError
+
+CHUNK = 50
+"""The most operations in one transaction.
+
+Each takes an advisory lock, and the server's table of locks has room for 64 per connection.
+"""
+
+_Target = TypeVar("_Target", Hold, Claim)
+_Response = TypeVar("_Response")
+
+
+class PostgreSQLBackend(Backend):
+    """Implements ``Backend`` and ``BulkBackend``. Its fields do not change after construction."""
+
+    capabilities: Capabilities = CAPABILITIES
+
+    def __init__(self, own: Settings, settings: BackendSettings, contact: Contact) -> None:
+        self.request_timeout_seconds: float = settings.socket_timeout_seconds
+        self.lock_delay_seconds: float = settings.lock_delay_seconds
+        self.max_lease_seconds: float = math.inf
+        self._server = Server(own, settings, contact)
+        self._pollers = Pollers()
+
+    def bind_lock(self, name: str) -> PostgreSQLLock:
+        return PostgreSQLLock(self._server, checked_name(name), self._pollers)
+
+    # --- the operations on many locks
+
+    def keep_alive(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimResponse | Exception]:
+        def make(claim: Claim, deadline_us: int) -> str:
+            return _bound(claim).acquire_sql(claim, "stay", deadline_us)
+
+        def read(claim: Claim, value: str, reply: Reply) -> ClaimResponse:
+            return _bound(claim).read_claim_response(claim, value, reply)
+
+        return self._ask(claims, make, read, timeout_seconds, is_urgent=True)
+
+    def renew(
+        self,
+        holds: Sequence[Hold],
+        timeout_seconds: float,
+        *,
+        exact: bool = False,  # noqa: ARG002 - every renewal restarts the lease
+    ) -> list[RenewResponse | Exception]:
+        def make(hold: Hold, deadline_us: int) -> str:
+            return _bound(hold).renew_sql(hold, deadline_us)
+
+        def read(hold: Hold, value: str, reply: Reply) -> RenewResponse:
+            return _bound(hold).read_renew_response(value, reply)
+
+        return self._ask(holds, make, read, timeout_seconds, is_urgent=True)
+
+    def try_each(
+        self, claims: Sequence[Claim], timeout_seconds: float
+    ) -> list[ClaimResponse | Exception]:
+        def make(claim: Claim, deadline_us: int) -> str:
+            return _bound(claim).acquire_sql(claim, "try", deadline_us)
+
+        def read(claim: Claim, value: str, reply: Reply) -> ClaimResponse:
+            if not reply.is_replayed:
+                claim.backend_state.settled(earlier_us=0)
+            return _bound(claim).read_claim_response(claim, value, reply)
+
+        return self._ask(claims, make, read, timeout_seconds)
+
+    def release_each(
+        self, holds: Sequence[Hold], timeout_seconds: float
+    ) -> list[ReleaseResponse | Exception]:
+        def make(hold: Hold, deadline_us: int) -> str:
+            return _bound(hold).release_sql(hold, deadline_us)
+
+        def read(hold: Hold, value: str, reply: Reply) -> ReleaseResponse:
+            return _bound(hold).read_release_response(value, reply)
+
+        return self._ask(holds, make, read, timeout_seconds)
+
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+        responses = self.release_each(holds[:CHUNK], timeout_seconds)
+        for response in responses:
+            if isinstance(response, Exception):
+                raise response
+        return len(responses)
+
+    def _ask(
+        self,
+        targets: Sequence[_Target],
+        make: Callable[[_Target, int], str],
+        read: Callable[[_Target, str, Reply], _Response],
+        timeout_seconds: float,
+        *,
+        is_urgent: bool = False,
+    ) -> list[_Response | Exception]:
+        """Run one statement for each target, and return the response or the error for each."""
+
+        def statements(chunk: Sequence[_Target], deadline_us: int) -> str:
+            return "; ".join([make(target, deadline_us) for target in chunk])
+
+        # All clients take the mutexes of the names in the same order, so they cannot deadlock.
+        ordered = sorted(targets, key=lambda target: _bound(target).key)
+        responses: dict[_Target, _Response] = {}
+        for first in range(0, len(ordered), CHUNK):
+            chunk = ordered[first : first + CHUNK]
+            request = partial(statements, chunk)
+            try:
+                reply = self._server.ask(request, timeout_seconds, is_urgent=is_urgent)
+            except BackendError as error:
+                # The remaining targets get the same error, as each would wait just as long.
+                return [responses.get(target, error) for target in targets]
+            for target, value in zip(chunk, reply.values, strict=True):
+                responses[target] = read(target, value, reply)
+        return [responses[target] for target in targets]
+
+    def lock_names(self, prefix: str) -> Iterator[str]:
+        sql = f"SELECT fencedlock.names_v1('{full_name(self._server.namespace, prefix)}')"
+        names = json.loads(self._server.value(sql, self.request_timeout_seconds) or "[]")
+        return iter([unquote(name.partition("/")[2]) for name in names])
+
+    def ping(self, timeout_seconds: float) -> None:
+        # This reads a table, so that missing privileges show as well.
+        self._server.value("SELECT fencedlock.inspect_v1('', true)", timeout_seconds)
+
+    def diagnose(self, timeout_seconds: float) -> PostgreSQLDiagnosis:
+        return PostgreSQLDiagnosis(self._server, timeout_seconds)
+
+    # --- the life cycle
+
+    def saw(self, name: str, token: int, now: float) -> None:
+        self._server.floors.saw(name, token, self._server.time.server_us(now), int(now * 1e6))
+
+    def inherit(self, parent: Backend) -> None:
+        assert isinstance(parent, PostgreSQLBackend)
+        self._server.inherit(parent._server)  # noqa: SLF001
+
+    def calls_of_loop(
+        self,
+        loop: AbstractEventLoop,  # noqa: ARG002
+        client_id: str,  # noqa: ARG002
+        threads: Executor,
+    ) -> ThreadCalls:
+        return ThreadCalls(self, threads)
+
+    def listen(self, listener: Listener, timeout_seconds: float) -> None:
+        self._server.listening.open(listener, timeout_seconds)
+
+    def was_disconnected(self) -> bool:
+        return self._server.pool.was_disconnected()
+
+    def maintain(self, now: float) -> float | None:
+        return self._server.pool.trim(now)
+
+    def close(self, timeout_seconds: float) -> None:
+        self._server.pool.close()
+        self._server.listening.close(timeout_seconds)
+
+    def forget_connections(self) -> None:
+        self._server.pool.forget()
+        self._server.listening.forget()
+
+
+def _bound(target: Claim | Hold) -> PostgreSQLLock:
+    return cast("PostgreSQLLock", target.bound)

@@ -1,0 +1,85 @@
+"""Creates the PostgreSQL backend from a ``postgresql://`` URL."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import replace
+
+from fencedlock._backends.contact import Contact
+from fencedlock._backends.postgresql.settings import Settings, Target
+from fencedlock._backends.urls import Address, parsed
+from fencedlock._core.backend import BackendFactory, BackendSettings
+from fencedlock._errors import ConfigurationError
+
+_BOOLEANS = {"true": True, "1": True, "on": True, "false": False, "0": False, "off": False}
+
+
+def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
+    """Return a function that creates the backend of one client.
+
+    Raises:
+        ConfigurationError: The URL is invalid, a setting applies only to other backends, or psycopg
+            is not installed.
+    """
+    settings.refuse_quarantine()
+    settings.refuse_replicas("PostgreSQL")
+    settings.refuse_token_memory("PostgreSQL")
+    keywords = _libpq_keywords()
+    from fencedlock._backends.postgresql.backend import PostgreSQLBackend
+
+    options = dict(address.options)
+    is_durable = _BOOLEANS.get(options.pop("durable", "true").lower())
+    if is_durable is None:
+        raise address.error("has an invalid durable= option: write durable=true or durable=false")
+    listen_url = options.pop("listen_url", "")
+    target = _target(replace(address, options=options), keywords, settings)
+    listen_target = target
+    if listen_url:
+        listen_address = parsed(listen_url)
+        if listen_address.scheme != address.scheme:
+            raise address.error("has an invalid listen_url= option: pass a postgresql:// URL")
+        listen_target = _target(listen_address, keywords, settings)
+    own = Settings(target, listen_target, is_durable)
+    contact = Contact()
+    return lambda _client_id: PostgreSQLBackend(own, settings, contact)
+
+
+def _libpq_keywords() -> set[str]:
+    try:
+        from psycopg import pq
+    except ImportError as error:  # psycopg also raises this if it finds no libpq.
+        raise ConfigurationError(
+            "PostgreSQL needs psycopg 3 and libpq: pip install 'fencedlock[postgresql]'"
+        ) from error
+    return {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
+
+
+def _target(address: Address, keywords: Collection[str], settings: BackendSettings) -> Target:
+    """Translate a URL to the parameters of libpq, whose own errors would quote the password."""
+    address.refuse_other_options(
+        {*keywords, "ssl"},
+        "a PostgreSQL URL accepts the parameters of libpq, durable=, listen_url= and",
+    )
+    in_address = {
+        "host": ",".join([host.name for host in address.hosts]),
+        "port": ",".join([str(host.port or "") for host in address.hosts]),
+        "dbname": address.path[1:],
+        "user": address.user,
+        "password": address.password,
+    }
+    parameters = {
+        "fallback_application_name": "fencedlock",
+        "connect_timeout": str(math.ceil(settings.socket_timeout_seconds)),
+        **{name: value for name, value in in_address.items() if value.strip(",")},
+        **address.options,
+    }
+    if "ssl" in parameters:
+        if parameters.pop("ssl") != "true":
+            raise address.error("has an invalid ssl= option: use sslmode= instead")
+        parameters["sslmode"] = "require"
+    if "," in parameters.get("host", "") + parameters.get("hostaddr", ""):
+        parameters.setdefault("target_session_attrs", "read-write")
+    if "\0" in "".join(parameters.values()):
+        raise address.error("contains a NUL character: remove it")
+    return Target(address.shown, parameters)

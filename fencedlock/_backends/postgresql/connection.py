@@ -1,0 +1,248 @@
+"""One connection to PostgreSQL, on which every wait has a deadline.
+
+psycopg opens the connection. Queries go through its wrapper of libpq, ``psycopg.pq``, because a
+cursor has no timeout for a server that does not respond.
+"""
+
+from __future__ import annotations
+
+import _socket
+import os
+import selectors
+import socket
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import psycopg
+from psycopg import pq
+
+from fencedlock._backends.postgresql import refusals
+from fencedlock._backends.postgresql.refusals import StatementError
+from fencedlock._backends.postgresql.settings import Target
+from fencedlock._errors import BackendUnavailableError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
+from fencedlock._platform.process import CopiedProcessError, initialized
+from fencedlock._platform.sockets import make_poll
+
+_TUPLES_OK = pq.ExecStatus.TUPLES_OK
+_FATAL_ERROR = pq.ExecStatus.FATAL_ERROR
+
+_HELLO = (
+    "SELECT concat_ws(' ', CAST(date_part('epoch', clock_timestamp()) * 1000000 AS bigint), "
+    "pg_backend_pid(), current_setting('transaction_read_only'), current_user)"
+)
+
+
+class BrokenConnectionError(BackendUnavailableError):
+    """The connection was closed during a request. A new connection may work at once."""
+
+
+class Hello(NamedTuple):
+    """What a new connection has learned about its server."""
+
+    asked_at: float
+    server_us: int
+    role: str
+    is_direct: bool
+    """True if no pooler or proxy has answered in the server's place."""
+
+
+class _PsycopgConnection(psycopg.Connection[Any]):
+    def __del__(self) -> None:
+        """Do not warn. A forked child must drop the connections of its parent unclosed."""
+
+
+class Connection:
+    """An open connection. One thread at a time uses it.
+
+    Any thread may call :meth:`interrupt`. ``_mutex`` keeps that method from using the number of a
+    socket that :meth:`close` has already given back to the system.
+    """
+
+    hello: Hello
+
+    def __init__(self, opened: psycopg.Connection[Any], target: Target) -> None:
+        self._opened = opened
+        self._pgconn = opened.pgconn
+        self._target = target
+        self._socket = self._pgconn.socket
+        self._poll = make_poll(self._socket)
+        self._mutex = make_mutex()
+        self.is_usable: bool = True
+        """False during a query, and for ever if a query was cut short."""
+
+    @classmethod
+    def open(cls, target: Target, timeout_seconds: float, *, was_reached: bool) -> Connection:
+        """Connect, and make sure that locks can work on the server.
+
+        The parameter ``connect_timeout`` limits the handshake with each host, and
+        ``timeout_seconds`` limits the first query.
+
+        Raises:
+            BackendError: There is no connection, or the server is unsuitable.
+        """
+        parameters: dict[str, Any] = dict(target.parameters)
+        try:
+            opened = _PsycopgConnection.connect(autocommit=True, **parameters)
+        except psycopg.errors.ConnectionTimeout:
+            raise refusals.unavailable(target, "the connection timed out", sent=False) from None
+        except (psycopg.Error, UnicodeError) as error:
+            words = refusals.words_of(error, target)
+        else:
+            connection = cls(opened, target)
+            try:
+                connection._greet(timeout_seconds, was_reached=was_reached)
+            except BaseException:
+                connection.close()
+                raise
+            return connection
+        # Outside the handler, so that the error does not keep psycopg's, which has the password.
+        raise refusals.of_connection(words, target, was_reached=was_reached)
+
+    def _greet(self, timeout_seconds: float, *, was_reached: bool) -> None:
+        major = self._pgconn.server_version // 10000
+        if major < refusals.MIN_VERSION:
+            raise refusals.of_version(self._target, major)
+        asked_at = now_seconds()
+        try:
+            (reply,) = self.query(_HELLO, asked_at + timeout_seconds)
+        except StatementError as error:
+            raise refusals.of_statement(error, self._target, "") from None
+        except BackendUnavailableError as error:
+            error.record_attempt(sent=False)
+            raise
+        server_us, process_id, read_only, role = reply.split(" ", 3)
+        if read_only == "on":
+            raise refusals.of_standby(self._target, was_reached=was_reached)
+        # A pooler makes up the process id that it sends in the handshake.
+        is_direct = int(process_id) == self._pgconn.backend_pid
+        self.hello = Hello(asked_at, int(server_us), role, is_direct)
+
+    def query(self, sql: str, until: float) -> list[str]:
+        """Run statements in one transaction. Return the single value that each SELECT gives.
+
+        A NULL is returned as an empty string.
+
+        Raises:
+            StatementError: The transaction was rolled back. The connection is still usable.
+            BackendUnavailableError: The outcome is unknown.
+        """
+        pgconn = self._pgconn
+        values = []
+        refusal = None
+        if not initialized[0]:
+            raise CopiedProcessError
+        self.is_usable = False
+        try:
+            pgconn.send_query(sql.encode())
+            if pgconn.flush():
+                self._send_rest(until)
+            while (result := self._next_result(until)) is not None:
+                if result.status == _TUPLES_OK:
+                    values.append((result.get_value(0, 0) or b"").decode(errors="replace"))
+                elif result.status == _FATAL_ERROR:
+                    refusal = self._refusal(result)
+        except psycopg.OperationalError as error:
+            raise self._broken(refusals.words_of(error, self._target)) from None
+        self.is_usable = True
+        if refusal is not None:
+            try:
+                raise refusal
+            finally:
+                del refusal  # avoids a reference cycle through the traceback
+        return values
+
+    def _next_result(self, until: float) -> pq.abc.PGresult | None:
+        while self._pgconn.is_busy():
+            if not self._receive(until):
+                raise refusals.no_response(self._target)
+        return self._pgconn.get_result()
+
+    def _refusal(self, result: pq.abc.PGresult) -> StatementError:
+        """Return the error in a result. Raise it instead if it has ended the session."""
+        sqlstate = (result.error_field(pq.DiagnosticField.SQLSTATE) or b"08006").decode()
+        message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message
+        words = " ".join(message.decode(errors="replace").split())
+        severity = result.error_field(pq.DiagnosticField.SEVERITY_NONLOCALIZED)
+        if sqlstate.startswith("08") or severity in (b"FATAL", b"PANIC"):
+            raise self._broken(words)
+        return StatementError(sqlstate, words)
+
+    def _broken(self, words: str) -> BrokenConnectionError:
+        return BrokenConnectionError(*refusals.unavailable(self._target, words, sent=True).args)
+
+    def _receive(self, until: float) -> bool:
+        """Wait for data, and let libpq read it. Return False if there is none by this time."""
+        if not self._poll.poll(max(0.0, until - now_seconds()) * 1000):
+            return False
+        if not initialized[0]:
+            raise CopiedProcessError  # A signal handler has forked, and the data is the parent's.
+        self._pgconn.consume_input()
+        return True
+
+    def _send_rest(self, until: float) -> None:
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._socket, selectors.EVENT_READ | selectors.EVENT_WRITE)
+            while self._pgconn.flush():
+                if not selector.select(until - now_seconds()):
+                    raise refusals.no_response(self._target)
+                self._receive(0.0)  # The server may be unable to read until we do.
+
+    def notifications(self, until: float) -> list[str]:
+        """Wait for notifications until this time, and return their payloads.
+
+        Raises:
+            BrokenConnectionError: The connection was closed.
+        """
+        payloads = []
+        try:
+            while True:
+                while (notification := self._pgconn.notifies()) is not None:
+                    payloads.append(notification.extra.decode(errors="replace"))
+                if payloads or not self._receive(until):
+                    return payloads
+                self._pgconn.is_busy()  # parses the input
+        except psycopg.OperationalError as error:
+            self.is_usable = False
+            raise self._broken(refusals.words_of(error, self._target)) from None
+
+    def is_alive(self) -> bool:
+        """Return False if this idle connection is of no more use. This does not wait."""
+        if self.is_usable and self._poll.poll(0):
+            with suppress(BrokenConnectionError):
+                self.notifications(0.0)
+        return self.is_usable
+
+    def interrupt(self) -> None:
+        """Make the current and every later use of the connection fail, from any thread."""
+        with self._mutex:
+            if self._pgconn.status != pq.ConnStatus.OK:
+                return
+            try:
+                borrowed = _socket.socket(fileno=self._socket)
+                try:
+                    borrowed.shutdown(socket.SHUT_RDWR)
+                finally:
+                    borrowed.detach()
+            except OSError as error:
+                raise_if_handlers(error)  # Otherwise the server has closed it first.
+
+    def close(self) -> None:
+        """Close the connection, without waiting for the server."""
+        self.is_usable = False
+        if initialized[0]:
+            with self._mutex:
+                self._pgconn.finish()
+
+    def forget(self) -> None:
+        """In a forked child, drop the copy of the socket without ending the parent's session.
+
+        The number stays reserved, because a signal handler may have forked during a query.
+        """
+        self.is_usable = False
+        self._mutex = make_mutex()
+        if self._pgconn.status == pq.ConnStatus.OK:
+            nothing = os.open(os.devnull, os.O_RDWR)
+            os.dup2(nothing, self._socket, inheritable=False)
+            os.close(nothing)

@@ -1,0 +1,200 @@
+"""The connection on which a client receives the notifications for its waiters.
+
+The connection picks a random number, its *bell*. It listens on the channel ``fencedlock_<bell>``,
+and holds the advisory lock with that number as a sign of life. Both are session state, so the
+client first finds out whether it has a session of its own. If not, it has no bell, and the server
+tells its waiters when to poll.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable
+from contextlib import closing
+
+from fencedlock._backends.postgresql.connection import Connection
+from fencedlock._backends.postgresql.refusals import StatementError
+from fencedlock._backends.postgresql.settings import Settings
+from fencedlock._core.backend import Listener
+from fencedlock._core.waiting import pause_seconds
+from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import Event, raise_if_handlers
+from fencedlock._platform.threads import Worker
+
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+PING_SECONDS = 10.0
+"""After this time without a notification, the client checks that the connection still works."""
+
+PROBE_SECONDS = 1.0
+"""How long a test notification may take."""
+
+RETRY_SECONDS = 60.0
+"""How long waiters poll before the client tests again whether notifications arrive."""
+
+_PROCESS_ID = "SELECT pg_backend_pid()"
+
+
+class Listening:
+    """The thread that receives notifications, and reconnects until it is closed.
+
+    Only that thread changes ``bell`` and ``_connection``. Other threads read them without a mutex.
+
+    Args:
+        settings: Where to listen.
+        timeout_seconds: The timeout of each request.
+        ask: Runs a SELECT on a connection for requests, with a timeout, and returns its value.
+    """
+
+    def __init__(
+        self, settings: Settings, timeout_seconds: float, ask: Callable[[str, float], str]
+    ) -> None:
+        self.bell: int | None = None
+        """The number by which the server knows the connection, or None if waiters must poll."""
+        self._settings = settings
+        self._timeout_seconds = timeout_seconds
+        self._ask = ask
+        self._listener: Listener | None = None
+        self._connection: Connection | None = None
+        self._worker = Worker(self._run, "fencedlock-listener")
+        self._has_tried = Event()
+        self._closed = Event()
+
+    def open(self, listener: Listener, timeout_seconds: float) -> None:
+        """Start the thread, and wait for the end of its first attempt or until the timeout."""
+        self._listener = listener
+        try:
+            self._worker.start()
+        except RuntimeError as error:
+            raise_if_handlers(error)
+            return  # The interpreter is exiting, so the waiters poll.
+        self._has_tried.wait(timeout_seconds)
+
+    def wake(self, claim_id: str) -> None:
+        """Make a waiter poll now, if it belongs to this client."""
+        listener = self._listener
+        if listener is not None:
+            listener.request_poll(claim_id)
+
+    def problem(self) -> str:
+        """Test on a separate connection whether notifications arrive. Return why not, or ""."""
+        try:
+            with closing(self._connect()) as connection:
+                self._subscribe(connection)
+        except BackendError as error:
+            return str(error)
+        return ""
+
+    def close(self, timeout_seconds: float) -> None:
+        """Close the connection, and wait for the thread until the timeout."""
+        self._closed.set()
+        connection = self._connection
+        if connection is not None:
+            connection.interrupt()
+        self._worker.wait(timeout_seconds)
+        self._listener = None
+
+    def forget(self) -> None:
+        """In a forked child, drop the parent's connection."""
+        if self._connection is not None:
+            self._connection.forget()
+
+    def _run(self) -> None:
+        failures = 0
+        has_logged = False
+        while not self._closed.is_set():
+            began_at = now_seconds()
+            seconds = RETRY_SECONDS
+            try:
+                self._listen()
+            except (BackendUnavailableError, StatementError) as error:
+                logger.debug("the connection for notifications has failed: %s", error)
+                failures = 0 if now_seconds() - began_at > PING_SECONDS else failures + 1
+                seconds = pause_seconds(failures)
+            except BackendError as error:
+                if not has_logged:
+                    has_logged = True
+                    is_chosen = self._settings.listen_target is not self._settings.target
+                    level = logging.WARNING if is_chosen else logging.INFO
+                    logger.log(level, "waiters poll, so hand-offs are slower: %s", error)
+            self._set_bell(None)
+            self._closed.wait(seconds)
+
+    def _listen(self) -> None:
+        with closing(self._connect()) as connection:
+            self._connection = connection
+            if self._closed.is_set():  # close() may have missed this connection.
+                return
+            self._set_bell(self._subscribe(connection))
+            while True:
+                payloads = connection.notifications(now_seconds() + PING_SECONDS)
+                for payload in payloads:
+                    self._deliver(payload)
+                if not payloads:
+                    self._query(connection, "SELECT 1")
+
+    def _set_bell(self, bell: int | None) -> None:
+        has_changed = bell != self.bell
+        self.bell = bell
+        self._has_tried.set()
+        listener = self._listener
+        if has_changed and listener is not None and not self._closed.is_set():
+            listener.reconnected()  # The keepalives tell the server about the change.
+
+    def _deliver(self, payload: str) -> None:
+        listener = self._listener
+        if listener is None:
+            return
+        match payload.split():
+            case [claim_id, token, abandoned] if token.isdecimal():
+                listener.notify(claim_id, int(token), abandoned == "1")
+            case [claim_id]:
+                listener.request_poll(claim_id)
+
+    def _connect(self) -> Connection:
+        target = self._settings.listen_target
+        return Connection.open(target, self._timeout_seconds, was_reached=True)
+
+    def _query(self, connection: Connection, sql: str) -> list[str]:
+        return connection.query(sql, now_seconds() + self._timeout_seconds)
+
+    def _subscribe(self, connection: Connection) -> int:
+        """Start listening, and return the bell.
+
+        Raises:
+            BackendError: Notifications do not arrive on this connection.
+        """
+        bell = secrets.randbits(63)
+        channel = f"fencedlock_{bell}"
+        is_chosen = self._settings.listen_target is not self._settings.target
+        is_certain = connection.hello.is_direct and not is_chosen
+        try:
+            if not (connection.hello.is_direct or self._keeps_its_session(connection)):
+                raise self._deaf("it shares its server session with other clients")
+            self._query(connection, f"LISTEN {channel}")
+            if not (is_certain or self._hears(connection, channel)):
+                self._query(connection, f"UNLISTEN {channel}")
+                raise self._deaf("a test notification did not arrive")
+            self._query(connection, f"SELECT pg_advisory_lock({bell})")
+        except StatementError as error:
+            raise self._deaf(str(error)) from None
+        return bell
+
+    def _keeps_its_session(self, connection: Connection) -> bool:
+        """Return False if a pooler is seen to pass the session on. This leaves no state behind."""
+        before = self._query(connection, _PROCESS_ID)
+        other = [self._ask(_PROCESS_ID, self._timeout_seconds)]
+        return other != before and self._query(connection, _PROCESS_ID) == before
+
+    def _hears(self, connection: Connection, channel: str) -> bool:
+        self._ask(f"SELECT pg_notify('{channel}', 'test')", self._timeout_seconds)
+        return "test" in connection.notifications(now_seconds() + PROBE_SECONDS)
+
+    def _deaf(self, why: str) -> BackendError:
+        return BackendError(
+            f"LISTEN does not work on the connection to {self._settings.listen_target.where}, "
+            f"because {why}. Set listen_url= to a URL of the same database that bypasses any "
+            "pooler in transaction mode"
+        )

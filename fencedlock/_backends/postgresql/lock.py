@@ -1,0 +1,291 @@
+"""The operations on one lock in PostgreSQL: the calls of the functions in ``schema.sql``."""
+
+from __future__ import annotations
+
+import json
+import math
+import weakref
+from functools import partial
+from typing import Literal
+from urllib.parse import unquote
+
+from fencedlock._backends.postgresql.keys import escaped, full_name, key_of
+from fencedlock._backends.postgresql.open_checks import checked_in
+from fencedlock._backends.postgresql.server import Reply, Server
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.info import Detail, LockInfo, Waiter
+from fencedlock._core.leases import TRUSTED_FRACTION
+from fencedlock._core.responses import (
+    RELEASED,
+    Busy,
+    ClaimResponse,
+    Gone,
+    NotOurs,
+    ReleaseResponse,
+    Renewed,
+    RenewResponse,
+    Waiting,
+)
+from fencedlock._errors import BackendError, WouldDeadlockError
+from fencedlock._platform.clock import now_seconds
+
+MIN_RECHECK_SECONDS = 0.01
+"""The shortest delay before a waiter polls a lock whose lease is about to expire."""
+
+POLL_US_PER_LOCK = 2000
+"""Each lock that a client polls lengthens all its intervals, which limits the total rate."""
+
+Mode = Literal["try", "join", "stay", "attach"]
+
+
+class ClaimState:
+    """The deadline of a claim's unanswered requests.
+
+    There is no mutex, because one thread at a time sends the requests that change the deadline.
+    """
+
+    deadline_us: int = 0
+    """The server time after which all unanswered requests are late, or 0 if there are none."""
+
+    def __init__(self, checked_in: int) -> None:
+        self.checked_in: int = checked_in
+        """A transaction in which the claimant has checked an earlier token of the lock, or 0."""
+
+    @property
+    def unanswered(self) -> bool:
+        """True if a request of the claim got no response."""
+        return self.deadline_us > 0
+
+    def sending(self, deadline_us: int) -> None:
+        """Record that a request with this deadline is about to be sent."""
+        self.deadline_us = max(self.deadline_us, deadline_us)
+
+    def settled(self, earlier_us: int) -> None:
+        """Record that only the requests of earlier calls, with this deadline, may still arrive."""
+        self.deadline_us = earlier_us
+
+
+Pollers = weakref.WeakValueDictionary[str, ClaimState]
+"""A claim that polls, for each key of a client that has one. An entry ends with its claim."""
+
+
+class PostgreSQLLock:
+    """One lock. Implements :class:`~fencedlock._core.claims.ExpiringLock`, and is immutable."""
+
+    def __init__(self, server: Server, name: str, pollers: Pollers) -> None:
+        self.name: str = name
+        self.key: str = key_of(server.namespace, name)
+        self._server = server
+        self._pollers = pollers
+        whole = full_name(server.namespace, name)
+        self._key_and_name = f"'{self.key}', {_text('' if whole == self.key else whole)}"
+        self._is_durable = server.settings.is_durable
+
+    def begin(self) -> ClaimState:
+        return ClaimState(checked_in(self.key))
+
+    # --- acquiring
+
+    def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
+        state: ClaimState = claim.backend_state
+        earlier_us = state.deadline_us
+        if claim.closed:
+            return Gone()
+        request = partial(self.acquire_sql, claim, _mode_of(claim, join))
+        try:
+            reply = self._server.ask(request, timeout_seconds)
+        except BackendError as error:
+            if not error.sent:
+                state.settled(earlier_us)
+            raise
+        if not reply.is_replayed:
+            state.settled(earlier_us)
+        response = self.read_claim_response(claim, reply.values[0], reply)
+        if state.checked_in and isinstance(response, Waiting) and not response.owner:
+            self._raise_if_own_transaction_is_open(claim, timeout_seconds)
+        return response
+
+    def acquire_sql(self, claim: Claim, mode: Mode, deadline_us: int) -> str:
+        """Return the call of ``acquire_v1``."""
+        server = self._server
+        if mode != "stay":
+            # A thread that closes the client sets the flag, and then withdraws the claim. In this
+            # order, it either sees the deadline or keeps the request from taking the lock.
+            claim.backend_state.sending(deadline_us)
+            if claim.closed:
+                mode = "stay"
+        floor = server.floors.of(self.name, _us(now_seconds()))
+        delay_us = _us(server.lock_delay_seconds)
+        bell = server.listening.bell
+        return (
+            f"SELECT fencedlock.acquire_v1({self._key_and_name}, '{claim.id}', "
+            f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
+            f"{_us(claim.lease_seconds) + delay_us}, {delay_us}, {floor}, {self._is_durable}, "
+            f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
+            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us})"
+        )
+
+    def read_claim_response(self, claim: Claim, value: str, reply: Reply) -> ClaimResponse:
+        """Parse the value of ``acquire_v1``, which is a part of this reply."""
+        server = self._server
+        asked_at = reply.asked_at
+        kind, now_us, *words = value.split()
+        server.time.learn_time(int(now_us), asked_at)
+        if kind == "granted":
+            token, lease_us, abandoned = map(int, words)
+            server.floors.saw(self.name, token, int(now_us), _us(asked_at))
+            return token, self._ends_at(asked_at, lease_us), bool(abandoned), False
+        if kind == "busy":
+            return Busy("".join(words))
+        if kind == "gone":
+            return Gone()
+        issued, left_us, poll_us = map(int, words[:3])
+        owner = "".join(words[3:])
+        now = now_seconds()
+        held_until = now + max(left_us / 1e6, MIN_RECHECK_SECONDS) if owner else 0.0
+        recheck_at = held_until or math.inf
+        if poll_us:
+            self._pollers[self.key] = claim.backend_state
+            recheck_at = min(recheck_at, now + poll_us / 1e6)
+        return Waiting(asked_at, issued, recheck_at, owner, held_until=held_until)
+
+    def _raise_if_own_transaction_is_open(self, claim: Claim, timeout_seconds: float) -> None:
+        transaction_id = claim.backend_state.checked_in
+        # After a restore from a backup, txid_status() would refuse the id as being in the future.
+        sql = (
+            f"SELECT CASE WHEN {transaction_id} <= txid_current() "
+            f"THEN txid_status({transaction_id}) END"
+        )
+        try:
+            status = self._server.value(sql, timeout_seconds)
+        except BackendError:
+            return  # The wait goes on, and reports the server's problem itself.
+        if status == "in progress":
+            raise WouldDeadlockError(
+                f"waiting for lock {self.name!r} would deadlock, because the caller has checked an "
+                "earlier token of this lock in a transaction that is still open: commit or roll "
+                "back before you acquire the lock again",
+                lock=self.name,
+            )
+
+    def _ends_at(self, asked_at: float, lease_us: int) -> float:
+        """Return the local time until which the client can rely on a lease of the server."""
+        return asked_at + (lease_us / 1e6 - self._server.lock_delay_seconds) * TRUSTED_FRACTION
+
+    # --- renewing
+
+    def renew_sql(self, hold: Hold, deadline_us: int) -> str:
+        """Return the call of ``renew_v1``."""
+        update = hold.next_update()
+        lease_us = _us(update.lease_seconds + self._server.lock_delay_seconds)
+        return (
+            f"SELECT fencedlock.renew_v1('{self.key}', '{hold.claim_id}', {hold.granted}, "
+            f"{lease_us}, {update.operation}, {update.depth}, {self._is_durable}, {deadline_us})"
+        )
+
+    def read_renew_response(self, value: str, reply: Reply) -> RenewResponse:
+        """Parse the value of ``renew_v1``, which is a part of this reply."""
+        kind, now_us, *words = value.split()
+        self._server.time.learn_time(int(now_us), reply.asked_at)
+        if kind == "lost":
+            return NotOurs()
+        return Renewed(self._ends_at(reply.asked_at, int(words[0])))
+
+    # --- releasing
+
+    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
+        reply = self._server.ask(partial(self.release_sql, hold), timeout_seconds, attempts)
+        return self.read_release_response(reply.values[0], reply)
+
+    def release_sql(self, hold: Hold, deadline_us: int) -> str:
+        """Return the call of ``release_v1``."""
+        succession_us = _us(hold.succession_seconds(now_seconds())) if hold.successor else 0
+        return (
+            f"SELECT fencedlock.release_v1({self._key_and_name}, '{hold.claim_id}', "
+            f"{hold.granted}, {hold.claim.backend_state.deadline_us}, {_text(hold.successor)}, "
+            f"{succession_us}, {hold.token}, {self._is_durable}, {deadline_us})"
+        )
+
+    def read_release_response(self, value: str, reply: Reply) -> ReleaseResponse:
+        """Parse the value of ``release_v1``, which is a part of this reply."""
+        kind, _, detail = value.partition(" ")
+        if kind == "lost":
+            return NotOurs(ended=int(detail), replayed=reply.is_replayed)
+        if detail:
+            self._server.listening.wake(detail)
+        return RELEASED
+
+    def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
+        arguments = (
+            f"{self._key_and_name}, '{claim.id}', {claim.backend_state.deadline_us}, "
+            f"{_text(claim.detached)}, {self._is_durable}"
+        )
+        self._call("withdraw_v1", arguments, timeout_seconds)
+
+    # --- administration
+
+    def force_release(self, token: int, timeout_seconds: float) -> bool:
+        arguments = f"'{self.key}', {token:d}, {self._is_durable}"
+        reply = self._call("force_release_v1", arguments, timeout_seconds)
+        return reply.values == ["done"] or reply.is_replayed
+
+    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
+        arguments = f"'{self.key}', {token:d}, {_us(seconds)}, {self._is_durable}"
+        return self._call("expire_v1", arguments, timeout_seconds, attempts=2).values == ["done"]
+
+    def raise_floor(self, token: int, timeout_seconds: float) -> None:
+        arguments = f"{self._key_and_name}, {token:d}"
+        self._call("raise_floor_v1", arguments, timeout_seconds, attempts=2)
+
+    def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
+        sql = f"SELECT fencedlock.inspect_v1('{self.key}', {detail is not Detail.LOCK_HOLDER})"
+        found = json.loads(self._server.value(sql, timeout_seconds) or "{}")
+        row = found.get("lock", {})
+        now_us = found.get("now_us", 0)
+        is_held = row.get("claim") is not None and row["until_us"] > now_us
+        waiters = [
+            Waiter(claim_id, unquote(holder), (until_us - now_us) / 1e6)
+            for claim_id, holder, until_us in found.get("waiters") or ()
+            if until_us > now_us
+        ]
+        return LockInfo(
+            name=self.name,
+            locked=is_held,
+            owner=row["claim"] if is_held else None,
+            holder=unquote(row["holder"]) if is_held else None,
+            token=row["token"] if is_held else None,
+            count=row["depth"] if is_held else 0,
+            remaining=(row["until_us"] - now_us) / 1e6 if is_held else 0.0,
+            issued=row.get("token") or None,
+            waiters=tuple(waiters),
+            held_since=row["since_us"] / 1e6 if is_held else None,
+        )
+
+    def _call(
+        self, function: str, arguments: str, timeout_seconds: float, attempts: int = 1
+    ) -> Reply:
+        """Call a function whose last argument is the deadline."""
+        return self._server.ask(
+            lambda deadline_us: f"SELECT fencedlock.{function}({arguments}, {deadline_us})",
+            timeout_seconds,
+            attempts,
+        )
+
+
+def _mode_of(claim: Claim, join: bool) -> Mode:
+    if claim.detached:
+        return "attach"
+    if not join:
+        return "try"
+    # A claim that has lost its place must not take another. A notification of a grant that has
+    # ended may still be on its way.
+    return "join" if claim.issued is None else "stay"
+
+
+def _us(seconds: float) -> int:
+    return math.ceil(seconds * 1e6)
+
+
+def _text(safe: str) -> str:
+    """Return the SQL for text that needs no escaping. Empty text stands for NULL."""
+    return f"'{safe}'" if safe else "NULL"

@@ -1,0 +1,318 @@
+"""The few connections that all requests of one client share.
+
+Each connection costs the server a process, so callers queue up here instead of opening more.
+psycopg_pool is not used, because it retries a wrong address in the background, keeps threads
+running, and does not survive a fork or an exception from a signal handler.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable
+
+from fencedlock._backends.postgresql import refusals
+from fencedlock._backends.postgresql.connection import Connection
+from fencedlock._backends.postgresql.settings import Target
+from fencedlock._errors import BackendError
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import Event, make_mutex, raise_if_handlers
+from fencedlock._platform.process import CopiedProcessError, initialized
+from fencedlock._platform.threads import Worker
+from fencedlock._platform.wakeup import Wakeup
+
+MAX_CONNECTIONS = 4
+"""The most connections for requests. The last one is reserved for renewals and keepalives."""
+
+IDLE_SECONDS = 60.0
+"""After this time without use, a connection is closed, unless it is the only one."""
+
+FULL_SECONDS = 5.0
+"""How long the client makes do with its open connections after the server has refused another."""
+
+CHECK_SECONDS = 1.0
+"""How often a queued caller looks for a slot that an interrupted thread has not given back."""
+
+
+class _Opening:
+    """A connection that is being opened in a thread.
+
+    The caller can then stop waiting at its own deadline, which libpq does not allow for the lookup
+    of a host name, and a later caller can use the connection. Only that thread sets the outcome.
+    """
+
+    def __init__(self, open_connection: Callable[[], Connection]) -> None:
+        self.connection: Connection | None = None
+        self.error: Exception | None = None
+        self.ended: Event = Event()
+        self._open_connection = open_connection
+
+    def start(self) -> None:
+        try:
+            Worker(self._run, "fencedlock-connect").start()
+        except RuntimeError as error:
+            raise_if_handlers(error)
+            self._run()  # The interpreter is exiting, or there are too many threads.
+
+    def _run(self) -> None:
+        try:
+            self.connection = self._open_connection()
+        except Exception as error:
+            self.error = error
+        finally:
+            self.ended.set()
+
+
+class _Slot:
+    """The place of one connection. The pool's mutex guards ``user``, and the user owns the rest."""
+
+    def __init__(self) -> None:
+        self.user: weakref.ref[Loan] | None = None
+        """The reference is weak, so that a slot becomes free even if its return was interrupted."""
+        self.connection: Connection | None = None
+        self.opening: _Opening | None = None
+        self.used_at = 0.0
+
+    def is_free(self) -> bool:
+        return self.user is None or self.user() is None
+
+    def discard(self) -> None:
+        """Close the connection, and drop one that is being opened."""
+        connection = self.connection
+        self.connection = None
+        self.opening = None
+        if connection is not None:
+            connection.close()
+
+
+class Loan:
+    """One caller's turn with a connection. Only the pool changes the fields."""
+
+    slot: _Slot | None = None
+    wakeup: Wakeup | None = None
+    is_new: bool = False
+    """True if the connection was opened for this loan."""
+
+    def __init__(self, timeout_seconds: float, *, is_urgent: bool = False) -> None:
+        self.timeout_seconds: float = timeout_seconds
+        self.until: float = now_seconds() + timeout_seconds
+        """The deadline. Time in the queue does not count while the server serves other callers."""
+        self.is_urgent: bool = is_urgent
+        """True for a request that keeps a lease or a place from expiring. It skips the queue."""
+
+
+class Pool:
+    """Lends connections in the order in which callers ask for them.
+
+    ``_mutex`` guards the queue and the users of the slots, and is never held during I/O. The other
+    fields are hints, which any thread assigns.
+
+    Args:
+        target: The database, for messages.
+        open_connection: Opens a connection, or raises BackendError.
+    """
+
+    def __init__(self, target: Target, open_connection: Callable[[], Connection]) -> None:
+        self._target = target
+        self._open_connection = open_connection
+        self._mutex = make_mutex()
+        self._slots = [_Slot() for _ in range(MAX_CONNECTIONS)]
+        self._ordinary_slots = self._slots[:-1]
+        self._queue: deque[Loan] = deque()
+        self._responded_at = 0.0
+        self._full_until = 0.0
+        self._has_lost_one = False
+        self._is_closed = False
+
+    def take(self, loan: Loan) -> Connection:
+        """Return a connection. Call :meth:`give_back` afterwards, even if this raises an error.
+
+        Raises:
+            BackendError: There is no connection by the deadline of the loan.
+        """
+        while True:
+            slot = self._take_slot(loan)
+            if slot.connection is not None:
+                if slot.connection.is_alive():
+                    return slot.connection
+                self._lose(slot)
+            try:
+                return self._connect(slot, loan)
+            except BackendError:
+                has_others = any([each.connection for each in self._slots])  # noqa: C419
+                if not has_others or now_seconds() >= loan.until:
+                    raise
+            # The server may have reached max_connections.
+            self._full_until = now_seconds() + FULL_SECONDS
+            self.give_back(loan)
+
+    def give_back(self, loan: Loan) -> None:
+        """End a loan, and pass its slot to the next caller."""
+        slot = loan.slot
+        if not initialized[0]:
+            return
+        if slot is not None and slot.connection is not None:
+            if slot.connection.is_usable and not self._is_closed:
+                slot.used_at = now_seconds()
+                self._responded_at = slot.used_at
+            else:
+                self._lose(slot)
+        with self._mutex:
+            if loan.slot is not None:
+                loan.slot.user = None
+                loan.slot = None
+            if self._queue:
+                if loan in self._queue:
+                    self._queue.remove(loan)
+                self._serve_queue()
+
+    def _take_slot(self, loan: Loan) -> _Slot:
+        if not initialized[0]:
+            raise CopiedProcessError
+        with self._mutex:
+            if self._is_closed:
+                raise refusals.unavailable(self._target, "the client is closed", sent=False)
+            if (loan.is_urgent or not self._queue) and self._assign(loan):
+                assert loan.slot is not None
+                return loan.slot
+            wakeup = Wakeup()
+            loan.wakeup = wakeup
+            if loan.is_urgent:
+                self._queue.appendleft(loan)
+            else:
+                self._queue.append(loan)
+        return self._wait_for_slot(loan, wakeup)
+
+    def _wait_for_slot(self, loan: Loan, wakeup: Wakeup) -> _Slot:
+        while True:
+            if loan.slot is None:
+                wakeup.wait(min(loan.until - now_seconds(), CHECK_SECONDS))
+            if not initialized[0]:
+                raise CopiedProcessError
+            if not loan.is_urgent:
+                loan.until = max(loan.until, self._responded_at + loan.timeout_seconds)
+            if self._is_closed or now_seconds() >= loan.until:
+                why = "it has not responded to earlier requests"
+                raise refusals.unavailable(self._target, why, sent=False)
+            if loan.slot is not None:
+                return loan.slot
+            with self._mutex:
+                self._serve_queue()
+
+    def _serve_queue(self) -> None:
+        while self._queue:
+            loan = self._queue[0]
+            if loan.slot is None and not self._assign(loan):
+                return
+            assert loan.wakeup is not None
+            loan.wakeup.wake()
+            if self._queue and self._queue[0] is loan:  # A signal handler may have served it.
+                self._queue.popleft()
+
+    def _assign(self, loan: Loan) -> bool:
+        """Give the loan a free slot, preferably a connected one. Return False if there is none."""
+        slots = self._slots if loan.is_urgent else self._ordinary_slots
+        free = [slot for slot in slots if slot.is_free()]
+        best = [slot for slot in free if slot.connection is not None]
+        if not best:
+            is_full = now_seconds() < self._full_until
+            if not free or (is_full and [slot for slot in slots if slot.connection is not None]):
+                return False
+            # A handshake that hangs must not hold up the retries.
+            best = [slot for slot in free if not slot.opening or slot.opening.connection] or free
+        best[0].user = weakref.ref(loan)
+        loan.slot = best[0]
+        return True
+
+    def _connect(self, slot: _Slot, loan: Loan) -> Connection:
+        opening = slot.opening
+        if opening is None or opening.error is not None:
+            opening = _Opening(self._open_connection)
+            opening.start()
+            slot.opening = opening
+        if not opening.ended.wait(loan.until - now_seconds()):
+            raise refusals.unavailable(self._target, "the connection timed out", sent=False)
+        connection = opening.connection
+        error = opening.error
+        opening.error = None  # avoids a reference cycle through the traceback
+        slot.opening = None
+        if error is not None:
+            try:
+                raise error
+            finally:
+                del error
+        assert connection is not None
+        slot.connection = connection
+        loan.is_new = True
+        return connection
+
+    def _lose(self, slot: _Slot) -> None:
+        self._has_lost_one = True
+        slot.discard()
+
+    def _for_each_idle(self, action: Callable[[_Slot], object]) -> None:
+        """Call the function with each free slot, while no other thread can take that slot."""
+        for slot in self._slots:
+            loan = Loan(0.0)
+            with self._mutex:
+                if not slot.is_free():
+                    continue
+                slot.user = weakref.ref(loan)
+            action(slot)
+            with self._mutex:
+                slot.user = None
+                self._serve_queue()
+
+    def discard_idle(self) -> None:
+        """Close the connections that are not in use. They may have the same fault as another."""
+        self._for_each_idle(_Slot.discard)
+
+    def was_disconnected(self) -> bool:
+        """Return True if a connection has broken since the last call."""
+
+        def check(slot: _Slot) -> None:
+            if slot.connection is not None and not slot.connection.is_alive():
+                self._lose(slot)
+
+        self._for_each_idle(check)
+        has_lost_one = self._has_lost_one
+        self._has_lost_one = False
+        return has_lost_one
+
+    def trim(self, now: float) -> float | None:
+        """Close spare connections that are idle. Return when to call again, if at all."""
+
+        def count() -> int:
+            return len([slot for slot in self._slots if slot.connection or slot.opening])
+
+        def trim(slot: _Slot) -> None:
+            if slot.opening is None or slot.opening.ended.is_set():  # noqa: SIM102
+                if count() > 1 and now - slot.used_at >= IDLE_SECONDS:
+                    slot.discard()
+
+        if count() > 1:
+            self._for_each_idle(trim)
+        return now + IDLE_SECONDS if count() > 1 else None
+
+    def close(self) -> None:
+        """Close all connections, and make the requests that are in progress fail."""
+        with self._mutex:
+            self._is_closed = True
+            for loan in self._queue:
+                assert loan.wakeup is not None
+                loan.wakeup.wake()
+        self.discard_idle()
+        for connection in self._connections():
+            connection.interrupt()
+
+    def forget(self) -> None:
+        """In a forked child, drop the parent's connections."""
+        self._mutex = make_mutex()
+        self._is_closed = True
+        for connection in self._connections():
+            connection.forget()
+
+    def _connections(self) -> list[Connection]:
+        found = [slot.connection for slot in self._slots]
+        found += [opening.connection for slot in self._slots if (opening := slot.opening)]
+        return [connection for connection in found if connection is not None]

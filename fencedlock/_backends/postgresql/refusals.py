@@ -1,0 +1,132 @@
+"""Translates the errors of PostgreSQL and libpq into errors that say what to do."""
+
+from __future__ import annotations
+
+from fencedlock._backends.postgresql.schema import GRANTS
+from fencedlock._backends.postgresql.settings import Target
+from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
+
+MIN_VERSION = 13
+
+NOT_INSTALLED = ("3F000", "42883", "42P01")
+"""The SQLSTATEs for a missing schema, function and table."""
+WRONG_ISOLATION = "FL002"
+READ_ONLY = "25006"
+_NO_PRIVILEGE = "42501"
+_TEMPORARY = ("40", "53", "55", "57", "58")
+"""The classes of SQLSTATEs for conflicts, exhausted resources, timeouts and I/O errors."""
+
+# libpq reports no SQLSTATE for a failed connection, so its English messages are matched.
+_NOT_NOW = ("the database system is", "too many", "connection slots", "no more connections")
+_LOGIN = "check the user and the password"
+_ADVICE_BY_REFUSAL = {
+    "authentication failed": _LOGIN,
+    "no password supplied": _LOGIN,
+    "not permitted to log in": _LOGIN,
+    "no such user": _LOGIN,
+    "no such database": "check the name of the database",
+    "certificate": "check the TLS options in the URL",
+    "does not support SSL": "check sslmode in the URL",
+    "does not exist": "check the names of the user and the database",
+    "pg_hba.conf": "allow this client in pg_hba.conf",
+    "permission denied": "give the user the CONNECT privilege on the database",
+    "unsupported startup parameter": "remove that parameter, which the pooler does not accept",
+    "invalid ": "check the address and the options in the URL",
+    "definition of service": "check the name of the service",
+}
+
+_MIGRATION = (
+    "run the SQL from fencedlock.fencing.postgresql.PostgreSQLLockFence().ddl() in a migration, as "
+    "a role that may"
+)
+
+
+class StatementError(Exception):
+    """The server has rolled back a request. The backend never lets this error escape."""
+
+    def __init__(self, sqlstate: str, words: str) -> None:
+        super().__init__(f"{words} (SQLSTATE {sqlstate})")
+        self.sqlstate: str = sqlstate
+
+
+def unavailable(target: Target, why: str, *, sent: bool) -> BackendUnavailableError:
+    """Return the error for a server that does not serve requests now."""
+    error = BackendUnavailableError(f"the lock server at {target.where} is unavailable: {why}")
+    error.record_attempt(sent=sent)
+    return error
+
+
+def no_response(target: Target) -> BackendUnavailableError:
+    """Return the error for a request that was sent, and has timed out."""
+    return unavailable(target, "it did not respond in time", sent=True)
+
+
+def misconfigured(target: Target, why: str) -> BackendMisconfiguredError:
+    """Return the error for a server that can't be used until somebody changes something."""
+    error = BackendMisconfiguredError(f"can't use the lock server at {target.where}: {why}")
+    error.record_attempt(sent=False)
+    return error
+
+
+def words_of(error: Exception, target: Target) -> str:
+    """Return the message of an error of libpq on one line, without any password."""
+    words = " ".join(str(error).split())
+    for name, secret in target.parameters.items():
+        # Hiding a password such as "postgres" in the name of its user would give it away.
+        is_public = list(target.parameters.values()).count(secret) > 1
+        if name.endswith(("password", "secret")) and len(secret) > 3 and not is_public:
+            words = words.replace(secret, "***")
+    return words
+
+
+def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendError:
+    """Explain a connection that has failed other than by a timeout. See decision 32."""
+    if [sign for sign in _NOT_NOW if sign in words]:
+        return unavailable(target, words, sent=False)
+    if "session is read-only" in words or "hot standby mode" in words:
+        # The other hosts of the URL are down, so a failover may be in progress.
+        return unavailable(target, f"no host is a primary: {words}", sent=False)
+    for sign, advice in _ADVICE_BY_REFUSAL.items():
+        if sign in words:
+            return misconfigured(target, f"{words}; {advice}")
+    if was_reached:
+        return unavailable(target, words, sent=False)
+    why = f"{words}; check the address, and that PostgreSQL is running"
+    return unavailable(target, why, sent=False).as_final()
+
+
+def of_version(target: Target, major: int) -> BackendError:
+    """Explain that the server is too old."""
+    return misconfigured(
+        target, f"it runs PostgreSQL {major}: upgrade to version {MIN_VERSION} or newer"
+    )
+
+
+def of_standby(target: Target, *, was_reached: bool) -> BackendError:
+    """Explain that the server is a standby. That is an outage if the address used to work."""
+    why = "it is a standby or read-only, and locks need to write: connect to the primary"
+    return unavailable(target, why, sent=False) if was_reached else misconfigured(target, why)
+
+
+def of_statement(error: StatementError, target: Target, role: str) -> BackendError:
+    """Explain why the server has refused an operation."""
+    if error.sqlstate == _NO_PRIVILEGE:
+        grants = GRANTS.format(role=f'"{role}"')
+        return misconfigured(target, f"{error}. Let the owner of the schema run: {grants}")
+    if error.sqlstate.startswith(_TEMPORARY):
+        return unavailable(target, str(error), sent=False)
+    refusal = BackendError(f"the lock server at {target.where} refused the request: {error}")
+    refusal.record_attempt(sent=False)
+    return refusal
+
+
+def of_installation(error: StatementError, target: Target, role: str) -> BackendError:
+    """Explain why the tables and functions could not be created."""
+    if error.sqlstate != _NO_PRIVILEGE:
+        return of_statement(error, target, role)
+    grants = GRANTS.format(role=f'"{role}"')
+    return misconfigured(
+        target,
+        f"the tables and functions of the schema fencedlock are missing, and this role may not "
+        f"create them: {error}. To create them, {_MIGRATION}. Then run: {grants}",
+    )
