@@ -17,7 +17,7 @@ import redis
 
 import fencedlock
 from fencedlock.testing import shared_fixture
-from tests.support.any_server import make_server, shared_server
+from tests.support.any_server import end_server, make_server, shared_server
 from tests.support.contenders import Contender
 from tests.support.databases import DATABASE_SERVERS, DatabaseServer
 from tests.support.etcd_servers import EtcdServer, any_etcd
@@ -57,7 +57,7 @@ def _servers(short_folder: Path) -> Iterator[dict[str, LockServer]]:
     servers: dict[str, LockServer] = {}
     yield servers
     for server in servers.values():
-        server.kill()
+        end_server(server)
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def own_server() -> Iterator[Callable[..., Any]]:
 
         yield make
         for server in made:
-            server.kill()
+            end_server(server)
 
 
 @pytest.fixture(params=["redis", "etcd"])

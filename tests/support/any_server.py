@@ -1,4 +1,4 @@
-"""Makes a lock server of any kind: Redis in any topology, etcd, or none for ``memory://``."""
+"""Makes a lock server of any kind: Redis in any topology, etcd, PostgreSQL, or none at all."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.etcd_servers import EtcdServer, find_etcd
+from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer, any_postgresql
 from tests.support.servers import (
     TOPOLOGIES,
     LockServer,
@@ -22,7 +23,8 @@ _numbers = itertools.count(1)
 def make_server(folder: Path, kind: str, **settings: str) -> Any:
     """Return a server of this kind that is not started. Skip the test if there is none here.
 
-    The kind ``cluster/valkey`` is a cluster of servers of the kind ``valkey``.
+    The kind ``cluster/valkey`` is a cluster of servers of the kind ``valkey``, and
+    ``pgbouncer/postgresql`` is PgBouncer in front of a server of the kind ``postgresql``.
     """
     own = folder / f"server{next(_numbers)}"
     if kind == "memory":
@@ -32,9 +34,23 @@ def make_server(folder: Path, kind: str, **settings: str) -> Any:
         own.mkdir()
         return EtcdServer(own, kind, **settings)
     topology, _, of = kind.partition("/")
+    if kind.startswith("postgresql"):
+        own.mkdir()
+        return PostgreSQLLockServer(own, kind, **settings)
+    if topology == "pgbouncer":
+        own.mkdir()
+        return PgBouncerServer(own, of or any_postgresql(), **settings)
     binary = find_redis_server(of or any_redis_server() if topology in TOPOLOGIES else kind)
     own.mkdir()
     return TOPOLOGIES.get(topology, RedisServer)(own, binary, **settings)
+
+
+def end_server(server: LockServer) -> None:
+    """Kill a server for good. PostgreSQL also has standbys, and files outside of its folder."""
+    if isinstance(server, PostgreSQLLockServer | PgBouncerServer):
+        server.close()
+    else:
+        server.kill()
 
 
 def shared_server(servers: dict[str, LockServer], folder: Path, kind: str) -> Any:
