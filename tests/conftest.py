@@ -26,6 +26,7 @@ from tests.support.fixture_types import (
     NewContender,
     NewServer,
 )
+from tests.support.postgresql_servers import any_postgresql
 from tests.support.servers import (
     SERVER_KINDS,
     SYSTEM_FOLDERS,
@@ -90,7 +91,7 @@ def own_server() -> Iterator[Callable[..., Any]]:
             end_server(server)
 
 
-@pytest.fixture(params=["redis", "etcd"])
+@pytest.fixture(params=["redis", "etcd", "postgresql"])
 def family(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -98,7 +99,8 @@ def family(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def new_server(family: str, own_server: Callable[..., LockServer]) -> NewServer:
     """Makes servers for this test alone. The test runs once with each family of servers."""
-    return lambda: own_server(any_etcd() if family == "etcd" else None)
+    kinds = {"redis": any_redis_server, "etcd": any_etcd, "postgresql": any_postgresql}
+    return lambda: own_server(kinds[family]())
 
 
 @pytest.hookimpl(tryfirst=True)
