@@ -27,6 +27,9 @@ TIMEOUT_SECONDS = 120
 NOT_RUN = re.compile(r"(sudo |apt |apk |brew |docker |git |kubectl |python -m (pip|tox|venv) )")
 """Commands that install software or need a container engine."""
 
+POSTGRESQL_URL = re.compile(r"(?P<scheme>postgresql(\+\w+)?)://localhost/shop")
+"""The URL of a database that holds both the locks and the data of a page."""
+
 _RST_BLOCK = re.compile(
     r"^(?P<indent> *)\.\. code-block:: (?P<language>\S+)\n"
     r"(?P<options>((?P=indent) +:.*\n)*)"
@@ -48,16 +51,20 @@ class Block(NamedTuple):
 
 
 class Addresses(NamedTuple):
-    """What the test uses in place of the three URLs that pages may connect to."""
+    """What the test uses in place of the URLs that pages may connect to."""
 
     embedded: str
     redis: str
     etcd: str
+    postgresql: str = ""
 
     def put_into(self, code: str) -> str:
         code = re.sub(r"embedded://(?![\w/~.])", self.embedded, code)
         code = code.replace("redis://localhost:6379/0", self.redis)
-        return code.replace("etcd://localhost:2379", self.etcd)
+        code = code.replace("etcd://localhost:2379", self.etcd)
+        # The scheme stays, because SQLAlchemy's URLs name a driver in it.
+        after_scheme = self.postgresql.removeprefix("postgresql")
+        return POSTGRESQL_URL.sub(lambda found: found["scheme"] + after_scheme, code)
 
 
 def all_pages() -> list[Path]:

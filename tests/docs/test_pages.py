@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.docs.pages import (
     DOCS,
+    POSTGRESQL_URL,
     ROOT,
     Addresses,
     all_pages,
@@ -19,7 +21,7 @@ from tests.docs.pages import (
     run_page,
 )
 from tests.support.databases import DatabaseServer
-from tests.support.servers import LockServer
+from tests.support.postgresql_servers import any_postgresql
 
 DATABASES = {
     "docs/fencing/postgresql.rst": "postgresql",
@@ -74,7 +76,7 @@ def variables_for(kind: str, server: DatabaseServer, home: Path) -> dict[str, st
 def test_a_page_runs(
     name: str,
     database_server: Callable[[str], DatabaseServer],
-    own_server: Callable[..., LockServer],
+    own_server: Callable[..., Any],
     short_folder: Path,
     tmp_path: Path,
 ) -> None:
@@ -87,6 +89,12 @@ def test_a_page_runs(
     )
     kind = DATABASES.get(name)
     variables = variables_for(kind, database_server(kind), tmp_path) if kind else {}
+    if POSTGRESQL_URL.search(code):
+        server = own_server(any_postgresql())
+        server.sql("CREATE DATABASE shop")
+        addresses = addresses._replace(postgresql=server.url.removesuffix("postgres") + "shop")
+        # For programs that take no URL, such as Django.
+        variables |= {"PGHOST": "127.0.0.1", "PGPORT": str(server.port), "PGUSER": "postgres"}
     output = run_page(page, tmp_path, addresses, variables)
     # A line such as ``print(balance)  # prints: 70`` is a promise.
     for promised in re.findall(r"# prints: (.*)", program_of(page)):
