@@ -82,6 +82,8 @@ def _url(port: int, database: str = "postgres") -> str:
 class PostgreSQLProxy(Proxy):
     """A proxy that recognizes the requests of the PostgreSQL backend."""
 
+    goodbye = b"X\0\0\0\4"  # the message Terminate
+
     @property
     def url(self) -> str:
         return f"{_url(self.port)}?sslmode=disable&gssencmode=disable"

@@ -30,6 +30,9 @@ Rule = Callable[[bytes], str | bytes | None]
 
 
 class Proxy:
+    goodbye = b""
+    """What a client sends before it closes a connection. It never overtakes a held request."""
+
     def __init__(self, target: int | str) -> None:
         self._target = target
         """The port of the server, or the path of its socket."""
@@ -141,7 +144,7 @@ class Proxy:
         keep = False
         with contextlib.suppress(OSError):
             while request := client.recv(1 << 20):
-                if client in self._forgotten:
+                if client in self._forgotten or (keep and request == self.goodbye):
                     continue
                 fate = self.rule(request)
                 with self.arrived:
