@@ -79,11 +79,10 @@ LANGUAGE sql AS $$
     SELECT p_bell IS NOT NULL AND NOT pg_try_advisory_xact_lock_shared(p_bell)
 $$;
 
--- Begins an operation, and returns the row of the lock. All its fields are NULL if there is none.
-CREATE OR REPLACE FUNCTION fencedlock.load_v1(p_key text, p_deadline_us bigint)
-RETURNS fencedlock.locks LANGUAGE plpgsql AS $$
+-- Begins an operation, and waits for the other operations on the same name. Returns the time.
+CREATE OR REPLACE FUNCTION fencedlock.begin_v1(p_key text, p_deadline_us bigint) RETURNS bigint
+LANGUAGE plpgsql AS $$
 DECLARE
-    l fencedlock.locks;
     ignored text;  -- an assignment is much faster than PERFORM
     patience_ms bigint := (p_deadline_us - fencedlock.now_v1()) / 1000;
 BEGIN
@@ -101,10 +100,19 @@ BEGIN
         ignored := set_config('plan_cache_mode', 'force_generic_plan', true);
     END IF;
     ignored := pg_advisory_xact_lock(fencedlock.mutex_v1(p_key))::text;
+    RETURN fencedlock.now_v1();
+END $$;
+
+-- Returns the row of a lock. All its fields are NULL if there is none.
+CREATE OR REPLACE FUNCTION fencedlock.load_v1(p_key text, p_now_us bigint)
+RETURNS fencedlock.locks LANGUAGE plpgsql AS $$
+DECLARE
+    l fencedlock.locks;
+BEGIN
     SELECT * INTO l FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1;
-    IF l.claim IS NOT NULL AND l.until_us > fencedlock.now_v1() + l.lease_us THEN
+    IF l.claim IS NOT NULL AND l.until_us > p_now_us + l.lease_us THEN
         -- The clock was set back. That must not prolong the hold of a process that has died.
-        l.until_us := fencedlock.now_v1() + l.lease_us;
+        l.until_us := p_now_us + l.lease_us;
         PERFORM fencedlock.save_v1(l);
     END IF;
     RETURN l;
@@ -409,17 +417,42 @@ CREATE OR REPLACE FUNCTION fencedlock.acquire_v1(
     p_waiter_ttl_us bigint, p_bell bigint, p_min_poll_us bigint, p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    l fencedlock.locks := fencedlock.load_v1(p_key, p_deadline_us);
-    now_us bigint := fencedlock.now_v1();
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks;
     loaded fencedlock.locks;
     own fencedlock.waiters;
     first fencedlock.waiters;
-    is_held boolean := l.claim IS NOT NULL AND l.until_us > now_us;
-    poll_us bigint := 0;
+    is_held boolean;
+    new_token bigint;
+    poll_us bigint;
 BEGIN
     IF now_us > p_deadline_us THEN
         RETURN 'late ' || now_us;
     END IF;
+    -- The ordinary grant is a fast twin of grant_v1: the last hold was released, and nobody waits.
+    IF p_mode IN ('try', 'join') THEN
+        UPDATE fencedlock.locks SET
+            token = greatest(token + 1, floor + 1, p_floor + 1, now_us + ahead_us),
+            claim = p_claim, holder = p_holder, since_us = now_us, until_us = now_us + p_lease_us,
+            lease_us = p_lease_us, depth = 1, operation = 0, grants = grants + 1
+        WHERE ctid = (
+            SELECT ctid FROM fencedlock.locks
+            WHERE ctid = (
+                SELECT ctid FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1
+            ) AND claim IS NULL AND NOT abandoned AND queue_from IS NULL
+                AND tombstones_until_us < now_us AND grants < 99
+            FOR UPDATE SKIP LOCKED
+        ) RETURNING token INTO new_token;
+        IF FOUND THEN
+            IF p_is_durable THEN
+                PERFORM fencedlock.make_durable_v1();
+            END IF;
+            RETURN concat_ws(' ', 'granted', now_us, new_token, p_lease_us, 0);
+        END IF;
+    END IF;
+
+    l := fencedlock.load_v1(p_key, now_us);
+    is_held := l.claim IS NOT NULL AND l.until_us > now_us;
     IF l.claim = p_claim THEN
         p_lease_us := greatest(p_lease_us, l.until_us - now_us);
         PERFORM fencedlock.set_lease_v1(l, p_lease_us, p_is_durable);
@@ -476,6 +509,7 @@ BEGIN
         IF NOT fencedlock.is_listening_v1(p_bell) THEN
             p_bell := NULL;
         END IF;
+        poll_us := 0;
         IF p_bell IS NULL OR NOT is_held THEN
             poll_us := fencedlock.poll_interval_v1(l, own.ticket, p_min_poll_us);
         END IF;
@@ -515,8 +549,8 @@ CREATE OR REPLACE FUNCTION fencedlock.renew_v1(
     p_depth integer, p_is_durable boolean, p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    l fencedlock.locks := fencedlock.load_v1(p_key, p_deadline_us);
-    now_us bigint := fencedlock.now_v1();
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
 BEGIN
     IF now_us > p_deadline_us THEN
         RETURN 'late ' || now_us;
@@ -545,10 +579,24 @@ CREATE OR REPLACE FUNCTION fencedlock.release_v1(
     p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    l fencedlock.locks := fencedlock.load_v1(p_key, p_deadline_us);
-    now_us bigint := fencedlock.now_v1();
-    is_ours boolean := l.claim = p_claim AND l.token = p_token;
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks;
+    is_ours boolean;
 BEGIN
+    -- The ordinary release is a fast twin of free_v1: nobody waits, and no request is unanswered.
+    IF p_tombstone_us = 0 AND p_successor IS NULL THEN
+        UPDATE fencedlock.locks SET claim = NULL, abandoned = false, until_us = now_us
+        WHERE ctid = (SELECT ctid FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1)
+            AND claim = p_claim AND token = p_token AND queue_from IS NULL;
+        IF FOUND THEN
+            IF p_is_durable THEN
+                PERFORM fencedlock.make_durable_v1();
+            END IF;
+            RETURN 'released';
+        END IF;
+    END IF;
+    l := fencedlock.load_v1(p_key, now_us);
+    is_ours := l.claim = p_claim AND l.token = p_token;
     IF l.claim = p_successor AND l.token = p_successor_token THEN
         RETURN 'released';  -- by an earlier copy of this request
     END IF;
@@ -587,7 +635,8 @@ CREATE OR REPLACE FUNCTION fencedlock.withdraw_v1(
     p_is_durable boolean, p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    l fencedlock.locks := fencedlock.load_v1(p_key, p_deadline_us);
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
 BEGIN
     DELETE FROM fencedlock.waiters WHERE claim = p_claim AND ticket IS NOT NULL;
     IF p_tombstone_us >= fencedlock.now_v1() THEN
@@ -610,7 +659,8 @@ CREATE OR REPLACE FUNCTION fencedlock.force_release_v1(
     p_key text, p_token bigint, p_is_durable boolean, p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    l fencedlock.locks := fencedlock.load_v1(p_key, p_deadline_us);
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
 BEGIN
     IF l.claim IS NOT NULL AND l.token = p_token AND l.until_us > fencedlock.now_v1() THEN
         PERFORM fencedlock.free_v1(l, true, p_is_durable);
@@ -624,7 +674,8 @@ CREATE OR REPLACE FUNCTION fencedlock.expire_v1(
     p_key text, p_token bigint, p_lease_us bigint, p_is_durable boolean, p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    l fencedlock.locks := fencedlock.load_v1(p_key, p_deadline_us);
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
     is_held boolean := l.token = p_token AND l.until_us > fencedlock.now_v1();
 BEGIN
     IF (is_held AND starts_with(l.claim, 'detached:')) IS NOT TRUE THEN
@@ -643,7 +694,8 @@ CREATE OR REPLACE FUNCTION fencedlock.raise_floor_v1(
     p_key text, p_long_name text, p_token bigint, p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    l fencedlock.locks := fencedlock.load_v1(p_key, p_deadline_us);
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
 BEGIN
     IF l.key IS NULL THEN
         l := fencedlock.insert_v1(p_key, p_long_name);
