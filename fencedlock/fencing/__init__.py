@@ -3,6 +3,8 @@
 Every fence has a ``check`` method, unless this list says otherwise:
 
 - :class:`fencedlock.fencing.postgresql.PostgreSQLFence`: psycopg, psycopg2 and asyncpg
+- :class:`fencedlock.fencing.postgresql.PostgreSQLLockFence`: data in the PostgreSQL database that
+  stores the locks, through the same drivers, SQLAlchemy or Django
 - :class:`fencedlock.fencing.mysql.MySQLFence`: PyMySQL, mysqlclient and mysql-connector, on MySQL
   and MariaDB
 - :class:`fencedlock.fencing.sqlite.SQLiteFence`: sqlite3 and aiosqlite

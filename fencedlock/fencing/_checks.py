@@ -22,6 +22,11 @@ NO_TRANSACTION = (
     "check the token first"
 )
 
+READ_ONLY = (
+    "the token can't be checked in a read-only transaction or on a read-only server: call "
+    "check() in a read-write transaction on the primary server"
+)
+
 
 def checked_resource(token: FencingToken, resource: str | None) -> str:
     """Validate the arguments of a check, and return the name of the resource.
@@ -34,13 +39,7 @@ def checked_resource(token: FencingToken, resource: str | None) -> str:
         TypeError: ``token`` is not a FencingToken.
         ConfigurationError: The name of the lock or of the resource can't be stored.
     """
-    _refuse_several(token)
-    if not isinstance(token, FencingToken):
-        raise TypeError(
-            f"a fence needs the whole FencingToken, not {type(token).__name__} ({token!r:.80}): "
-            "get the token from 'with lock as token:', lock.token or FencingToken.parse(text)"
-        )
-    _check_value(token.value)
+    require_token(token)
     _check_name("lock", token.lock)
     if resource is None:
         return token.lock
@@ -50,6 +49,17 @@ def checked_resource(token: FencingToken, resource: str | None) -> str:
         resource = slot_name(split_slot(resource).name, slot)
         _check_name("resource", resource)
     return resource
+
+
+def require_token(token: FencingToken) -> None:
+    """Raise TypeError unless this is one FencingToken with a valid value."""
+    _refuse_several(token)
+    if not isinstance(token, FencingToken):
+        raise TypeError(
+            f"a fence needs the whole FencingToken, not {type(token).__name__} ({token!r:.80}): "
+            "get the token from 'with lock as token:', lock.token or FencingToken.parse(text)"
+        )
+    _check_value(token.value)
 
 
 def refuse_shared_by_slots(token: FencingToken, what: str, name: object) -> None:

@@ -1,15 +1,34 @@
-"""A fence for PostgreSQL, through psycopg, psycopg2 or asyncpg.
+"""Two fences for data in PostgreSQL.
 
-The fence can also install triggers that refuse changes to a table without a check.
+``PostgreSQLFence`` works with any lock server. ``PostgreSQLLockFence`` is stricter, and requires
+that the locks are in the same database as the data.
+
+Both fences can also install triggers that refuse changes to a table without a check.
 """
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Generator, Mapping
+from abc import abstractmethod
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from importlib import resources
-from typing import Any, ClassVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, cast, overload
 
+from fencedlock._api.base_client import state_of
+from fencedlock._api.client import Client
+from fencedlock._api.connecting import default_client
+from fencedlock._backends.postgresql.capabilities import CAPABILITIES
+from fencedlock._backends.postgresql.open_checks import record_check
+from fencedlock._backends.postgresql.schema import DDL, GRANTS
+from fencedlock._errors import ConfigurationError, StaleTokenError
 from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import (
+    NO_TRANSACTION,
+    READ_ONLY,
+    accepted,
+    count_refusal,
+    parts_of,
+    require_token,
+)
 from fencedlock.fencing._drivers.base import AsyncConnection, Driver, Gives, Statement, Steps
 from fencedlock.fencing._drivers.postgresql import (
     AsyncpgDriver,
@@ -17,12 +36,149 @@ from fencedlock.fencing._drivers.postgresql import (
     Psycopg2Driver,
     PsycopgDriver,
 )
+from fencedlock.fencing._runner import StepRunner
 from fencedlock.fencing.sql import Mistake, SQLFence
 
-__all__ = ["PostgreSQLFence"]
+if TYPE_CHECKING:
+    from fencedlock._backends.postgresql.backend import PostgreSQLBackend
+
+__all__ = ["PostgreSQLFence", "PostgreSQLLockFence"]
+
+_CHECK = "SELECT fencedlock.check_v1(:key, :token)"
+
+_NOT_INSTALLED = (
+    "this database does not have fencedlock's tables and functions, so it stores no locks: use a "
+    "connection to the database in the lock server's URL. (If this is that database, and no lock "
+    "has been used yet, call create() or run the SQL from ddl() in a migration)"
+)
+
+_ADVICE_BY_SQLSTATE = {
+    "3F000": _NOT_INSTALLED,
+    "42883": _NOT_INSTALLED,
+    "42P01": _NOT_INSTALLED,
+    "25006": READ_ONLY,
+    "42501": (
+        "this database user may not check tokens. Let the owner of the schema fencedlock run: "
+        + GRANTS.format(role="<user>")
+    ),
+}
+
+_BEGIN_LATER = "At REPEATABLE READ and SERIALIZABLE, begin the transaction after acquire()"
 
 
-class PostgreSQLFence(SQLFence):
+class _OnPostgreSQL(StepRunner):
+    """The drivers and the triggers that both fences for PostgreSQL share."""
+
+    drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
+        ("psycopg", "Connection"): PsycopgDriver,
+        ("psycopg", "AsyncConnection"): AsyncPsycopgDriver,
+        ("psycopg2", "connection"): Psycopg2Driver,
+        ("asyncpg", "Connection"): AsyncpgDriver,
+        ("asyncpg", "PoolConnectionProxy"): AsyncpgDriver,
+    }
+
+    @overload
+    def protect(self, connection: AsyncConnection, table: str) -> Coroutine[Any, Any, None]: ...
+
+    @overload
+    def protect(self, connection: Any, table: str) -> None: ...
+
+    def protect(self, connection: Any, table: str) -> Any:
+        """Make a table reject changes from transactions that have not passed a :meth:`check`.
+
+        This method installs triggers, which take effect when you commit. From then on, INSERT,
+        UPDATE, DELETE, TRUNCATE, MERGE and COPY fail with SQLSTATE 42501
+        (``insufficient_privilege``) unless the transaction has passed a check. It is safe to call
+        the method repeatedly.
+
+        The triggers catch forgotten checks, and do not stop malicious users. They have these
+        limits:
+
+        - A transaction that has passed any check may change every protected table.
+        - They do not cover DDL (ALTER, ATTACH, DETACH, DROP), or changes that logical replication
+          applies to a subscriber.
+        - Call this method again after you add a partition or a child table. Until you do, a new
+          partition can be truncated without a check, and a new child table is not protected at all.
+
+        Args:
+            connection: A connection whose role owns the table. The role also needs CREATE on the
+                schema of the fence's table, where the trigger function is created.
+            table: The name of your table, optionally with its schema. Its current partitions and
+                child tables are protected too.
+
+        Returns:
+            None. With an asynchronous connection, a coroutine that you must await.
+
+        Raises:
+            ConfigurationError: ``table`` is not a valid table name.
+            TypeError: The connection does not belong to a supported driver.
+        """
+        return self._execute(connection, self.protect_ddl(table))
+
+    @overload
+    def unprotect(self, connection: AsyncConnection, table: str) -> Coroutine[Any, Any, None]: ...
+
+    @overload
+    def unprotect(self, connection: Any, table: str) -> None: ...
+
+    def unprotect(self, connection: Any, table: str) -> Any:
+        """Remove the triggers that :meth:`protect` installed on a table.
+
+        Args:
+            connection: A connection whose role owns the table.
+            table: The name of your table, optionally with its schema.
+
+        Returns:
+            None. With an asynchronous connection, a coroutine that you must await.
+
+        Raises:
+            ConfigurationError: ``table`` is not a valid table name.
+            TypeError: The connection does not belong to a supported driver.
+        """
+        return self._execute(connection, self.unprotect_ddl(table))
+
+    def protect_ddl(self, table: str) -> str:
+        """Return the SQL that :meth:`protect` runs, for use in a migration.
+
+        Args:
+            table: The name of your table, optionally with its schema.
+
+        Returns:
+            The SQL text.
+
+        Raises:
+            ConfigurationError: ``table`` is not a valid table name.
+        """
+        return self._render("postgresql_protect.sql", table)
+
+    def unprotect_ddl(self, table: str) -> str:
+        """Return the SQL that :meth:`unprotect` runs, for use in a migration.
+
+        Args:
+            table: The name of your table, optionally with its schema.
+
+        Returns:
+            The SQL text.
+
+        Raises:
+            ConfigurationError: ``table`` is not a valid table name.
+        """
+        return self._render("postgresql_unprotect.sql", table)
+
+    @abstractmethod
+    def _trigger_function(self) -> str:
+        """Return the name of the function that the triggers of :meth:`protect` call."""
+
+    def _render(self, file: str, table: str) -> str:
+        text = (resources.files(__package__) / file).read_text("utf-8")
+        function = _quoted(self._trigger_function())
+        return text.replace("{function}", function).replace("{table}", _quoted(table))
+
+    def _execute(self, connection: Any, sql: str) -> Any:
+        return self._run(self.driver_of(connection), _statements(sql))
+
+
+class PostgreSQLFence(_OnPostgreSQL, SQLFence):
     """A fence for PostgreSQL 13 or newer, through psycopg 3, psycopg2 or asyncpg.
 
     Use the default isolation level, READ COMMITTED. At REPEATABLE READ and SERIALIZABLE, a check
@@ -42,13 +198,6 @@ class PostgreSQLFence(SQLFence):
         ConfigurationError: ``table`` is not a valid table name.
     """
 
-    drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
-        ("psycopg", "Connection"): PsycopgDriver,
-        ("psycopg", "AsyncConnection"): AsyncPsycopgDriver,
-        ("psycopg2", "connection"): Psycopg2Driver,
-        ("asyncpg", "Connection"): AsyncpgDriver,
-        ("asyncpg", "PoolConnectionProxy"): AsyncpgDriver,
-    }
     mistakes: ClassVar[Mapping[Any, Mistake]] = {
         "42P01": Mistake.NO_TABLE,
         "42703": Mistake.NO_COLUMN,
@@ -137,104 +286,270 @@ class PostgreSQLFence(SQLFence):
             error: The error that the driver raised.
 
         Returns:
-            The code, or None if the error has no code.
+            The code, or an empty string if the error has no code.
         """
-        return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+        return _sqlstate_of(error)
 
-    # --- enforcement in the database itself
+    def _trigger_function(self) -> str:
+        return f"{self.table}_fencedlock_check"
+
+
+class PostgreSQLLockFence(_OnPostgreSQL):
+    """A fence for data in the PostgreSQL database that also stores the locks.
+
+    A transaction that has passed :meth:`check` commits or rolls back before the next holder gets
+    the lock. The fence also rejects a token whose lock was released or has expired, even if nobody
+    else has acquired the lock yet. It needs no table of its own.
+
+    The methods accept these connections:
+
+    - psycopg 3, psycopg2 and asyncpg connections
+    - SQLAlchemy's ``Connection`` and ``Session``, and their asyncio counterparts
+    - ``django.db.connection`` and ``django.db.connections[alias]``
+
+    See :doc:`/fencing/postgresql-locks` for examples.
+
+    Args:
+        client: The client of your locks, which must be connected to ``postgresql://``. The fence
+            takes the namespace from the client, and sends no requests through it. Defaults to
+            the default client at the time of each check.
+
+    Raises:
+        ConfigurationError: ``client`` is not a client for PostgreSQL.
+    """
+
+    other_connections: ClassVar[str] = (
+        ", SQLAlchemy or Django. (If you have a cursor, pass cursor.connection. If you have the "
+        "alias of a Django database, pass django.db.connections[alias])"
+    )
+
+    def __init__(self, client: Client | None = None) -> None:
+        if client is not None:
+            _backend_of(client)
+        self._client = client
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._client or ''})"
+
+    def ddl(self) -> str:
+        """Return the SQL that creates the tables and functions of the locks, for a migration.
+
+        You need this only if your application's role may not create the schema ``fencedlock``.
+        Otherwise the client creates the schema when it is first used.
+
+        Returns:
+            One SQL statement, which is safe to run repeatedly.
+        """
+        return DDL
 
     @overload
-    def protect(self, connection: AsyncConnection, table: str) -> Coroutine[Any, Any, None]: ...
+    def create(self, connection: AsyncConnection) -> Coroutine[Any, Any, None]: ...
 
     @overload
-    def protect(self, connection: Any, table: str) -> None: ...
+    def create(self, connection: Any) -> None: ...
 
-    def protect(self, connection: Any, table: str) -> Any:
-        """Make a table reject changes from transactions that have not passed a :meth:`check`.
+    def create(self, connection: Any) -> Any:
+        """Run the SQL from :meth:`ddl`.
 
-        This method installs triggers, which take effect when you commit. From then on, INSERT,
-        UPDATE, DELETE, TRUNCATE, MERGE and COPY fail with SQLSTATE 42501
-        (``insufficient_privilege``) unless the transaction has passed a check. It is safe to call
-        the method repeatedly.
-
-        The triggers catch forgotten checks, and do not stop malicious users. They have these
-        limits:
-
-        - A transaction that has passed any check may change every protected table.
-        - They do not cover DDL (ALTER, ATTACH, DETACH, DROP), or changes that logical replication
-          applies to a subscriber.
-        - Call this method again after you add a partition or a child table. Until you do, a new
-          partition can be truncated without a check, and a new child table is not protected at all.
+        This method does not commit, so commit afterwards.
 
         Args:
-            connection: A connection whose role owns the table. The role also needs CREATE on the
-                schema of the fence table, where the trigger function is created.
-            table: The name of your table, optionally with its schema. Its current partitions and
-                child tables are protected too.
+            connection: A connection whose role owns the schema ``fencedlock``, or may create it.
 
         Returns:
             None. With an asynchronous connection, a coroutine that you must await.
 
         Raises:
-            ConfigurationError: ``table`` is not a valid table name.
             TypeError: The connection does not belong to a supported driver.
         """
-        return self._run(self.driver_of(connection), _statements(self.protect_ddl(table)))
+        return self._execute(connection, DDL)
 
     @overload
-    def unprotect(self, connection: AsyncConnection, table: str) -> Coroutine[Any, Any, None]: ...
+    def check(
+        self, connection: AsyncConnection, token: FencingToken
+    ) -> Coroutine[Any, Any, None]: ...
 
     @overload
-    def unprotect(self, connection: Any, table: str) -> None: ...
+    def check(self, connection: Any, token: FencingToken) -> None: ...
 
-    def unprotect(self, connection: Any, table: str) -> Any:
-        """Remove the triggers that :meth:`protect` installed on a table.
+    def check(self, connection: Any, token: FencingToken) -> Any:
+        """Verify that the token holds its lock, and delay the next holder until the commit.
+
+        Acquire the lock, begin a transaction, and call this method first. Rolling back a savepoint
+        that contains the check undoes the check.
+
+        After the check, PostgreSQL closes the connection if the transaction is idle for longer than
+        the lock's ``ttl``, so that a frozen process can't block the lock. A shorter
+        ``idle_in_transaction_session_timeout`` of your own stays in effect.
+
+        A SQLAlchemy session is treated as in :meth:`SQLAlchemyFence.check
+        <fencedlock.fencing.sqlalchemy.SQLAlchemyFence.check>`: the check expires the objects that
+        the session loaded earlier.
 
         Args:
-            connection: A connection whose role owns the table.
-            table: The name of your table, optionally with its schema.
+            connection: The connection or session that runs the transaction.
+            token: The fencing token of the lock that you hold.
 
         Returns:
             None. With an asynchronous connection, a coroutine that you must await.
 
         Raises:
-            ConfigurationError: ``table`` is not a valid table name.
-            TypeError: The connection does not belong to a supported driver.
+            StaleTokenError: The token does not hold its lock in this database. Roll back the
+                transaction. At REPEATABLE READ and SERIALIZABLE, your driver can raise a
+                serialization failure (SQLSTATE 40001) instead.
+            ConfigurationError: No read-write transaction is open, the schema ``fencedlock`` is
+                missing or may not be used, or the client is not a client for PostgreSQL.
+            TypeError: ``token`` is not a :class:`~fencedlock.FencingToken`, or the connection does
+                not belong to a supported driver.
         """
-        return self._run(self.driver_of(connection), _statements(self.unprotect_ddl(table)))
+        require_token(token)
+        key = _backend_of(self._client or _default_client()).bind_lock(token.lock).key
+        return self._apply(
+            connection, lambda driver: _check_steps(driver, token, key), is_check=True
+        )
 
-    def protect_ddl(self, table: str) -> str:
-        """Return the SQL that :meth:`protect` runs, for use in a migration.
+    def explained(self, driver: Driver, error: Exception, statement: Statement) -> Exception | None:
+        """Return a clearer error than the driver's error, or None if there is no clearer error.
 
         Args:
-            table: The name of your table, optionally with its schema.
+            driver: The driver of the connection.
+            error: The error that the driver raised.
+            statement: The statement that failed.
 
         Returns:
-            The SQL text.
-
-        Raises:
-            ConfigurationError: ``table`` is not a valid table name.
+            A StaleTokenError, a ConfigurationError, or None.
         """
-        return self._render("postgresql_protect.sql", table)
+        if statement.sql != _CHECK:
+            return None
+        origin = driver.origin(error)
+        sqlstate = _sqlstate_of(origin)
+        values = statement.parameters
+        if sqlstate == "FL001":
+            token = FencingToken(values["lock"], values["token"])
+            return _stale(token, values["key"], _detail_of(origin))
+        if sqlstate == "40001":
+            # The error keeps its type, because the caller's retry loop recognizes it by that.
+            error.add_note(
+                f"Lock {values['lock']!r} may have been acquired since this transaction began. "
+                f"Roll back and retry. {_BEGIN_LATER}."
+            )
+        advice = _ADVICE_BY_SQLSTATE.get(sqlstate)
+        return None if advice is None else ConfigurationError(advice, lock=values["lock"])
 
-    def unprotect_ddl(self, table: str) -> str:
-        """Return the SQL that :meth:`unprotect` runs, for use in a migration.
+    def _trigger_function(self) -> str:
+        return "fencedlock.require_check"
 
-        Args:
-            table: The name of your table, optionally with its schema.
+    def _execute(self, connection: Any, sql: str) -> Any:
+        return self._apply(connection, lambda _driver: _statements(sql), is_check=False)
 
-        Returns:
-            The SQL text.
+    def _apply(self, connection: Any, steps: Callable[[Driver], Steps], *, is_check: bool) -> Any:
+        """Run the steps on any supported connection. A framework is imported only if it is used."""
+        packages = {cls.__module__.partition(".")[0] for cls in type(connection).__mro__}
+        if "sqlalchemy" in packages:
+            from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
+            from fencedlock.fencing.sqlalchemy import call_with_connection
 
-        Raises:
-            ConfigurationError: ``table`` is not a valid table name.
-        """
-        return self._render("postgresql_unprotect.sql", table)
+            def act(core: Any) -> None:
+                _require_postgresql(core.dialect.name)
+                driver = SQLAlchemyDriver(core, self.driver_of)
+                self.run(driver, steps(driver))
 
-    def _render(self, file: str, table: str) -> str:
-        text = (resources.files(__package__) / file).read_text("utf-8")
-        function = self._quoted(f"{self.table}_fencedlock_check")
-        return text.replace("{function}", function).replace("{table}", self._quoted(table))
+            return call_with_connection(self, connection, act, is_check=is_check)
+        driver: Driver
+        if "django" in packages and hasattr(connection, "vendor"):
+            from fencedlock.fencing._drivers.django import DjangoDriver
+
+            _require_postgresql(connection.vendor)
+            driver = DjangoDriver(connection)
+        else:
+            driver = self.driver_of(connection)
+        return self._run(driver, steps(driver))
+
+
+def _check_steps(driver: Driver, token: FencingToken, key: str) -> Steps:
+    (transaction_id,) = yield Statement(
+        _CHECK, {"key": key, "token": int(token), "lock": token.lock}, Gives.ROW
+    )
+    if driver.in_transaction() is False:
+        raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_hint))
+    record_check(key, transaction_id)
+    accepted(token)
+
+
+def _stale(token: FencingToken, key: str, detail: str) -> StaleTokenError:
+    """Count the refusal, and return its error. ``detail`` is described at ``check_v1``."""
+    count_refusal(token)
+    state, last_token = detail.split()
+    stored = int(last_token) if state == "held" else None
+    same_locks = (
+        "the connection must lead to the database that stores the lock, and the fence must have "
+        f"the lock's client. The fence looked for the key {key!r} in fencedlock.locks"
+    )
+    if int(last_token) < token.value:
+        problem = (
+            "is unknown to this transaction. Roll back, and acquire the lock again before you "
+            f"retry. {_BEGIN_LATER}. At every level, {same_locks}"
+        )
+    else:
+        holder = "nobody" if stored is None else f"token {stored}"
+        problem = (
+            f"is stale: the lock was released or lost, and {holder} holds it now. Roll back, and "
+            f"acquire the lock again before you retry. (If new tokens are rejected too: "
+            f"{same_locks})"
+        )
+    return StaleTokenError(
+        f"token {token.value} of lock {token.lock!r} {problem}",
+        presented=int(token),
+        stored=stored,
+        lock=token.lock,
+        token=token,
+    )
+
+
+def _default_client() -> Client:
+    try:
+        return default_client()
+    except ConfigurationError as error:
+        raise ConfigurationError(
+            "PostgreSQLLockFence needs the client of your locks, and there is no default client: "
+            "use PostgreSQLLockFence(client), or call fencedlock.configure() first"
+        ) from error
+
+
+def _backend_of(client: Client) -> PostgreSQLBackend:
+    # The class of the backend is not imported, because that would need psycopg.
+    if isinstance(client, Client) and state_of(client).backend.capabilities is CAPABILITIES:
+        return cast("PostgreSQLBackend", state_of(client).backend)
+    # A URL is not repeated, because it may contain a password.
+    given = repr(client) if isinstance(client, Client) else f"a {type(client).__name__}"
+    raise ConfigurationError(
+        f"PostgreSQLLockFence needs a client from fencedlock.connect('postgresql://...'), not "
+        f"{given}. If your locks are on another kind of server, use PostgreSQLFence"
+    )
+
+
+def _require_postgresql(database: str) -> None:
+    if database != "postgresql":
+        raise ConfigurationError(
+            "PostgreSQLLockFence needs a connection to the PostgreSQL database that stores the "
+            f"locks, not to {database}: use SQLAlchemyFence or DjangoFence for this database"
+        )
+
+
+def _sqlstate_of(error: Exception) -> str:
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+
+
+def _detail_of(error: Any) -> str:
+    """Return the DETAIL of an error of psycopg, psycopg2 or asyncpg."""
+    if hasattr(error, "diag"):
+        return str(error.diag.message_detail)
+    # SQLAlchemy wraps the errors of asyncpg twice.
+    return str(getattr(error, "detail", None) or error.__cause__.detail)
+
+
+def _quoted(name: str) -> str:
+    return ".".join(f'"{part}"' for part in parts_of(name))
 
 
 def _statements(sql: str) -> Steps:

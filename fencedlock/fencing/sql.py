@@ -6,9 +6,8 @@ statements, either synchronously or in an event loop.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from abc import abstractmethod
+from collections.abc import Coroutine, Generator, Mapping
 from enum import Enum, auto
 from typing import Any, ClassVar, overload
 
@@ -16,6 +15,7 @@ from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import (
     NO_TRANSACTION,
+    READ_ONLY,
     accepted,
     checked_resource,
     other_lock,
@@ -28,6 +28,7 @@ from fencedlock.fencing._drivers.base import (
     Statement,
     Steps,
 )
+from fencedlock.fencing._runner import StepRunner
 
 __all__ = ["SQLFence"]
 
@@ -49,10 +50,7 @@ _MISTAKES: dict[Mistake | None, str] = {
         "this transaction read data before the check, and the data is now out of date: roll "
         "back, {begin}, and check the token before any read"
     ),
-    Mistake.READ_ONLY: (
-        "the token can't be checked in a read-only transaction or on a read-only server: call "
-        "check() in a read-write transaction on the primary server"
-    ),
+    Mistake.READ_ONLY: READ_ONLY,
 }
 
 _MISTAKES_WITH_FENCES: dict[Mistake | None, str] = {
@@ -71,7 +69,7 @@ _MISTAKES_WITH_FENCES: dict[Mistake | None, str] = {
 }
 
 
-class SQLFence(ABC):
+class SQLFence(StepRunner):
     """The base class of the fences for PostgreSQL, MySQL and SQLite.
 
     The fence keeps one row for each resource in a table of your database. The row stores the
@@ -93,8 +91,6 @@ class SQLFence(ABC):
         ``strict=True`` requires ``GRANT SELECT ON performance_schema.*``.
     """
 
-    drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {}
-    """The supported drivers, by the package and the name of their connection class."""
     quote: ClassVar[str] = '"'
     mistakes: ClassVar[Mapping[Any, Mistake]] = {}
     """The mistake that each error code of the database reveals."""
@@ -304,70 +300,6 @@ class SQLFence(ABC):
             The code, or None if the error has no code.
         """
 
-    def driver_of(self, connection: Any) -> Driver:
-        """Return the driver for a connection. Raises TypeError if it is not supported.
-
-        Args:
-            connection: A database connection.
-
-        Returns:
-            A driver that wraps the connection.
-        """
-        for cls in type(connection).__mro__:
-            driver = self.drivers.get((cls.__module__.partition(".")[0], cls.__name__))
-            # The asynchronous classes of mysql-connector have the same names as the blocking ones.
-            if driver is not None and "aio" not in cls.__module__.split("."):
-                return driver(connection)
-        known = ", ".join(dict.fromkeys(package for package, _ in self.drivers))
-        raise TypeError(
-            f"{type(self).__name__} takes a connection as its first argument, not "
-            f"{type(connection).__module__}.{type(connection).__name__}: pass a connection from "
-            f"one of {known}. (If you have a cursor, pass cursor.connection. With SQLAlchemy or "
-            "Django, use SQLAlchemyFence or DjangoFence)"
-        )
-
-    def run(self, driver: Driver, steps: Steps) -> None:
-        """Run the statements of the steps with a synchronous driver.
-
-        Args:
-            driver: The driver of the connection.
-            steps: The generator of the statements.
-        """
-        result = None
-        while (statement := _next(steps, result)) is not None:
-            with self._explaining(driver, statement):
-                result = driver.perform(statement)
-
-    async def run_async(self, driver: Driver, steps: Steps) -> None:
-        """Run the statements of the steps with an asynchronous driver.
-
-        Args:
-            driver: The driver of the connection.
-            steps: The generator of the statements.
-        """
-        result = None
-        while (statement := _next(steps, result)) is not None:
-            with self._explaining(driver, statement):
-                result = await driver.perform(statement)
-
-    @contextmanager
-    def _explaining(self, driver: Driver, statement: Statement) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:
-            explained = self.explained(driver, error, statement)
-            if explained is None:
-                raise
-            raise explained from driver.origin(error)
-
-    def _run(self, driver: Driver, steps: Steps) -> Any:
-        if not driver.is_async:
-            return self.run(driver, steps)
-        coroutine: Any = self.run_async(driver, steps)
-        # Python shows this name in its warning if the caller forgets to await the result.
-        coroutine.__qualname__ = f"{type(self).__name__}.check"
-        return coroutine
-
     def upsert_sql(self) -> str:
         """Return the statement that stores the token and locks the resource's row.
 
@@ -397,11 +329,3 @@ class SQLFence(ABC):
             The quoted name.
         """
         return f"{self.quote}{part}{self.quote}"
-
-
-def _next(steps: Steps, result: Any) -> Statement | None:
-    """Send the previous result to the steps, and return the next statement or None at the end."""
-    try:
-        return steps.send(result)
-    except StopIteration:
-        return None

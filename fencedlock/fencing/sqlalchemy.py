@@ -138,7 +138,7 @@ class SQLAlchemyFence:
         Raises:
             TypeError: ``session`` is neither a session nor a connection.
         """
-        return self._apply(session, self._create, is_check=False)
+        return call_with_connection(self, session, self._create, is_check=False)
 
     @overload
     def check(
@@ -182,46 +182,9 @@ class SQLAlchemyFence:
             TypeError: ``session`` or ``token`` has the wrong type.
         """
         name = checked_resource(token, resource)
-        return self._apply(session, lambda connection: self._check(connection, token, name))
-
-    def _apply(
-        self,
-        target: Synchronous | Asynchronous,
-        act: Callable[[Connection], None],
-        *,
-        is_check: bool = True,
-    ) -> Any:
-        """Call ``act`` with the target's connection, or return a coroutine that calls it."""
-        # SQLAlchemy's asyncio module needs greenlet, so it is used only if already imported.
-        asynchronous = sys.modules.get("sqlalchemy.ext.asyncio")
-        if isinstance(target, scoped_session) or (
-            asynchronous and isinstance(target, asynchronous.async_scoped_session)
-        ):
-            target = target()
-        if asynchronous and isinstance(
-            target, asynchronous.AsyncSession | asynchronous.AsyncConnection
-        ):
-            coroutine: Any = target.run_sync(
-                lambda synchronous: self._apply(synchronous, act, is_check=is_check)
-            )
-            # Python shows this name in its warning if the caller forgets to await the result.
-            coroutine.__qualname__ = "SQLAlchemyFence.check"
-            return coroutine
-        if isinstance(target, Session):
-            if is_check:
-                refuse_changes_from_before(target)
-            act(target.connection())
-            if is_check:
-                expire_unchanged(target)
-        elif isinstance(target, Connection):
-            act(target)
-        else:
-            raise TypeError(
-                f"{self!r} takes a Connection, Session or AsyncSession as its first argument, not "
-                f"{type(target).__name__}: if you have an engine, use 'with engine.begin() as "
-                "connection:'"
-            )
-        return None
+        return call_with_connection(
+            self, session, lambda connection: self._check(connection, token, name)
+        )
 
     def _check(self, connection: Connection, token: FencingToken, resource: str) -> None:
         fence = self._fence_for(connection.dialect)
@@ -260,3 +223,43 @@ class SQLAlchemyFence:
             Column("lock_name", String(MAX_PORTABLE_CHARACTERS)),
             schema=schema or None,
         )
+
+
+def call_with_connection(
+    fence: object,
+    target: Synchronous | Asynchronous,
+    act: Callable[[Connection], None],
+    *,
+    is_check: bool = True,
+) -> Any:
+    """Call ``act`` with the target's connection, or return a coroutine that calls it."""
+    # SQLAlchemy's asyncio module needs greenlet, so it is used only if already imported.
+    asynchronous = sys.modules.get("sqlalchemy.ext.asyncio")
+    if isinstance(target, scoped_session) or (
+        asynchronous and isinstance(target, asynchronous.async_scoped_session)
+    ):
+        target = target()
+    if asynchronous and isinstance(
+        target, asynchronous.AsyncSession | asynchronous.AsyncConnection
+    ):
+        coroutine: Any = target.run_sync(
+            lambda synchronous: call_with_connection(fence, synchronous, act, is_check=is_check)
+        )
+        # Python shows this name in its warning if the caller forgets to await the result.
+        coroutine.__qualname__ = f"{type(fence).__name__}.check"
+        return coroutine
+    if isinstance(target, Session):
+        if is_check:
+            refuse_changes_from_before(target)
+        act(target.connection())
+        if is_check:
+            expire_unchanged(target)
+    elif isinstance(target, Connection):
+        act(target)
+    else:
+        raise TypeError(
+            f"{fence!r} takes a Connection, Session or AsyncSession as its first argument, not "
+            f"{type(target).__name__}: if you have an engine, use 'with engine.begin() as "
+            "connection:'"
+        )
+    return None

@@ -10,5 +10,10 @@ GRANTS = (
 )
 """The privileges that a role needs if it does not own the schema."""
 
-DDL: str = (resources.files(__package__) / "schema.sql").read_text("ascii")
-"""The statements of ``schema.sql``. Run them in one transaction, as often as you like."""
+_SCRIPT = (resources.files(__package__) / "schema.sql").read_text("ascii")
+
+DDL: str = f"DO $fencedlock$ BEGIN\n\n{_SCRIPT}\nEND $fencedlock$;\n"
+"""``schema.sql`` as one statement, which is safe to run repeatedly.
+
+One statement is atomic in psql too, and is all that SQLAlchemy's driver for asyncpg can send.
+"""

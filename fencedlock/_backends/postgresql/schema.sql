@@ -727,7 +727,7 @@ $$;
 
 -- Call this in your own transaction. It raises FL001 unless the token holds the lock. Afterwards,
 -- nobody else gets the lock until the transaction has ended. Returns the id of the transaction.
--- The detail of the error is the token of the current holder, or empty.
+-- The detail of the error is: held <the last token> | free <the last token, or 0>
 CREATE OR REPLACE FUNCTION fencedlock.check_v1(p_key text, p_token bigint) RETURNS bigint
 LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
@@ -746,7 +746,8 @@ BEGIN
     is_held := l.claim NOT IN ('kept', 'lost') AND l.until_us > seen_us;
     IF (is_held AND l.token = p_token) IS NOT TRUE THEN
         RAISE 'token % does not hold the lock %', p_token, p_key
-        USING ERRCODE = 'FL001', DETAIL = CASE WHEN is_held THEN l.token::text ELSE '' END;
+        USING ERRCODE = 'FL001',
+            DETAIL = CASE WHEN is_held THEN 'held ' ELSE 'free ' END || coalesce(l.token, 0);
     END IF;
     -- A holder that freezes must not keep the lock for longer than its lease. A stricter limit stays.
     idle_ms := least(

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Generator, Mapping
 from enum import Enum, auto
 from typing import Any, ClassVar, NamedTuple, Protocol
 
-_PARAMETER = re.compile(r":([a-z_0-9]+)")
+_PARAMETER = re.compile(r"(?<![:\w]):([a-z_0-9]+)")  # not the type in a cast such as x::text
 
 
 class Gives(Enum):
