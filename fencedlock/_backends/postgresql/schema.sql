@@ -21,7 +21,7 @@ CREATE TABLE IF NOT EXISTS fencedlock.locks (
     long_name text,  -- the whole name, if the key is a shortened form of it
     grants integer NOT NULL DEFAULT 0,  -- how many grants this row has seen
     token bigint NOT NULL DEFAULT 0,  -- the last token that was issued, or 0
-    floor bigint NOT NULL DEFAULT 0,  -- the name may have had this token before its row was removed
+    floor bigint NOT NULL DEFAULT 0,  -- tokens exceed this; see insert_v1 and raise_floor_v1
     ahead_us bigint NOT NULL DEFAULT 0,  -- how far raise_floor_v1 has put tokens ahead of the clock
     claim text,  -- a claim's id, 'kept', 'lost' or 'detached:<digest>'; NULL after a release
     holder text,  -- the host, process and thread of the claim
@@ -140,7 +140,7 @@ BEGIN
     IF l.grants < 100 THEN
         -- This sets no key column, so it does not wait for transactions that have passed a check.
         UPDATE fencedlock.locks SET
-            grants = l.grants, token = l.token, ahead_us = l.ahead_us, claim = l.claim,
+            grants = l.grants, token = l.token, claim = l.claim,
             holder = l.holder, since_us = l.since_us, until_us = l.until_us, lease_us = l.lease_us,
             depth = l.depth, operation = l.operation, abandoned = l.abandoned,
             queue_from = l.queue_from, tombstones_until_us = l.tombstones_until_us
@@ -153,7 +153,6 @@ BEGIN
     l.era := greatest(l.era + 1, fencedlock.now_v1());
     l.grants := 0;
     INSERT INTO fencedlock.locks SELECT l.*;
-    PERFORM fencedlock.sweep_v1();
 END $$;
 
 -- Inserts and returns the row of a name that has none.
@@ -161,17 +160,16 @@ CREATE OR REPLACE FUNCTION fencedlock.insert_v1(p_key text, p_long_name text)
 RETURNS fencedlock.locks LANGUAGE plpgsql AS $$
 DECLARE
     l fencedlock.locks;
-    high_water bigint := fencedlock.sweep_v1();
+    removed bigint := (SELECT high_water FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1);
 BEGIN
     INSERT INTO fencedlock.locks (key, era, long_name, floor, until_us)
-    VALUES (p_key, fencedlock.now_v1(), p_long_name, high_water, fencedlock.now_v1())
+    VALUES (p_key, fencedlock.now_v1(), p_long_name, coalesce(removed, 0), fencedlock.now_v1())
     RETURNING * INTO l;
     RETURN l;
 END $$;
 
--- If it is due, examines the next 200 names and removes the idle ones. Returns the highest token
--- that was ever removed. It runs whenever a row is inserted, so it keeps up with the new names.
-CREATE OR REPLACE FUNCTION fencedlock.sweep_v1() RETURNS bigint LANGUAGE plpgsql AS $$
+-- If it is due, examines the next 200 names and removes the idle ones.
+CREATE OR REPLACE FUNCTION fencedlock.sweep_v1() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
     now_us bigint := fencedlock.now_v1();
     sweep fencedlock.sweeps;
@@ -180,7 +178,7 @@ DECLARE
 BEGIN
     SELECT * INTO sweep FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1;
     IF sweep.due_us > now_us OR NOT pg_try_advisory_xact_lock(fencedlock.mutex_v1('sweep')) THEN
-        RETURN coalesce(sweep.high_water, 0);
+        RETURN NULL;
     END IF;
     SELECT * INTO sweep FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1;  -- under the mutex
     DELETE FROM fencedlock.sweeps WHERE due_us = sweep.due_us;
@@ -210,7 +208,17 @@ BEGIN
     END IF;
     sweep.high_water := coalesce(sweep.high_water, 0);
     INSERT INTO fencedlock.sweeps SELECT sweep.*;
-    RETURN sweep.high_water;
+    RETURN NULL;
+END $$;
+
+-- The sweep runs whenever a row is inserted, so it keeps up with the new names. It takes mutexes
+-- out of order, so it is deferred to the commit, when its transaction waits for no other mutex.
+DO $$ BEGIN
+    PERFORM FROM pg_trigger WHERE tgrelid = 'fencedlock.locks'::regclass AND tgname = 'sweep';
+    IF NOT FOUND THEN
+        CREATE CONSTRAINT TRIGGER sweep AFTER INSERT ON fencedlock.locks
+        INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fencedlock.sweep_v1();
+    END IF;
 END $$;
 
 -- A name is idle ten minutes after its release. If its last hold was abandoned, the next holder
@@ -494,6 +502,9 @@ BEGIN
             IF own.ticket IS NOT NULL THEN
                 DELETE FROM fencedlock.waiters WHERE claim = p_claim;
             END IF;
+            IF own.bell IS NOT NULL AND p_lease_us < 10000000 THEN  -- as after a hand-off
+                PERFORM fencedlock.alert_v1(l, p_lease_us);
+            END IF;
             PERFORM fencedlock.save_v1(l);
             RETURN concat_ws(' ', 'granted', now_us, l.token, p_lease_us, l.abandoned::integer);
         END IF;
@@ -700,9 +711,11 @@ BEGIN
     IF l.key IS NULL THEN
         l := fencedlock.insert_v1(p_key, p_long_name);
     END IF;
-    l.ahead_us := greatest(l.ahead_us, p_token + 1 - fencedlock.now_v1());
     PERFORM fencedlock.make_durable_v1();
-    PERFORM fencedlock.save_v1(l);
+    UPDATE fencedlock.locks SET
+        ahead_us = greatest(ahead_us, p_token + 1 - now_us),
+        floor = greatest(floor, p_token)  -- in case the clock is set back before the next grant
+    WHERE key = l.key AND era = l.era;
     RETURN 'done';
 END $$;
 

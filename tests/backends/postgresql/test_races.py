@@ -1,0 +1,120 @@
+"""Rare orders of events, which the tests bring about by calling the SQL functions step by step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from fencedlock._backends.postgresql.schema import DDL
+from tests.support.any_server import shared_server
+from tests.support.postgresql_servers import any_postgresql
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+NewSession = Callable[[], Any]
+
+HOUR_US = 3600 * 10**6
+NEVER_US = 2**60
+
+
+@pytest.fixture
+def session(_servers: dict[str, LockServer], short_folder: Path) -> Iterator[NewSession]:
+    """Opens connections to a new database that has the tables and functions."""
+    server = shared_server(_servers, short_folder, any_postgresql())
+    name = server.new_database().rpartition("/")[2]
+    with ExitStack() as stack:
+
+        def connect() -> Any:
+            return stack.enter_context(closing(server.connect(dbname=name)))
+
+        connect().execute(DDL)
+        yield connect
+    server.sql(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+def call(connection: Any, function: str) -> list[str]:
+    """Return the words of the value of a function."""
+    return str(connection.execute(f"SELECT fencedlock.{function}").fetchone()[0]).split()
+
+
+def acquire(
+    connection: Any, key: str, claim: str, lease_us: int = HOUR_US, bell: int | str = "NULL"
+) -> list[str]:
+    return call(
+        connection,
+        f"acquire_v1('{key}', NULL, '{claim}', 'h', 'join', NULL, {lease_us}, 0, 0, false, "
+        f"{HOUR_US}, {bell}, 0, {NEVER_US})",
+    )
+
+
+def release(connection: Any, key: str, claim: str, token: str) -> list[str]:
+    arguments = f"'{key}', NULL, '{claim}', {token}, 0, NULL, 0, {token}, false, {NEVER_US}"
+    return call(connection, f"release_v1({arguments})")
+
+
+def test_a_batch_that_sweeps_does_not_deadlock_with_another_batch(session: NewSession) -> None:
+    """Both batches go through their names in order, but the sweep comes across a later name."""
+    admin, first, second = session(), session(), session()
+    for key in ("m", "y", "z"):
+        release(admin, key, "old", acquire(admin, key, "old")[2])
+    admin.execute(f"UPDATE fencedlock.locks SET until_us = until_us - {HOUR_US}")
+    admin.execute("UPDATE fencedlock.sweeps SET due_us = 0")
+
+    def finish_first() -> list[str]:
+        reply = acquire(first, "m", "first-m")
+        first.execute("COMMIT")
+        return reply
+
+    second.execute("BEGIN")
+    acquire(second, "m", "second-m")
+    first.execute("BEGIN")
+    acquire(first, "a", "first-a")  # a new name, which starts a sweep
+    with ThreadPoolExecutor(1) as thread:
+        finishing = thread.submit(finish_first)
+        eventually(lambda: admin.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall())
+        assert acquire(second, "z", "second-z")[0] == "granted"
+        second.execute("COMMIT")
+        assert finishing.result()[0] == "waiting"
+    keys = admin.execute("SELECT key FROM fencedlock.locks ORDER BY key").fetchall()
+    assert keys == [("a",), ("m",), ("z",)]
+
+
+def test_the_next_waiter_learns_of_a_short_lease_that_was_granted_after_a_checked_transaction(
+    session: NewSession,
+) -> None:
+    """Otherwise it would sleep until its next keepalive, even if the new holder died."""
+    requests, checked, listener = session(), session(), session()
+    listener.execute("LISTEN fencedlock_7; SELECT pg_advisory_lock(7)")
+    token = acquire(requests, "k", "holder")[2]
+    acquire(requests, "k", "short", lease_us=10**6, bell=7)
+    acquire(requests, "k", "long", bell=7)
+    with checked.transaction():
+        call(checked, f"check_v1('k', {token})")
+        release(requests, "k", "holder", token)
+    assert acquire(requests, "k", "short", lease_us=10**6, bell=7)[0] == "granted"
+    requests.execute("NOTIFY fencedlock_7, 'end'")
+    payloads = []
+    with closing(listener.notifies(timeout=60)) as notifications:
+        while "end" not in payloads:
+            payloads.append(next(notifications).payload)
+    assert payloads == ["short", "long", "end"]
+
+
+def test_a_raised_floor_holds_if_the_clock_is_set_back_before_the_next_grant(
+    session: NewSession,
+) -> None:
+    connection = session()
+    now_us = int(*call(connection, "now_v1()"))
+    call(connection, f"raise_floor_v1('k', NULL, {now_us + HOUR_US}, {NEVER_US})")
+    connection.execute(
+        "CREATE OR REPLACE FUNCTION fencedlock.now_v1() RETURNS bigint LANGUAGE sql "
+        f"AS 'SELECT {now_us - 10**6}'"
+    )
+    assert int(acquire(connection, "k", "claim")[2]) > now_us + HOUR_US
