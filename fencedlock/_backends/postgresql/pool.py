@@ -211,11 +211,12 @@ class Pool:
 
     def _assign(self, loan: Loan) -> bool:
         """Give the loan a free slot, preferably a connected one. Return False if there is none."""
-        slots = self._slots if loan.is_urgent else self._ordinary_slots
+        is_full = now_seconds() < self._full_until
+        # While the server refuses new connections, the reserved one may be the only one.
+        slots = self._slots if loan.is_urgent or is_full else self._ordinary_slots
         free = [slot for slot in slots if slot.is_free()]
         best = [slot for slot in free if slot.connection is not None]
         if not best:
-            is_full = now_seconds() < self._full_until
             if not free or (is_full and [slot for slot in slots if slot.connection is not None]):
                 return False
             # A handshake that hangs must not hold up the retries.
