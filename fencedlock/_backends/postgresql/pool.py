@@ -7,7 +7,6 @@ running, and does not survive a fork or an exception from a signal handler.
 
 from __future__ import annotations
 
-import weakref
 from collections import deque
 from collections.abc import Callable
 
@@ -67,14 +66,13 @@ class _Slot:
     """The place of one connection. The pool's mutex guards ``user``, and the user owns the rest."""
 
     def __init__(self) -> None:
-        self.user: weakref.ref[Loan] | None = None
-        """The reference is weak, so that a slot becomes free even if its return was interrupted."""
+        self.user: Loan | None = None
         self.connection: Connection | None = None
         self.opening: _Opening | None = None
         self.used_at = 0.0
 
     def is_free(self) -> bool:
-        return self.user is None or self.user() is None
+        return self.user is None or self.user.is_over
 
     def discard(self) -> None:
         """Close the connection, and drop one that is being opened."""
@@ -86,12 +84,17 @@ class _Slot:
 
 
 class Loan:
-    """One caller's turn with a connection. Only the pool changes the fields."""
+    """One caller's turn with a connection. Only the pool changes the fields, except ``is_over``."""
 
     slot: _Slot | None = None
     wakeup: Wakeup | None = None
     is_new: bool = False
     """True if the connection was opened for this loan."""
+    is_over: bool = False
+    """The caller sets this last, which frees the slot even if its return was interrupted.
+
+    It must be an assignment in a ``finally`` clause, because a signal handler can interrupt a call.
+    """
 
     def __init__(self, timeout_seconds: float, *, is_urgent: bool = False) -> None:
         self.timeout_seconds: float = timeout_seconds
@@ -221,7 +224,7 @@ class Pool:
                 return False
             # A handshake that hangs must not hold up the retries.
             best = [slot for slot in free if not slot.opening or slot.opening.connection] or free
-        best[0].user = weakref.ref(loan)
+        best[0].user = loan
         loan.slot = best[0]
         return True
 
@@ -255,13 +258,15 @@ class Pool:
         """Call the function with each free slot, while no other thread can take that slot."""
         for slot in self._slots:
             loan = Loan(0.0)
+            try:
+                with self._mutex:
+                    if not slot.is_free():
+                        continue
+                    slot.user = loan
+                action(slot)
+            finally:
+                loan.is_over = True
             with self._mutex:
-                if not slot.is_free():
-                    continue
-                slot.user = weakref.ref(loan)
-            action(slot)
-            with self._mutex:
-                slot.user = None
                 self._serve_queue()
 
     def discard_idle(self) -> None:

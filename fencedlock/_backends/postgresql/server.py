@@ -119,7 +119,10 @@ class Server:
                 error.record_attempt(sent=is_replayed)
                 raise
             finally:
-                self.pool.give_back(loan)
+                try:
+                    self.pool.give_back(loan)
+                finally:
+                    loan.is_over = True
 
     def _converse(self, connection: Connection, statements: Statements, loan: Loan) -> Reply:
         """Send a request, and again after each refusal that the client can remedy."""
