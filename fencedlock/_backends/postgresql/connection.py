@@ -131,12 +131,13 @@ class Connection:
         pgconn = self._pgconn
         values = []
         refusal = None
+        request = sql.encode()  # not after the check, because a signal handler may fork in a call
         if not initialized[0]:
             raise CopiedProcessError
         self.is_usable = False
         try:
-            pgconn.send_query(sql.encode())
-            if pgconn.flush():
+            pgconn.send_query(request)
+            if self._flush():
                 self._send_rest(until)
             while (result := self._next_result(until)) is not None:
                 if result.status == _TUPLES_OK:
@@ -181,10 +182,16 @@ class Connection:
         self._pgconn.consume_input()
         return True
 
+    def _flush(self) -> int:
+        """Send what libpq has buffered. Return 0 if nothing is left."""
+        if not initialized[0]:
+            raise CopiedProcessError  # A signal handler has forked, and the parent sends the rest.
+        return self._pgconn.flush()
+
     def _send_rest(self, until: float) -> None:
         with selectors.DefaultSelector() as selector:
             selector.register(self._socket, selectors.EVENT_READ | selectors.EVENT_WRITE)
-            while self._pgconn.flush():
+            while self._flush():
                 if not selector.select(until - now_seconds()):
                     raise refusals.no_response(self._target)
                 self._receive(0.0)  # The server may be unable to read until we do.
