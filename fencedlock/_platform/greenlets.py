@@ -1,4 +1,4 @@
-"""Detects that gevent or eventlet has patched the standard library too late."""
+"""Detects a late patch by gevent or eventlet, and keeps C code from blocking greenlets."""
 
 from __future__ import annotations
 
@@ -6,8 +6,16 @@ import _thread
 import socket
 import sys
 import threading
+import time
+from collections.abc import Callable
+from typing import TypeVar
 
 from fencedlock._errors import ConfigurationError
+
+POLL_SECONDS = 0.002
+"""The interval at which a greenlet checks whether a call in another thread has ended."""
+
+_T = TypeVar("_T")
 
 _socket_at_import = socket.socket
 
@@ -35,3 +43,29 @@ def raise_if_patched_too_late() -> None:
             "gevent.monkey.patch_all() or eventlet.monkey_patch() before the import, at the top of "
             "the program"
         )
+
+
+def call_without_blocking_eventlet(call: Callable[[], _T]) -> _T:
+    """Make a call that waits in C code. Under eventlet, make it in a thread of the system.
+
+    psycopg needs this to connect, because it detects only gevent. ``eventlet.tpool`` is not used,
+    because its threads are missing in a forked child.
+    """
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is None or not patcher.is_monkey_patched("time"):
+        return call()
+    results: list[_T] = []
+    errors: list[Exception] = []
+
+    def run() -> None:
+        try:
+            results.append(call())
+        except Exception as error:
+            errors.append(error)
+
+    patcher.original("_thread").start_new_thread(run, ())
+    while not (results or errors):
+        time.sleep(POLL_SECONDS)
+    if errors:
+        raise errors.pop()
+    return results.pop()

@@ -11,6 +11,7 @@ import os
 import selectors
 import socket
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import psycopg
@@ -21,6 +22,7 @@ from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.settings import Target
 from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.greenlets import call_without_blocking_eventlet
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.process import CopiedProcessError, initialized
 from fencedlock._platform.sockets import make_poll
@@ -83,8 +85,9 @@ class Connection:
             BackendError: There is no connection, or the server is unsuitable.
         """
         parameters: dict[str, Any] = dict(target.parameters)
+        connect = partial(_PsycopgConnection.connect, autocommit=True, **parameters)
         try:
-            opened = _PsycopgConnection.connect(autocommit=True, **parameters)
+            opened = call_without_blocking_eventlet(connect)
         except psycopg.errors.ConnectionTimeout:
             raise refusals.unavailable(target, "the connection timed out", sent=False) from None
         except (psycopg.Error, UnicodeError) as error:
