@@ -12,6 +12,7 @@ import selectors
 import socket
 from contextlib import suppress
 from functools import partial
+from traceback import clear_frames
 from typing import Any, NamedTuple
 
 import psycopg
@@ -88,9 +89,11 @@ class Connection:
         connect = partial(_PsycopgConnection.connect, autocommit=True, **parameters)
         try:
             opened = call_without_blocking_eventlet(connect)
-        except psycopg.errors.ConnectionTimeout:
+        except psycopg.errors.ConnectionTimeout as error:
+            clear_frames(error.__traceback__)  # psycopg keeps the error in a local variable
             raise refusals.unavailable(target, "the connection timed out", sent=False) from None
         except (psycopg.Error, UnicodeError) as error:
+            clear_frames(error.__traceback__)
             words = refusals.words_of(error, target)
         else:
             connection = cls(opened, target)

@@ -57,7 +57,7 @@ class _Opening:
         try:
             self.connection = self._open_connection()
         except Exception as error:
-            self.error = error
+            self.error = error.with_traceback(None)  # The traceback refers to this object.
         finally:
             self.ended.set()
 
