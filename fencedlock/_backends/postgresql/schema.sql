@@ -72,6 +72,13 @@ CREATE OR REPLACE FUNCTION fencedlock.mutex_v1(p_key text) RETURNS bigint LANGUA
     SELECT hashtextextended(p_key COLLATE "C", 1717923427)
 $$;
 
+-- The number of the advisory lock that a check holds in shared mode, and that a grant must get.
+-- The check's row lock is not enough. PostgreSQL (seen in 15 and 18) loses a FOR KEY SHARE lock that
+-- is taken while an UPDATE, such as a renewal, looks for space for the row on another page.
+CREATE OR REPLACE FUNCTION fencedlock.gate_v1(p_key text) RETURNS bigint LANGUAGE sql AS $$
+    SELECT hashtextextended(p_key COLLATE "C", 1734440037)
+$$;
+
 -- A listening connection holds the advisory lock with the number of its bell. The server releases
 -- that lock when the client's process dies.
 CREATE OR REPLACE FUNCTION fencedlock.is_listening_v1(p_bell bigint) RETURNS boolean
@@ -238,6 +245,9 @@ CREATE OR REPLACE FUNCTION fencedlock.grant_v1(
     p_floor bigint, p_is_durable boolean
 ) RETURNS fencedlock.locks LANGUAGE plpgsql AS $$
 BEGIN
+    IF NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
+        RETURN l;
+    END IF;
     -- The row must be locked before the token is written. Otherwise a check with an older snapshot
     -- would still accept the previous token.
     PERFORM FROM fencedlock.locks WHERE key = l.key AND era = l.era FOR UPDATE SKIP LOCKED;
@@ -450,7 +460,8 @@ BEGIN
             ) AND claim IS NULL AND NOT abandoned AND queue_from IS NULL
                 AND tombstones_until_us < now_us AND grants < 99
             FOR UPDATE SKIP LOCKED
-        ) RETURNING token INTO new_token;
+        ) AND pg_try_advisory_xact_lock(fencedlock.gate_v1(p_key))
+        RETURNING token INTO new_token;
         IF FOUND THEN
             IF p_is_durable THEN
                 PERFORM fencedlock.make_durable_v1();
@@ -750,7 +761,9 @@ DECLARE
     own_limit interval := current_setting('idle_in_transaction_session_timeout');
     idle_ms bigint;
 BEGIN
-    -- This mode conflicts with the FOR UPDATE of a grant, but not with renewals and releases.
+    PERFORM pg_advisory_xact_lock_shared(fencedlock.gate_v1(p_key));
+    -- With an old snapshot, this fails if there has been a grant since. The mode conflicts with the
+    -- FOR UPDATE of a grant, but not with renewals and releases.
     SELECT * INTO l FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1 FOR KEY SHARE;
     -- At higher levels, the transaction does not see the renewals since its beginning.
     IF current_setting('transaction_isolation') = 'read committed' THEN

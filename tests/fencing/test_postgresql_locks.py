@@ -1,0 +1,554 @@
+"""A transaction that has passed the check commits before the next holder gets the lock.
+
+Each scenario runs at all isolation levels, directly and through PgBouncer. The last test plants
+faults in the SQL, and requires a scenario to catch each of them.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import multiprocessing
+import random
+import re
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from multiprocessing.synchronize import Barrier
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import pytest
+
+import fencedlock
+from fencedlock import FencingToken, StaleTokenError
+from fencedlock._backends.postgresql.keys import key_of
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from tests.support.postgresql_servers import PostgreSQLLockServer
+from tests.support.waiting import eventually
+
+if TYPE_CHECKING:
+    import psycopg
+else:
+    psycopg = pytest.importorskip("psycopg", exc_type=ImportError)
+
+READ_COMMITTED, REPEATABLE_READ, SERIALIZABLE = "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"
+ENDINGS = ["expired", "released", "forced"]
+"""A released lock is granted by a fast path, and the others by ``grant_v1``."""
+
+only_directly = pytest.mark.parametrize("server_kind", ["postgresql18", "postgresql"])
+
+_numbers = itertools.count(1)
+
+
+class Shop:
+    """A lock that is held, a number that it protects, and a second client that wants the lock."""
+
+    def __init__(self, url: str, level: str) -> None:
+        self.url = url
+        self.level = level
+        self._stack = stack = ExitStack()
+        self.threads = stack.enter_context(ThreadPoolExecutor())
+        self.client = stack.enter_context(fencedlock.connect(url, ttl=600, socket_timeout=30))
+        self.other = stack.enter_context(fencedlock.connect(url, ttl=600, socket_timeout=30))
+        self.fence = PostgreSQLLockFence(self.client)
+        self.name = f"stock{next(_numbers)}"
+        self.key = key_of("fencedlock", self.name)
+        self.admin = self.connect()
+        self.admin.execute(f"CREATE TABLE {self.name} AS SELECT 0 AS count")
+        self.lock = self.client.Lock(self.name)
+        self.next = self.other.Lock(self.name)
+        self.token = self.acquire()
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def acquire(self) -> FencingToken:
+        assert self.lock.acquire(timeout=60)
+        return self.lock.token
+
+    def connect(self) -> Any:
+        connection = psycopg.connect(self.url, autocommit=True, prepare_threshold=None)
+        self._stack.callback(connection.close)
+        return connection
+
+    def begin(self) -> Any:
+        """Return a new connection, with a transaction that has taken its snapshot."""
+        db = self.connect()
+        db.execute(f"BEGIN ISOLATION LEVEL {self.level}; SELECT 1")
+        return db
+
+    def checked(self) -> Any:
+        db = self.begin()
+        self.fence.check(db, self.token)
+        return db
+
+    def write(self, db: Any) -> None:
+        db.execute(f"UPDATE {self.name} SET count = count + 1")
+
+    def count(self) -> int:
+        return int(value(self.admin, f"SELECT count FROM {self.name}"))
+
+    def change_row(self, assignment: str) -> None:
+        self.admin.execute(f"UPDATE fencedlock.locks SET {assignment} WHERE key = '{self.key}'")
+
+    def end_hold(self, ending: str) -> None:
+        if ending == "released":
+            self.lock.release()
+        elif ending == "forced":
+            self.other.force_release(self.name)
+        else:  # A short lease could expire too early on a busy machine.
+            self.change_row("until_us = fencedlock.now_v1()")
+
+    def start_waiter(self) -> Future[bool]:
+        waiter = self.threads.submit(self.next.acquire, timeout=60)
+        eventually(lambda: waiter.done() or self.other.inspect(self.name).waiters)
+        return waiter
+
+    def waits_for(self, db: Any, call: Callable[[], object]) -> tuple[bool, Future[object]]:
+        """Start a call, and return whether the open transaction of ``db`` blocks it."""
+        pid = value(db, "SELECT pg_backend_pid()")
+        blocked = f"SELECT count(*) FROM pg_stat_activity WHERE {pid} = ANY(pg_blocking_pids(pid))"
+        future = self.threads.submit(call)
+        eventually(lambda: future.done() or value(self.admin, blocked))
+        return not future.done(), future
+
+    def assert_refused_with_old_snapshot(self, check: Callable[[], object]) -> None:
+        if self.level == READ_COMMITTED:
+            with pytest.raises(StaleTokenError):
+                check()
+        else:
+            with pytest.raises(psycopg.errors.SerializationFailure):
+                check()
+
+
+def value(db: Any, query: str) -> Any:
+    return db.execute(query).fetchone()[0]
+
+
+@pytest.fixture(params=["postgresql18", "postgresql", "pgbouncer"])
+def server_kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture(params=[READ_COMMITTED, REPEATABLE_READ, SERIALIZABLE])
+def level(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def shop(backend: PostgreSQLLockServer, level: str) -> Iterator[Shop]:
+    with closing(Shop(backend.url, level)) as shop:
+        yield shop
+
+
+# --- the promise
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_the_next_holder_waits_for_the_commit_and_reads_the_write(shop: Shop, ending: str) -> None:
+    db = shop.checked()
+    shop.write(db)
+    shop.end_hold(ending)
+    assert not shop.next.acquire(blocking=False)
+    waiter = shop.start_waiter()
+    assert not shop.other.inspect(shop.name).locked
+    db.execute("COMMIT")
+    assert waiter.result()
+    assert shop.count() == 1
+
+
+def test_a_release_before_the_commit_does_not_hand_the_lock_to_a_waiter(shop: Shop) -> None:
+    waiter = shop.start_waiter()
+    db = shop.checked()
+    shop.lock.release()
+    assert not shop.other.inspect(shop.name).locked
+    db.execute("ROLLBACK")
+    assert waiter.result(timeout=30)  # long before its next keepalive
+
+
+@pytest.mark.parametrize("ending", [*ENDINGS, "handed off"])
+def test_a_check_after_the_next_grant_is_refused(shop: Shop, ending: str) -> None:
+    db = shop.begin()
+    shop.write(db)
+    shop.lock.renew()  # The grant then changes a later version of the row than the snapshot has.
+    if ending == "handed off":
+        waiter = shop.start_waiter()
+        shop.lock.release()
+        assert waiter.result()
+    else:
+        shop.end_hold(ending)
+        assert shop.next.acquire(timeout=60)
+    shop.assert_refused_with_old_snapshot(lambda: shop.fence.check(db, shop.token))
+    db.execute("COMMIT")
+    assert shop.count() == 0
+    with pytest.raises(StaleTokenError, match=f"token {int(shop.next.token)} holds it") as caught:
+        shop.checked()
+    assert (caught.value.token, caught.value.stored) == (shop.token, int(shop.next.token))
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_hold_that_has_ended_is_refused_without_a_next_holder(shop: Shop, ending: str) -> None:
+    shop.end_hold(ending)
+    with pytest.raises(StaleTokenError, match="nobody holds it") as caught:
+        shop.checked()
+    assert caught.value.stored is None
+
+
+@pytest.mark.parametrize("ending", ["expired", "released"])
+def test_a_check_waits_for_an_uncommitted_grant_and_is_refused(shop: Shop, ending: str) -> None:
+    db = shop.begin()
+    shop.end_hold(ending)
+    granter = shop.connect()
+    granter.execute("BEGIN")
+    grant = (
+        f"SELECT fencedlock.acquire_v1('{shop.key}', NULL, 'next', 'somebody', 'try', NULL, "
+        "60000000, 0, 0, false, 60000000, NULL, 0, fencedlock.now_v1() + 60000000)"
+    )
+    assert value(granter, grant).startswith("granted")
+    waits, check = shop.waits_for(granter, lambda: shop.fence.check(db, shop.token))
+    granter.execute("COMMIT")
+    assert waits
+    shop.assert_refused_with_old_snapshot(check.result)
+
+
+def test_renewals_and_a_second_check_do_not_wait(shop: Shop) -> None:
+    db = shop.checked()
+    for call in (shop.lock.renew, lambda: shop.checked().execute("COMMIT")):
+        waits, future = shop.waits_for(db, call)
+        assert not waits
+        future.result()
+    shop.end_hold("expired")  # The row lock has moved to the new versions of the row.
+    assert not shop.next.acquire(blocking=False)
+
+
+@only_directly
+@pytest.mark.parametrize("ending", ["expired", "released"])
+def test_a_check_in_the_middle_of_an_update_still_delays_the_next_holder(
+    backend: PostgreSQLLockServer, level: str, ending: str
+) -> None:
+    with closing(Shop(backend.new_database(), level)) as shop:
+        check_in_the_middle_of_an_update(shop, ending)
+
+
+def check_in_the_middle_of_an_update(shop: Shop, ending: str) -> None:
+    """PostgreSQL loses a FOR KEY SHARE lock that is taken while an UPDATE looks for free space.
+
+    That takes microseconds in a renewal. Here the UPDATE has to wait for the row's TOAST table.
+    """
+    shop.admin.execute("ALTER TABLE fencedlock.locks ALTER holder SET STORAGE EXTERNAL")
+    toast = value(
+        shop.admin,
+        "SELECT reltoastrelid::regclass::text FROM pg_class"
+        " WHERE oid = 'fencedlock.locks'::regclass",
+    )
+    blocker, updater = shop.connect(), shop.connect()
+    blocker.execute(f"BEGIN; REINDEX TABLE {toast}")
+    update = "UPDATE fencedlock.locks SET holder = repeat('x', 10000)"
+    waits, future = shop.waits_for(blocker, lambda: updater.execute(update))
+    if not waits:
+        raise RuntimeError(f"the UPDATE did not pause: {future.result()}")
+    shop.checked()
+    blocker.execute("COMMIT")
+    future.result()
+    shop.end_hold(ending)
+    assert not shop.next.acquire(blocking=False)
+
+
+def test_the_promise_holds_when_the_row_of_the_lock_is_replaced(shop: Shop) -> None:
+    era = f"SELECT era FROM fencedlock.locks WHERE key = '{shop.key}'"
+    first_era = value(shop.admin, era)
+    for _ in range(98):
+        shop.lock.release()
+        shop.token = shop.acquire()
+    early, db = shop.begin(), shop.checked()
+    shop.lock.release()
+    assert not shop.next.acquire(blocking=False)
+    assert value(shop.admin, era) == first_era
+    db.execute("COMMIT")
+    old_token, shop.token = shop.token, shop.acquire()
+    assert value(shop.admin, era) > first_era
+    shop.assert_refused_with_old_snapshot(lambda: shop.fence.check(early, old_token))
+    shop.checked()
+    shop.lock.release()
+    assert not shop.next.acquire(blocking=False)
+
+
+def test_a_kept_lock_refuses_its_last_token(shop: Shop) -> None:
+    db = shop.checked()
+    shop.lock.release(keep=600)
+    with pytest.raises(StaleTokenError, match="nobody holds it"):
+        shop.checked()
+    shop.end_hold("expired")
+    assert not shop.next.acquire(blocking=False)
+    db.execute("COMMIT")
+    assert shop.next.acquire(timeout=60)
+
+
+def test_the_token_of_a_detached_lock_passes_until_the_hold_ends(shop: Shop) -> None:
+    secret = shop.lock.detach()
+    db = shop.checked()
+    shop.next.attach(secret)  # This is the same hold, so it does not wait.
+    shop.checked().execute("COMMIT")
+    shop.next.release()
+    assert not shop.lock.acquire(blocking=False)
+    db.execute("COMMIT")
+    with pytest.raises(StaleTokenError):
+        shop.checked()
+
+
+# --- the traps
+
+
+def test_protect_refuses_a_write_after_the_check_was_rolled_back(shop: Shop) -> None:
+    shop.fence.protect(shop.admin, shop.name)
+    db = shop.begin()
+    db.execute("SAVEPOINT early")
+    shop.fence.check(db, shop.token)
+    shop.write(db)
+    db.execute("ROLLBACK TO early")
+    shop.lock.release()
+    assert shop.next.acquire(blocking=False)
+    with pytest.raises(psycopg.errors.InsufficientPrivilege, match="passed no check"):
+        shop.write(db)
+    db.execute("ROLLBACK")
+    shop.fence.unprotect(shop.admin, shop.name)
+    shop.write(db)
+    assert shop.count() == 1
+
+
+def test_a_check_in_a_savepoint_that_was_released_stays(shop: Shop) -> None:
+    db = shop.begin()
+    with db.transaction():
+        shop.fence.check(db, shop.token)
+    shop.lock.release()
+    assert not shop.next.acquire(blocking=False)
+
+
+def test_a_transaction_that_began_before_the_grant_is_told_so(shop: Shop) -> None:
+    shop.lock.release()
+    first, second = shop.begin(), shop.begin()
+    token = shop.acquire()
+    with shop.client.Lock(f"{shop.name}/new") as new_token:
+        if shop.level == READ_COMMITTED:
+            shop.fence.check(first, token)
+            shop.fence.check(second, new_token)
+            return
+        advice = r"begin the transaction after acquire\(\)"
+        with pytest.raises(psycopg.errors.SerializationFailure, match=advice):
+            shop.fence.check(first, token)
+        with pytest.raises(StaleTokenError, match=advice):
+            shop.fence.check(second, new_token)
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"), [("0", "600001ms"), ("1h", "600001ms"), ("2min",) * 2]
+)
+def test_the_stricter_idle_limit_applies_until_the_transaction_ends(
+    shop: Shop, own: str, expected: str
+) -> None:
+    show = "SHOW idle_in_transaction_session_timeout"
+    db = shop.begin()
+    db.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{own}'")
+    shop.fence.check(db, shop.token)
+    assert value(db, show) == expected
+    db.execute("COMMIT AND CHAIN")  # PgBouncer keeps the same server connection.
+    assert value(db, show) == "0"
+
+
+def test_the_server_ends_the_transaction_of_a_frozen_holder(shop: Shop) -> None:
+    shop.change_row("lease_us = 100000")
+    db = shop.begin()
+    shop.write(db)
+    shop.fence.check(db, shop.token)
+    shop.end_hold("expired")
+    assert shop.start_waiter().result()
+    with pytest.raises(psycopg.Error):
+        db.execute("COMMIT")
+    assert shop.count() == 0
+
+
+@pytest.mark.slow
+def test_a_renewed_hold_passes_in_a_transaction_that_outlasts_the_lease(shop: Shop) -> None:
+    shop.lock.renew(3)
+    db = shop.begin()
+    until_us = value(db, f"SELECT until_us FROM fencedlock.locks WHERE key = '{shop.key}'")
+    eventually(lambda: value(shop.admin, "SELECT fencedlock.now_v1()") > until_us)
+    shop.fence.check(db, shop.token)
+    shop.write(db)
+    db.execute("COMMIT")
+    assert shop.count() == 1
+
+
+# --- counting
+
+
+def count_with_stalls(url: str, level: str, table: str, is_fenced: bool, start: Barrier) -> None:
+    """Read a number and write it plus one, with pauses that outlast the lease."""
+
+    def stall() -> None:
+        if random.random() < 0.1:
+            ctypes.PyDLL(None).usleep(200_000)  # This keeps the GIL, so nothing renews the lease.
+
+    with fencedlock.connect(url, ttl=0.1) as client:
+        fence = PostgreSQLLockFence(client)
+        start.wait(120)
+        commits = 0
+        while commits < 80:
+            with (
+                suppress(fencedlock.FencedLockError, psycopg.Error),
+                psycopg.connect(url, autocommit=True, prepare_threshold=None) as db,
+                client.FairLock(table) as token,
+            ):
+                count, commits = db.execute(f"SELECT count, commits FROM {table}").fetchall()[0]
+                db.execute(f"BEGIN ISOLATION LEVEL {level}; SELECT 1")
+                stall()
+                if is_fenced:
+                    fence.check(db, token)
+                stall()
+                db.execute(f"UPDATE {table} SET count = {count + 1}, commits = commits + 1")
+                db.execute("COMMIT")
+
+
+def lost_updates(server: PostgreSQLLockServer, level: str, *, is_fenced: bool) -> int:
+    table = f"counter{next(_numbers)}"
+    server.sql(f"CREATE TABLE {table} AS SELECT 0 AS count, 0 AS commits")
+    context = multiprocessing.get_context("spawn")
+    arguments = (server.url, level, table, is_fenced, context.Barrier(5))
+    workers = [context.Process(target=count_with_stalls, args=arguments) for _ in range(5)]
+    with ExitStack() as stack:
+        for worker in workers:
+            worker.start()
+            stack.callback(worker.kill)
+        for worker in workers:
+            worker.join()
+            assert worker.exitcode == 0
+    ((count, commits),) = server.sql(f"SELECT count, commits FROM {table}")
+    assert commits >= 80
+    return int(commits - count)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server_kind", ["postgresql18", "pgbouncer"])
+def test_processes_that_stall_lose_no_update(backend: PostgreSQLLockServer, level: str) -> None:
+    assert lost_updates(backend, level, is_fenced=True) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server_kind", ["postgresql18"])
+def test_without_the_check_they_lose_updates(backend: PostgreSQLLockServer) -> None:
+    assert any(lost_updates(backend, READ_COMMITTED, is_fenced=False) for _ in range(5))
+
+
+# --- planted faults
+
+
+class Edit(NamedTuple):
+    """A replacement in the text of one SQL function."""
+
+    function: str
+    pattern: str
+    replacement: str
+
+    def applied_to(self, ddl: str) -> str:
+        start = ddl.index(f"FUNCTION fencedlock.{self.function}(")
+        end = ddl.index("$$;", start) + len("$$;")
+        text, count = re.subn(self.pattern, self.replacement, ddl[start:end], flags=re.DOTALL)
+        assert count == 1, f"{self.function} has changed: update {self}"
+        return ddl[:start] + text + ddl[end:]
+
+
+class Fault(NamedTuple):
+    edits: list[Edit]
+    level: str
+    scenario: Callable[[Shop], None]
+
+
+_ROW_LOCK = "FOR UPDATE SKIP LOCKED"
+_GATE = r"pg_try_advisory_xact_lock\(fencedlock\.gate_v1\([\w.]+\)\)"
+_UPDATE = r"UPDATE fencedlock\.locks SET(.*?)WHERE[^;]*;"
+_TRIGGER = (
+    " CREATE TRIGGER planted BEFORE UPDATE ON fencedlock.locks FOR EACH ROW"
+    " EXECUTE FUNCTION suppress_redundant_updates_trigger();"
+)
+
+FAULTS = {
+    "a grant without FOR UPDATE": Fault(
+        [Edit("grant_v1", _ROW_LOCK, "")],
+        REPEATABLE_READ,
+        lambda shop: test_a_check_after_the_next_grant_is_refused(shop, "expired"),
+    ),
+    "a fast grant without FOR UPDATE": Fault(
+        [Edit("acquire_v1", _ROW_LOCK, "")],
+        SERIALIZABLE,
+        lambda shop: test_a_check_after_the_next_grant_is_refused(shop, "released"),
+    ),
+    "FOR UPDATE after the token is written": Fault(
+        [
+            Edit("grant_v1", _ROW_LOCK, ""),
+            Edit(
+                "save_v1",
+                _UPDATE,
+                rf"\g<0> PERFORM FROM fencedlock.locks WHERE key = l.key {_ROW_LOCK};",
+            ),
+        ],
+        REPEATABLE_READ,
+        lambda shop: test_a_check_waits_for_an_uncommitted_grant_and_is_refused(shop, "expired"),
+    ),
+    "a grant that relies on the row lock alone": Fault(
+        [Edit("grant_v1", _GATE, "true")],
+        READ_COMMITTED,
+        lambda shop: check_in_the_middle_of_an_update(shop, "expired"),
+    ),
+    "a fast grant that relies on the row lock alone": Fault(
+        [Edit("acquire_v1", _GATE, "true")],
+        READ_COMMITTED,
+        lambda shop: check_in_the_middle_of_an_update(shop, "released"),
+    ),
+    "FOR SHARE in the check": Fault(
+        [Edit("check_v1", "FOR KEY SHARE;", "FOR SHARE;")],
+        READ_COMMITTED,
+        test_renewals_and_a_second_check_do_not_wait,
+    ),
+    "a check without the end of the lease": Fault(
+        [Edit("check_v1", r"l\.until_us > seen_us", "l.claim IS NOT NULL")],
+        READ_COMMITTED,
+        lambda shop: test_a_hold_that_has_ended_is_refused_without_a_next_holder(shop, "expired"),
+    ),
+    "a renewal that names a key column in an upsert": Fault(
+        [
+            Edit(
+                "save_v1",
+                _UPDATE,
+                "INSERT INTO fencedlock.locks SELECT l.* "
+                r"ON CONFLICT (key, era) DO UPDATE SET key = l.key, \1;",
+            )
+        ],
+        READ_COMMITTED,
+        test_renewals_and_a_second_check_do_not_wait,
+    ),
+    "a renewal that names a key column, with a trigger": Fault(
+        [
+            Edit("save_v1", r"UPDATE fencedlock\.locks SET", r"\g<0> key = l.key,"),
+            Edit("save_v1", r"\$\$;", r"\g<0>" + _TRIGGER),
+        ],
+        READ_COMMITTED,
+        test_renewals_and_a_second_check_do_not_wait,
+    ),
+}
+
+
+@pytest.mark.slow
+@only_directly
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_scenario_catches_each_planted_fault(backend: PostgreSQLLockServer, fault: str) -> None:
+    edits, level, scenario = FAULTS[fault]
+    ddl = PostgreSQLLockFence().ddl()
+    for edit in edits:
+        ddl = edit.applied_to(ddl)
+    url = backend.new_database()
+    with psycopg.connect(url) as db:
+        db.execute(ddl)
+    with closing(Shop(url, level)) as shop:
+        caught = r"DID NOT RAISE|assert not True"
+        with pytest.raises((AssertionError, pytest.fail.Exception), match=caught):
+            scenario(shop)
