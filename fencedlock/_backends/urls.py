@@ -20,24 +20,24 @@ _URL = re.compile(
     re.IGNORECASE,
 )
 _LIBPQ_URL = re.compile(
-    # libpq also allows ? and # in a password, and @ and # in the query.
-    r"(postgres[a-z0-9+]*)://(?:([^/]*)@)?([^/?@]*)(/[^?@]*)?(?:\?(.*))?",
+    # libpq also allows ? and # in a password, and @ and # in the value of an option. It would take
+    # host?password=a@b for a login and the host b, so a login must not look like a query.
+    r"(postgres[a-z0-9+]*)://(?![^/]*\?[a-z_]{3,}=[^/]*@)(?:([^/]*)@)?([^/?@]*)(/[^?@]*)?"
+    r"(?:\?(?![^=]*@)(.*))?",
     re.IGNORECASE,
 )
 _HOST = re.compile(
-    # The host is an IPv6 address, the percent-encoded folder of a Unix socket, or a name.
-    r"(\[[0-9a-f:.]+(?:%25[\w.~-]+)?\]|%2F[^:]*|[\w.-]*)(?::([0-9]{1,5}))?",
+    r"(\[[0-9a-f:.]+(?:%25[\w.~-]+)?\]|[\w.-]*)(?::([0-9]{1,5}))?",
+    re.IGNORECASE,
+)
+_LIBPQ_HOST = re.compile(
+    # libpq also allows an empty port, and percent-encoding in any name, such as a socket's folder.
+    r"(\[[0-9a-f:.]+(?:%25[\w.~-]+)?\]|%2F[^:]*|[\w.%-]*)(?::([0-9]{0,5}))?",
     re.IGNORECASE,
 )
 
 _PLACE_OPTIONS = ("db", "host", "hostaddr", "port", "dbname", "service")
 """The options that say where the locks are stored."""
-
-_INVALID = (
-    "the URL of the lock server is not valid: write it as redis://host:6379/0. The port must be "
-    "from 1 to 65535, and an IPv6 address needs brackets. Percent-encode special characters in the "
-    "user name, password and options with urllib.parse.quote(text, safe='')"
-)
 
 _ALIASES = {
     "valkey": "redis",
@@ -113,8 +113,11 @@ class Address:
 
     @property
     def canonical(self) -> str:
-        """Like :attr:`shown`, but the same for all aliases of the scheme."""
-        return replace(self, alias="").shown
+        """Like :attr:`shown`, but the same for all aliases, and different for different places."""
+        options = {name: _quoted(value) for name, value in self.options.items()}
+        if self.scheme == "postgresql" and not self.options.get("dbname", self.path[1:]):
+            options["dbname"] = _quoted(self.options.get("user", self.user))  # the default of libpq
+        return replace(self, alias="", path=_quoted(self.path), options=options).shown
 
     @property
     def _server(self) -> str:
@@ -145,17 +148,19 @@ def parsed(url: str) -> Address:
     Raises:
         ConfigurationError: The URL is invalid. The message does not quote the URL.
     """
-    found = _LIBPQ_URL.fullmatch(url.strip()) or _URL.fullmatch(url.strip())
+    url = url.strip()
+    is_libpq = url.lower().startswith("postgres")
+    found = (_LIBPQ_URL if is_libpq else _URL).fullmatch(url)
     if found is None:
-        raise ConfigurationError(_INVALID if "://" in url else _missing_scheme(url.strip()))
+        raise _invalid(is_libpq=is_libpq) if "://" in url else _missing_scheme(url)
     scheme, login, hosts, path, query = found.groups("")
     scheme = scheme.lower()
-    if found.re is _LIBPQ_URL:
+    if is_libpq:
         query = query.replace("+", "%2B")  # For libpq, a plus sign is not a space.
     user, _, password = login.partition(":")
     return Address(
         _ALIASES.get(scheme, scheme),
-        tuple(map(_host, hosts.split(","))),
+        tuple([_host(host, is_libpq=is_libpq) for host in hosts.split(",")]),
         unquote(path),
         unquote(user),
         unquote(password),
@@ -164,16 +169,31 @@ def parsed(url: str) -> Address:
     )
 
 
-def _missing_scheme(text: str) -> str:
+def _quoted(text: str) -> str:
+    return quote(text, safe="/,:", errors="surrogatepass")
+
+
+def _invalid(*, is_libpq: bool) -> ConfigurationError:
+    example = "postgresql://user@host:5432/database" if is_libpq else "redis://host:6379/0"
+    return ConfigurationError(
+        f"the URL of the lock server is not valid: write it as {example}. The port must be from 1 "
+        "to 65535, and an IPv6 address needs brackets. Percent-encode special characters in the "
+        "user name, password and options with urllib.parse.quote(text, safe='')"
+    )
+
+
+def _missing_scheme(text: str) -> ConfigurationError:
     place = text.rpartition("@")[2]
     examples = [example for pattern, example in _EXAMPLES.items() if re.search(pattern, place)]
-    return f"the scheme is missing from the URL of the lock server: write it as {examples[0]}"
+    return ConfigurationError(
+        f"the scheme is missing from the URL of the lock server: write it as {examples[0]}"
+    )
 
 
-def _host(text: str) -> Host:
-    found = _HOST.fullmatch(text)
+def _host(text: str, *, is_libpq: bool) -> Host:
+    found = (_LIBPQ_HOST if is_libpq else _HOST).fullmatch(text)
     if found is None or not 0 < int(found[2] or 1) < 2**16:
-        raise ConfigurationError(_INVALID)
+        raise _invalid(is_libpq=is_libpq)
     return Host(unquote(found[1].strip("[]")), int(found[2]) if found[2] else None)
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 
 from fencedlock._backends.contact import Contact
@@ -36,13 +38,21 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
     target = _target(replace(address, options=options), keywords, settings)
     listen_target = target
     if listen_url:
-        listen_address = parsed(listen_url)
-        if listen_address.scheme != address.scheme:
-            raise address.error("has an invalid listen_url= option: pass a postgresql:// URL")
-        listen_target = _target(listen_address, keywords, settings)
+        listen_target = _target(_listen_address(address, listen_url), keywords, settings)
     own = Settings(target, listen_target, is_durable)
     contact = Contact()
     return lambda _client_id: PostgreSQLBackend(own, settings, contact)
+
+
+def _listen_address(address: Address, listen_url: str) -> Address:
+    with suppress(ConfigurationError):
+        listen_address = parsed(listen_url)
+        if listen_address.scheme == address.scheme:
+            return listen_address
+    raise address.error(
+        "has an invalid listen_url= option: pass a valid postgresql:// URL, and encode it with "
+        "urllib.parse.quote(url, safe='')"
+    )
 
 
 def _libpq_keywords() -> set[str]:
@@ -58,7 +68,7 @@ def _libpq_keywords() -> set[str]:
 def _target(address: Address, keywords: Collection[str], settings: BackendSettings) -> Target:
     """Translate a URL to the parameters of libpq, whose own errors would quote the password."""
     address.refuse_other_options(
-        {*keywords, "ssl"},
+        {*keywords, "ssl", "requiressl"},
         "a PostgreSQL URL accepts the parameters of libpq, durable=, listen_url= and",
     )
     in_address = {
@@ -72,13 +82,16 @@ def _target(address: Address, keywords: Collection[str], settings: BackendSettin
         "fallback_application_name": "fencedlock",
         "connect_timeout": str(math.ceil(settings.socket_timeout_seconds)),
         **{name: value for name, value in in_address.items() if value.strip(",")},
-        **address.options,
     }
-    if "ssl" in parameters:
-        if parameters.pop("ssl") != "true":
+    for name, value in address.options.items():  # Of two ways to set sslmode, the later one counts.
+        if name == "ssl" and value != "true":
             raise address.error("has an invalid ssl= option: use sslmode= instead")
-        parameters["sslmode"] = "require"
-    if "," in parameters.get("host", "") + parameters.get("hostaddr", ""):
+        if name in ("ssl", "requiressl"):
+            parameters["sslmode"] = "require" if value in ("true", "1") else "prefer"
+        else:
+            parameters[name] = value
+    hosts = parameters.get("host", os.environ.get("PGHOST", ""))
+    if "," in hosts + parameters.get("hostaddr", ""):
         parameters.setdefault("target_session_attrs", "read-write")
     if "\0" in "".join(parameters.values()):
         raise address.error("contains a NUL character: remove it")
