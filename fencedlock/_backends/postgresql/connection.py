@@ -91,10 +91,10 @@ class Connection:
             opened = call_without_blocking_eventlet(connect)
         except psycopg.errors.ConnectionTimeout as error:
             clear_frames(error.__traceback__)  # psycopg keeps the error in a local variable
-            raise refusals.unavailable(target, "the connection timed out", sent=False) from None
+            raise refusals.no_connection(target) from None
         except (psycopg.Error, UnicodeError) as error:
             clear_frames(error.__traceback__)
-            words = refusals.words_of(error, target)
+            words = refusals.words_of(error)
         else:
             connection = cls(opened, target)
             try:
@@ -151,7 +151,7 @@ class Connection:
                 elif result.status == _FATAL_ERROR:
                     refusal = self._refusal(result)
         except psycopg.OperationalError as error:
-            raise self._broken(refusals.words_of(error, self._target)) from None
+            raise self._broken(refusals.words_of(error)) from None
         self.is_usable = True
         if refusal is not None:
             try:
@@ -218,7 +218,7 @@ class Connection:
                 self._pgconn.is_busy()  # parses the input
         except psycopg.OperationalError as error:
             self.is_usable = False
-            raise self._broken(refusals.words_of(error, self._target)) from None
+            raise self._broken(refusals.words_of(error)) from None
 
     def is_alive(self) -> bool:
         """Return False if this idle connection is of no more use. This does not wait."""

@@ -235,7 +235,7 @@ class Pool:
             opening.start()
             slot.opening = opening
         if not opening.ended.wait(loan.until - now_seconds()):
-            raise refusals.unavailable(self._target, "the connection timed out", sent=False)
+            raise refusals.no_connection(self._target)
         connection = opening.connection
         error = opening.error
         opening.error = None  # avoids a reference cycle through the traceback

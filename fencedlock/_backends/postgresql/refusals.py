@@ -31,6 +31,7 @@ _ADVICE_BY_REFUSAL = {
     "pg_hba.conf": "allow this client in pg_hba.conf",
     "permission denied": "give the user the CONNECT privilege on the database",
     "unsupported startup parameter": "remove that parameter, which the pooler does not accept",
+    "configuration parameter": "check options= in the URL",
     "invalid ": "check the address and the options in the URL",
     "definition of service": "check the name of the service",
 }
@@ -56,6 +57,12 @@ def unavailable(target: Target, why: str, *, sent: bool) -> BackendUnavailableEr
     return error
 
 
+def no_connection(target: Target) -> BackendUnavailableError:
+    """Return the error for a handshake that has timed out, as it does on the port of Redis."""
+    why = "the connection timed out; check the address, and that PostgreSQL is running"
+    return unavailable(target, why, sent=False)
+
+
 def no_response(target: Target) -> BackendUnavailableError:
     """Return the error for a request that was sent, and has timed out."""
     return unavailable(target, "it did not respond in time", sent=True)
@@ -68,15 +75,12 @@ def misconfigured(target: Target, why: str) -> BackendMisconfiguredError:
     return error
 
 
-def words_of(error: Exception, target: Target) -> str:
-    """Return the message of an error of libpq on one line, without any password."""
-    words = " ".join(str(error).split())
-    for name, secret in target.parameters.items():
-        # Hiding a password such as "postgres" in the name of its user would give it away.
-        is_public = list(target.parameters.values()).count(secret) > 1
-        if name.endswith(("password", "secret")) and len(secret) > 3 and not is_public:
-            words = words.replace(secret, "***")
-    return words
+def words_of(error: Exception) -> str:
+    """Return the message of an error of libpq on one line.
+
+    libpq quotes a password only if it can't parse a URL, and it never gets one from us.
+    """
+    return " ".join(str(error).split())
 
 
 def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendError:
@@ -111,7 +115,7 @@ def of_standby(target: Target, *, was_reached: bool) -> BackendError:
 def of_statement(error: StatementError, target: Target, role: str) -> BackendError:
     """Explain why the server has refused an operation."""
     if error.sqlstate == _NO_PRIVILEGE:
-        grants = GRANTS.format(role=f'"{role}"')
+        grants = _grants(role)
         return misconfigured(target, f"{error}. Let the owner of the schema run: {grants}")
     if error.sqlstate.startswith(_TEMPORARY):
         return unavailable(target, str(error), sent=False)
@@ -124,9 +128,14 @@ def of_installation(error: StatementError, target: Target, role: str) -> Backend
     """Explain why the tables and functions could not be created."""
     if error.sqlstate != _NO_PRIVILEGE:
         return of_statement(error, target, role)
-    grants = GRANTS.format(role=f'"{role}"')
+    grants = _grants(role)
     return misconfigured(
         target,
         f"the tables and functions of the schema fencedlock are missing, and this role may not "
         f"create them: {error}. To create them, {_MIGRATION}. Then run: {grants}",
     )
+
+
+def _grants(role: str) -> str:
+    escaped = role.replace('"', '""')
+    return GRANTS.format(role=f'"{escaped}"')

@@ -6,7 +6,8 @@ from importlib import resources
 
 GRANTS = (
     "GRANT USAGE ON SCHEMA fencedlock TO {role}; "
-    "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA fencedlock TO {role}"
+    "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA fencedlock TO {role}; "
+    "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA fencedlock TO {role}"
 )
 """The privileges that a role needs if it does not own the schema."""
 
