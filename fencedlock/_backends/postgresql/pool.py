@@ -234,6 +234,7 @@ class Pool:
             opening = _Opening(self._open_connection)
             opening.start()
             slot.opening = opening
+            slot.used_at = now_seconds()  # Otherwise trim() would close it before its first use.
         if not opening.ended.wait(loan.until - now_seconds()):
             raise refusals.no_connection(self._target)
         connection = opening.connection
