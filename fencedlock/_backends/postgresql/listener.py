@@ -34,6 +34,9 @@ PROBE_SECONDS = 1.0
 RETRY_SECONDS = 60.0
 """How long waiters poll before the client tests again whether notifications arrive."""
 
+SESSION_TESTS = 12
+"""How often a session behind a proxy is tested. A busy pooler can pass one test by chance."""
+
 _PROCESS_ID = "SELECT pg_backend_pid()"
 
 
@@ -54,6 +57,8 @@ class Listening:
         self.bell: int | None = None
         """The number by which the server knows the connection, or None if waiters must poll."""
         self._settings = settings
+        self._is_chosen = settings.listen_target is not settings.target
+        self._has_logged = False
         self._timeout_seconds = timeout_seconds
         self._ask = ask
         self._listener: Listener | None = None
@@ -103,7 +108,6 @@ class Listening:
 
     def _run(self) -> None:
         failures = 0
-        has_logged = False
         while not self._closed.is_set():
             began_at = now_seconds()
             seconds = RETRY_SECONDS
@@ -111,16 +115,20 @@ class Listening:
                 self._listen()
             except (BackendUnavailableError, StatementError) as error:
                 logger.debug("the connection for notifications has failed: %s", error)
+                if self._is_chosen and self._connection is None:  # listen_url has never worked.
+                    self._log_polling(error)
                 failures = 0 if now_seconds() - began_at > PING_SECONDS else failures + 1
                 seconds = pause_seconds(failures)
             except BackendError as error:
-                if not has_logged:
-                    has_logged = True
-                    is_chosen = self._settings.listen_target is not self._settings.target
-                    level = logging.WARNING if is_chosen else logging.INFO
-                    logger.log(level, "waiters poll, so hand-offs are slower: %s", error)
+                self._log_polling(error)
             self._set_bell(None)
             self._closed.wait(seconds)
+
+    def _log_polling(self, error: Exception) -> None:
+        if not self._has_logged:
+            self._has_logged = True
+            level = logging.WARNING if self._is_chosen else logging.INFO
+            logger.log(level, "waiters poll, so hand-offs are slower: %s", error)
 
     def _listen(self) -> None:
         with closing(self._connect()) as connection:
@@ -168,8 +176,7 @@ class Listening:
         """
         bell = secrets.randbits(63)
         channel = f"fencedlock_{bell}"
-        is_chosen = self._settings.listen_target is not self._settings.target
-        is_certain = connection.hello.is_direct and not is_chosen
+        is_certain = connection.hello.is_direct and not self._is_chosen
         try:
             if not (connection.hello.is_direct or self._keeps_its_session(connection)):
                 raise self._deaf("it shares its server session with other clients")
@@ -185,8 +192,13 @@ class Listening:
     def _keeps_its_session(self, connection: Connection) -> bool:
         """Return False if a pooler is seen to pass the session on. This leaves no state behind."""
         before = self._query(connection, _PROCESS_ID)
-        other = [self._ask(_PROCESS_ID, self._timeout_seconds)]
-        return other != before and self._query(connection, _PROCESS_ID) == before
+        for _ in range(SESSION_TESTS):
+            # Two queries in a row show a pooler that uses its sessions in turn.
+            own = [self._query(connection, _PROCESS_ID) for _ in range(2)]
+            other = [self._ask(_PROCESS_ID, self._timeout_seconds)]
+            if own != [before, before] or other == before:
+                return False
+        return True
 
     def _hears(self, connection: Connection, channel: str) -> bool:
         self._ask(f"SELECT pg_notify('{channel}', 'test')", self._timeout_seconds)
