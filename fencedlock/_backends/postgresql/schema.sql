@@ -423,6 +423,9 @@ END $$;
 
 --------------------------------------------------------------------------------------- operations
 
+-- A session that compiles one of these functions already waits for a table that somebody has
+-- locked, before begin_v1 has run. Their SET clause keeps such sessions from piling up.
+
 -- Requests the lock. A repeated request gets the same grant, or keeps the same place in the queue.
 -- p_mode:  'try' does not join the queue. 'join' does. 'stay' keeps a place, but never takes one.
 --          'attach' takes over the hold of the owner p_detached.
@@ -433,7 +436,7 @@ CREATE OR REPLACE FUNCTION fencedlock.acquire_v1(
     p_key text, p_long_name text, p_claim text, p_holder text, p_mode text, p_detached text,
     p_lease_us bigint, p_delay_us bigint, p_floor bigint, p_is_durable boolean,
     p_waiter_ttl_us bigint, p_bell bigint, p_min_poll_us bigint, p_deadline_us bigint
-) RETURNS text LANGUAGE plpgsql AS $$
+) RETURNS text LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks;
@@ -569,7 +572,7 @@ END $$;
 CREATE OR REPLACE FUNCTION fencedlock.renew_v1(
     p_key text, p_claim text, p_token bigint, p_lease_us bigint, p_operation bigint,
     p_depth integer, p_is_durable boolean, p_deadline_us bigint
-) RETURNS text LANGUAGE plpgsql AS $$
+) RETURNS text LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
@@ -599,7 +602,7 @@ CREATE OR REPLACE FUNCTION fencedlock.release_v1(
     p_key text, p_long_name text, p_claim text, p_token bigint, p_tombstone_us bigint,
     p_successor text, p_succession_us bigint, p_successor_token bigint, p_is_durable boolean,
     p_deadline_us bigint
-) RETURNS text LANGUAGE plpgsql AS $$
+) RETURNS text LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks;
@@ -655,7 +658,7 @@ END $$;
 CREATE OR REPLACE FUNCTION fencedlock.withdraw_v1(
     p_key text, p_long_name text, p_claim text, p_tombstone_us bigint, p_detached text,
     p_is_durable boolean, p_deadline_us bigint
-) RETURNS text LANGUAGE plpgsql AS $$
+) RETURNS text LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
@@ -679,7 +682,7 @@ END $$;
 -- Ends the hold with this token by force. Returns 'done', or 'lost' if it had already ended.
 CREATE OR REPLACE FUNCTION fencedlock.force_release_v1(
     p_key text, p_token bigint, p_is_durable boolean, p_deadline_us bigint
-) RETURNS text LANGUAGE plpgsql AS $$
+) RETURNS text LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
@@ -694,7 +697,7 @@ END $$;
 -- Makes the detached hold with this token end after p_lease_us. Returns 'done' or 'lost'.
 CREATE OR REPLACE FUNCTION fencedlock.expire_v1(
     p_key text, p_token bigint, p_lease_us bigint, p_is_durable boolean, p_deadline_us bigint
-) RETURNS text LANGUAGE plpgsql AS $$
+) RETURNS text LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
@@ -714,7 +717,7 @@ END $$;
 -- so that a token which a crash has made the server forget is not issued again.
 CREATE OR REPLACE FUNCTION fencedlock.raise_floor_v1(
     p_key text, p_long_name text, p_token bigint, p_deadline_us bigint
-) RETURNS text LANGUAGE plpgsql AS $$
+) RETURNS text LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
@@ -732,7 +735,7 @@ END $$;
 
 -- Returns the time, the row of a lock and, if requested, its waiters in order.
 CREATE OR REPLACE FUNCTION fencedlock.inspect_v1(p_key text, p_with_waiters boolean) RETURNS json
-LANGUAGE sql SET enable_seqscan = off AS $$
+LANGUAGE sql SET lock_timeout = '2s' SET enable_seqscan = off AS $$
     SELECT json_build_object('now_us', fencedlock.now_v1(), 'lock', l, 'waiters', (
         SELECT json_agg(json_build_array(claim, holder, until_us) ORDER BY ticket)
         FROM fencedlock.waiters WHERE p_with_waiters AND key = p_key AND ticket >= l.queue_from
@@ -741,7 +744,8 @@ LANGUAGE sql SET enable_seqscan = off AS $$
 $$;
 
 -- Returns the names with this prefix that have a holder or may have a waiter.
-CREATE OR REPLACE FUNCTION fencedlock.names_v1(p_prefix text) RETURNS json LANGUAGE sql AS $$
+CREATE OR REPLACE FUNCTION fencedlock.names_v1(p_prefix text) RETURNS json
+LANGUAGE sql SET lock_timeout = '2s' AS $$
     SELECT json_agg(coalesce(long_name, key)) FROM fencedlock.locks
     WHERE starts_with(coalesce(long_name, key), p_prefix)
         AND (claim IS NOT NULL AND until_us > fencedlock.now_v1() OR queue_from IS NOT NULL)
