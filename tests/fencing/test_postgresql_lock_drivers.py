@@ -1,0 +1,381 @@
+"""PostgreSQLLockFence with each driver and framework, and its errors."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, closing
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock import ConfigurationError, FencingToken, StaleTokenError, WouldDeadlockError
+from fencedlock._backends.postgresql.schema import GRANTS
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from tests.support.fixture_types import Connect
+from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
+
+if TYPE_CHECKING:
+    import psycopg
+else:
+    psycopg = pytest.importorskip("psycopg", exc_type=ImportError)
+
+DRIVERS = [
+    "psycopg",
+    "psycopg async",
+    "psycopg2",
+    "asyncpg",
+    "django",
+    "sqlalchemy psycopg Connection",
+    "sqlalchemy psycopg2 Session",
+    "sqlalchemy psycopg AsyncConnection",
+    "sqlalchemy asyncpg AsyncSession",
+]
+
+each_driver = pytest.mark.parametrize("driver", DRIVERS)
+
+
+@pytest.fixture
+def server_kind() -> str:
+    return any_postgresql()
+
+
+@pytest.fixture
+def client(backend: PostgreSQLLockServer, connect: Connect) -> fencedlock.Client:
+    return connect(backend.url, ttl=600, namespace="a shop")
+
+
+@pytest.fixture
+def fence(client: fencedlock.Client) -> PostgreSQLLockFence:
+    return PostgreSQLLockFence(client)
+
+
+@pytest.fixture(autouse=True)
+def _django_in_a_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
+
+
+async def done(result: Any) -> Any:
+    """Await the result if the driver is asynchronous, so that one test serves all drivers."""
+    return await result if inspect.isawaitable(result) else result
+
+
+def django_connection(url: str) -> Any:
+    from django.db import connections
+
+    from tests.fencing.stores import django_alias
+
+    parts = psycopg.conninfo.conninfo_to_dict(url)
+    alias = django_alias("postgresql", {key: str(each) for key, each in parts.items()})
+    connections.settings[alias]["PORT"] = parts["port"]
+    return connections[alias]
+
+
+@asynccontextmanager
+async def opened(driver: str, url: str, *, in_transaction: bool = True) -> AsyncIterator[Any]:
+    """Yield a connection. Its transaction commits at the end, unless there is an error."""
+    db: Any
+    if driver == "psycopg":
+        with psycopg.connect(url, autocommit=not in_transaction) as db:
+            yield db
+    elif driver == "psycopg async":
+        async with await psycopg.AsyncConnection.connect(url, autocommit=not in_transaction) as db:
+            yield db
+    elif driver == "psycopg2":
+        with closing(pytest.importorskip("psycopg2").connect(url)) as db:
+            db.autocommit = not in_transaction
+            yield db
+            db.commit()
+    elif driver == "asyncpg":
+        db = await pytest.importorskip("asyncpg").connect(url)
+        try:
+            await db.execute("BEGIN" if in_transaction else "SELECT")
+            yield db
+            await db.execute("COMMIT")
+        finally:
+            await db.close()
+    elif driver == "django":
+        atomic = pytest.importorskip("django.db.transaction").atomic
+        with closing(django_connection(url)) as db:
+            if in_transaction:
+                with atomic(using=db.alias):
+                    yield db
+            else:
+                yield db
+    else:
+        async with opened_by_sqlalchemy(driver, url, in_transaction=in_transaction) as db:
+            yield db
+
+
+@asynccontextmanager
+async def opened_by_sqlalchemy(
+    driver: str, url: str, *, in_transaction: bool
+) -> AsyncIterator[Any]:
+    from sqlalchemy import NullPool, create_engine
+    from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+    from sqlalchemy.orm import Session
+
+    _, package, kind = driver.split()
+    pytest.importorskip(package)
+    create: Callable[..., Any] = create_async_engine if "Async" in kind else create_engine
+    engine = create(
+        url.replace("postgresql", f"postgresql+{package}", 1),
+        poolclass=NullPool,
+        isolation_level="READ COMMITTED" if in_transaction else "AUTOCOMMIT",
+    )
+    session = {"Session": Session, "AsyncSession": AsyncSession}.get(kind)
+    db = session(engine) if session else await done(engine.connect())
+    try:
+        yield db
+        await done(db.commit())
+    finally:
+        await done(db.close())
+
+
+@each_driver
+@pytest.mark.parametrize("server_kind", ["postgresql18", "pgbouncer"])
+def test_a_check_delays_the_next_holder_and_refuses_an_old_token(
+    driver: str, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
+) -> None:
+    fence, statistics = PostgreSQLLockFence(client), client.statistics()
+    lock = fencedlock.asyncio.Lock(f"{name} 100% :token 'ü' \0", client=client)
+
+    async def main() -> None:
+        async with opened(driver, backend.url) as db:
+            async with lock as first:
+                await done(fence.check(db, first))
+            assert not await lock.acquire(blocking=False)
+            with pytest.raises(WouldDeadlockError, match="commit or roll back"):
+                await lock.acquire(timeout=60)
+        async with lock as second:
+            with pytest.raises(StaleTokenError) as caught:
+                async with opened(driver, backend.url) as db:
+                    await done(fence.check(db, first))
+        assert (caught.value.presented, caught.value.stored) == (int(first), int(second))
+
+    asyncio.run(main())
+    counts = statistics._recorder._counts
+    assert sum(count for (kind, _), count in counts.items() if kind == "stale_tokens") == 1
+
+
+@each_driver
+def test_a_check_outside_a_transaction_is_refused(
+    driver: str, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
+) -> None:
+    async def check(token: FencingToken) -> None:
+        async with opened(driver, backend.url, in_transaction=False) as db:
+            await done(PostgreSQLLockFence(client).check(db, token))
+
+    with client.Lock(name) as token, pytest.raises(ConfigurationError, match="outside of a trans"):
+        asyncio.run(check(token))
+
+
+@each_driver
+def test_a_database_without_locks_is_explained_and_can_be_prepared(
+    driver: str, backend: PostgreSQLLockServer, fence: PostgreSQLLockFence
+) -> None:
+    url = backend.new_database()
+    token = FencingToken("stock", 5)
+
+    async def main() -> None:
+        with pytest.raises(ConfigurationError, match="database in the lock server's URL"):
+            async with opened(driver, url) as db:
+                await done(fence.check(db, token))
+        async with opened(driver, url) as db:
+            await done(PostgreSQLLockFence().create(db))
+            await done(PostgreSQLLockFence().protect(db, "stock"))
+        with pytest.raises(StaleTokenError, match="must lead to the database that stores the lock"):
+            async with opened(driver, url) as db:
+                await done(fence.check(db, token))
+
+    with psycopg.connect(url, autocommit=True) as admin:
+        admin.execute("CREATE TABLE stock ()")
+        asyncio.run(main())
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            admin.execute("DELETE FROM stock")
+
+
+@pytest.mark.parametrize("tool", ["psql", "RunSQL", "text"])
+def test_the_ddl_arrives_unchanged_through_the_tools_for_migrations(
+    tool: str, backend: PostgreSQLLockServer, connect: Connect
+) -> None:
+    url, ddl = backend.new_database(), PostgreSQLLockFence().ddl()
+    if tool == "psql":
+        command = [backend.programs / "psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", url]
+        subprocess.run(command, input=ddl * 2, text=True, check=True)
+    elif tool == "RunSQL":
+        from django.db.migrations import RunSQL
+        from django.db.migrations.state import ProjectState
+
+        with closing(django_connection(url)) as db, db.schema_editor() as editor:
+            RunSQL(ddl).database_forwards("shop", editor, ProjectState(), ProjectState())
+    else:  # This is what Alembic's op.execute() does with a string.
+        from sqlalchemy import NullPool, create_engine, text
+
+        engine = create_engine(url.replace("://", "+psycopg://"), poolclass=NullPool)
+        with engine.begin() as db:
+            db.execute(text(ddl))
+    with psycopg.connect(url) as db:
+        query = "SELECT prosrc FROM pg_proc WHERE pronamespace = 'fencedlock'::regnamespace"
+        bodies = [body for (body,) in db.execute(query)]
+    assert len(bodies) == ddl.count("CREATE OR REPLACE FUNCTION")
+    assert [body for body in bodies if body not in ddl] == []
+    with connect(url).Lock("stock") as token:
+        assert token.lock == "stock"
+
+
+def test_the_ddl_needs_neither_a_client_nor_a_driver() -> None:
+    program = (
+        "import sys; sys.modules.update(psycopg=None, sqlalchemy=None, django=None)\n"
+        "from fencedlock.fencing.postgresql import PostgreSQLLockFence\n"
+        "print(PostgreSQLLockFence().ddl(), end='')"
+    )
+    output = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert output == PostgreSQLLockFence().ddl()
+
+
+def test_only_the_thread_with_the_open_transaction_would_deadlock(
+    backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
+) -> None:
+    lock = client.RLock(name)
+    with backend.connect() as db, backend.connect() as other_db, ThreadPoolExecutor() as threads:
+        with db.transaction():
+            with lock as token:
+                fence.check(db, token)
+            with pytest.raises(WouldDeadlockError):
+                lock.acquire(timeout=60)
+            assert not threads.submit(lock.acquire, timeout=0.05).result()
+        with other_db.transaction():
+            with lock as token:
+                threads.submit(fence.check, other_db, token).result()
+                with db.transaction():
+                    fence.check(db, token)
+            assert not lock.acquire(timeout=0.05)  # This thread's own transaction has ended.
+
+
+def test_another_task_waits_for_the_open_transaction(
+    backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
+) -> None:
+    lock = fencedlock.asyncio.RLock(name, client=client)
+
+    async def acquire() -> bool:
+        return await lock.acquire(timeout=0.05)
+
+    async def main() -> None:
+        async with opened("psycopg async", backend.url) as db:
+            async with lock as token:
+                await fence.check(db, token)
+            assert not await asyncio.create_task(acquire())
+
+    asyncio.run(main())
+
+
+def test_a_loss_after_the_check_is_not_raised(
+    backend: PostgreSQLLockServer,
+    client: fencedlock.Client,
+    fence: PostgreSQLLockFence,
+    name: str,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with backend.connect() as db, client.RLock(name) as token, db.transaction():
+        fence.check(db, token)
+        client.force_release(name)
+    assert "a fence accepted are valid" in caplog.text
+
+
+def test_a_session_forgets_what_it_has_loaded_before_the_check(
+    backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
+) -> None:
+    from sqlalchemy.orm import DeclarativeBase, mapped_column
+    from sqlalchemy.types import Integer
+
+    class Base(DeclarativeBase):
+        pass
+
+    class Shelf(Base):
+        __tablename__ = "shelves"
+        id = mapped_column(Integer, primary_key=True)
+        count = mapped_column(Integer)
+
+    async def main() -> None:
+        async with opened("sqlalchemy psycopg Session", backend.url) as session:
+            shelf = session.get(Shelf, 1)
+            backend.sql("UPDATE shelves SET count = 2")
+            async with fencedlock.asyncio.Lock(name, client=client) as token:
+                fence.check(session, token)
+                assert shelf.count == 2
+
+    backend.sql("CREATE TABLE shelves AS SELECT 1 AS id, 1 AS count")
+    asyncio.run(main())
+    backend.sql("DROP TABLE shelves")
+
+
+def test_missing_rights_and_a_read_only_transaction_are_explained(
+    backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
+) -> None:
+    with backend.connect(autocommit=False) as db, client.Lock(name) as token:
+        db.execute("SET TRANSACTION READ ONLY")
+        with pytest.raises(ConfigurationError, match="read-write transaction on the primary"):
+            fence.check(db, token)
+        db.rollback()
+        db.execute("CREATE ROLE clerk; SET LOCAL ROLE clerk")
+        with pytest.raises(ConfigurationError, match="GRANT USAGE ON SCHEMA fencedlock"):
+            fence.check(db, token)
+        db.rollback()
+        db.execute(f"CREATE ROLE clerk; {GRANTS.format(role='clerk')}; SET LOCAL ROLE clerk")
+        fence.check(db, token)
+        db.rollback()
+
+
+def test_a_token_of_another_namespace_or_server_is_explained(
+    backend: PostgreSQLLockServer, fence: PostgreSQLLockFence, connect: Connect
+) -> None:
+    for url in (backend.url, "memory://"):
+        with (
+            backend.connect(autocommit=False) as db,
+            connect(url).Lock("elsewhere") as token,
+            pytest.raises(StaleTokenError, match=r"the lock's client.*'a shop/elsewhere'"),
+        ):
+            fence.create(db)
+            fence.check(db, token)
+
+
+def test_the_default_client_gives_the_namespace(
+    backend: PostgreSQLLockServer, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fencedlock._api.connecting._default", None)
+    monkeypatch.delenv("FENCEDLOCK_URL", raising=False)
+    fence = PostgreSQLLockFence()
+    with backend.connect(autocommit=False) as db:
+        with pytest.raises(ConfigurationError, match=r"use PostgreSQLLockFence\(client\)"):
+            fence.check(db, FencingToken(name, 5))
+        with fencedlock.configure(backend.url, namespace="default"):
+            with fencedlock.Lock(name) as token:
+                fence.check(db, token)
+            assert not fencedlock.Lock(name).acquire(blocking=False)
+
+
+def test_wrong_arguments_are_explained(fence: PostgreSQLLockFence, connect: Connect) -> None:
+    from sqlalchemy import NullPool, create_engine
+
+    token = FencingToken("stock", 5)
+    with pytest.raises(ConfigurationError, match=r"memory://.*use PostgreSQLFence"):
+        PostgreSQLLockFence(connect("memory://"))
+    with pytest.raises(ConfigurationError, match="not a str") as caught:
+        PostgreSQLLockFence("postgresql://app:secret@db")  # type: ignore[arg-type]
+    assert "secret" not in str(caught.value)
+    with pytest.raises(TypeError, match="whole FencingToken"):
+        fence.check(None, 5)  # type: ignore[call-overload]
+    with pytest.raises(TypeError, match=r"connections\[alias\]"):
+        fence.check("default", token)
+    engine = create_engine("sqlite://", poolclass=NullPool)
+    with pytest.raises(TypeError, match="if you have an engine"):
+        fence.check(engine, token)
+    with engine.begin() as db, pytest.raises(ConfigurationError, match="not to sqlite"):
+        fence.check(db, token)
