@@ -298,8 +298,8 @@ class PostgreSQLLockFence(_OnPostgreSQL):
     """A fence for data in the PostgreSQL database that also stores the locks.
 
     A transaction that has passed :meth:`check` commits or rolls back before the next holder gets
-    the lock. The fence also rejects a token whose lock was released or has expired, even if nobody
-    else has acquired the lock yet. It needs no table of its own.
+    the lock. The fence also rejects a token whose lock was released or lost before the transaction
+    began, even if nobody else has acquired the lock yet. It needs no table of its own.
 
     The methods accept these connections:
 
