@@ -176,6 +176,7 @@ def test_a_check_outside_a_transaction_is_refused(
         asyncio.run(check(token))
 
 
+@pytest.mark.slow
 @each_driver
 def test_a_database_without_locks_is_explained_and_can_be_prepared(
     driver: str, backend: PostgreSQLLockServer, fence: PostgreSQLLockFence
@@ -201,13 +202,14 @@ def test_a_database_without_locks_is_explained_and_can_be_prepared(
             admin.execute("DELETE FROM stock")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", ["psql", "RunSQL", "text"])
 def test_the_ddl_arrives_unchanged_through_the_tools_for_migrations(
     tool: str, backend: PostgreSQLLockServer, connect: Connect
 ) -> None:
     url, ddl = backend.new_database(), PostgreSQLLockFence().ddl()
     if tool == "psql":
-        command = [backend.programs / "psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", url]
+        command = [str(backend.programs / "psql"), "--no-psqlrc", "--set=ON_ERROR_STOP=1", url]
         subprocess.run(command, input=ddl * 2, text=True, check=True)
     elif tool == "RunSQL":
         from django.db.migrations import RunSQL
@@ -230,6 +232,7 @@ def test_the_ddl_arrives_unchanged_through_the_tools_for_migrations(
         assert token.lock == "stock"
 
 
+@pytest.mark.slow
 def test_the_ddl_needs_neither_a_client_nor_a_driver() -> None:
     program = (
         "import sys; sys.modules.update(psycopg=None, sqlalchemy=None, django=None)\n"

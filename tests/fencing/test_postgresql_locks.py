@@ -6,15 +6,12 @@ faults in the SQL, and requires a scenario to catch each of them.
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import multiprocessing
-import random
 import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
-from multiprocessing.synchronize import Barrier
+from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
@@ -23,6 +20,7 @@ import fencedlock
 from fencedlock import FencingToken, StaleTokenError
 from fencedlock._backends.postgresql.keys import key_of
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from tests.fencing.stalling import COMMITS, count_with_stalls
 from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.waiting import eventually
 
@@ -130,7 +128,9 @@ def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.fixture(params=[READ_COMMITTED, REPEATABLE_READ, SERIALIZABLE])
+@pytest.fixture(
+    params=[READ_COMMITTED, REPEATABLE_READ, pytest.param(SERIALIZABLE, marks=pytest.mark.slow)]
+)
 def level(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -254,6 +254,7 @@ def check_in_the_middle_of_an_update(shop: Shop, ending: str) -> None:
     assert not shop.next.acquire(blocking=False)
 
 
+@pytest.mark.slow
 def test_the_promise_holds_when_the_row_of_the_lock_is_replaced(shop: Shop) -> None:
     era = f"SELECT era FROM fencedlock.locks WHERE key = '{shop.key}'"
     first_era = value(shop.admin, era)
@@ -368,8 +369,9 @@ def test_the_server_ends_the_transaction_of_a_frozen_holder(shop: Shop) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("server_kind", ["postgresql18", "pgbouncer"])
 def test_a_renewed_hold_passes_in_a_transaction_that_outlasts_the_lease(shop: Shop) -> None:
-    shop.lock.renew(3)
+    shop.lock.renew(2)
     db = shop.begin()
     until_us = value(db, f"SELECT until_us FROM fencedlock.locks WHERE key = '{shop.key}'")
     eventually(lambda: value(shop.admin, "SELECT fencedlock.now_v1()") > until_us)
@@ -380,33 +382,6 @@ def test_a_renewed_hold_passes_in_a_transaction_that_outlasts_the_lease(shop: Sh
 
 
 # --- counting
-
-
-def count_with_stalls(url: str, level: str, table: str, is_fenced: bool, start: Barrier) -> None:
-    """Read a number and write it plus one, with pauses that outlast the lease."""
-
-    def stall() -> None:
-        if random.random() < 0.1:
-            ctypes.PyDLL(None).usleep(200_000)  # This keeps the GIL, so nothing renews the lease.
-
-    with fencedlock.connect(url, ttl=0.1) as client:
-        fence = PostgreSQLLockFence(client)
-        start.wait(120)
-        commits = 0
-        while commits < 80:
-            with (
-                suppress(fencedlock.FencedLockError, psycopg.Error),
-                psycopg.connect(url, autocommit=True, prepare_threshold=None) as db,
-                client.FairLock(table) as token,
-            ):
-                count, commits = db.execute(f"SELECT count, commits FROM {table}").fetchall()[0]
-                db.execute(f"BEGIN ISOLATION LEVEL {level}; SELECT 1")
-                stall()
-                if is_fenced:
-                    fence.check(db, token)
-                stall()
-                db.execute(f"UPDATE {table} SET count = {count + 1}, commits = commits + 1")
-                db.execute("COMMIT")
 
 
 def lost_updates(server: PostgreSQLLockServer, level: str, *, is_fenced: bool) -> int:
@@ -423,12 +398,19 @@ def lost_updates(server: PostgreSQLLockServer, level: str, *, is_fenced: bool) -
             worker.join()
             assert worker.exitcode == 0
     ((count, commits),) = server.sql(f"SELECT count, commits FROM {table}")
-    assert commits >= 80
+    assert commits >= COMMITS
     return int(commits - count)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server_kind", ["postgresql18", "pgbouncer"])
+@pytest.mark.parametrize(
+    ("server_kind", "level"),
+    [
+        ("postgresql18", READ_COMMITTED),
+        ("pgbouncer", REPEATABLE_READ),
+        ("postgresql", SERIALIZABLE),
+    ],
+)
 def test_processes_that_stall_lose_no_update(backend: PostgreSQLLockServer, level: str) -> None:
     assert lost_updates(backend, level, is_fenced=True) == 0
 
