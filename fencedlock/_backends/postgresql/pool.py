@@ -272,7 +272,13 @@ class Pool:
 
     def discard_idle(self) -> None:
         """Close the connections that are not in use. They may have the same fault as another."""
-        self._for_each_idle(_Slot.discard)
+
+        def discard(slot: _Slot) -> None:
+            # A handshake can't be stopped, so its slot must not start another one.
+            if slot.opening is None or slot.opening.ended.is_set():
+                slot.discard()
+
+        self._for_each_idle(discard)
 
     def was_disconnected(self) -> bool:
         """Return True if a connection has broken since the last call."""
@@ -308,7 +314,7 @@ class Pool:
             for loan in self._queue:
                 assert loan.wakeup is not None
                 loan.wakeup.wake()
-        self.discard_idle()
+        self._for_each_idle(_Slot.discard)
         for connection in self._connections():
             connection.interrupt()
 
