@@ -1,0 +1,46 @@
+"""Servers and databases for the tests of what only PostgreSQL does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
+from tests.support.any_server import shared_server
+from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
+from tests.support.servers import LockServer
+
+
+@pytest.fixture
+def postgresql(_servers: dict[str, LockServer], short_folder: Path) -> PostgreSQLLockServer:
+    """The server that the tests of this worker share."""
+    return shared_server(_servers, short_folder, any_postgresql())  # type: ignore[no-any-return]
+
+
+@pytest.fixture
+def start(own_server: Callable[..., Any]) -> NewPostgreSQL:
+    """A function that starts servers for this test alone."""
+    return lambda **settings: own_server(any_postgresql(), **settings)
+
+
+@pytest.fixture
+def new_database(_servers: dict[str, LockServer], short_folder: Path) -> Iterator[NewDatabase]:
+    """Makes empty databases on the shared server of a kind. "direct" is any PostgreSQL."""
+    made: list[Database] = []
+
+    def make(kind: str = "direct", options: str = "") -> Database:
+        kind = any_postgresql() if kind == "direct" else kind
+        made.append(Database(shared_server(_servers, short_folder, kind), options))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.drop()
+
+
+@pytest.fixture
+def database(new_database: NewDatabase) -> Database:
+    return new_database()

@@ -1,0 +1,82 @@
+"""A database that belongs to one test, on a server that several tests share."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote, urlencode
+
+from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer
+
+if TYPE_CHECKING:
+    import psycopg
+
+Server = PostgreSQLLockServer | PgBouncerServer
+NewPostgreSQL = Callable[..., PostgreSQLLockServer]
+
+_numbers = itertools.count(1)
+
+
+class Database:
+    """An empty database. The methods that run SQL bypass PgBouncer, as the superuser."""
+
+    def __init__(self, server: Server, options: str = "") -> None:
+        self.server = server
+        self.name = f"own{next(_numbers)}"
+        server.sql(f"CREATE DATABASE {self.name} {options}")
+
+    def url(self, user: str = "postgres", **options: str) -> str:
+        return self._url(self.server.port, user, options)
+
+    def direct_url(self, user: str = "postgres", **options: str) -> str:
+        return self._url(self.server.direct.port, user, options)
+
+    def _url(self, port: int, user: str, options: dict[str, str]) -> str:
+        url = f"postgresql://{quote(user, safe='')}@127.0.0.1:{port}/{self.name}"
+        return f"{url}?{urlencode(options, quote_via=quote)}" if options else url
+
+    def connect(self, **settings: Any) -> closing[psycopg.Connection[Any]]:
+        """Return a connection that is closed without a commit."""
+        return closing(self.server.connect(dbname=self.name, **settings))
+
+    def sql(self, query: Any, params: Sequence[object] | None = None) -> list[Any]:
+        """Run a query, and return the first column of its rows, if it has any."""
+        with self.connect() as connection:
+            cursor = connection.execute(query, params)
+            return [row[0] for row in cursor] if cursor.description else []
+
+    def set(self, setting: str) -> None:
+        """Change a default of the sessions that begin from now on."""
+        self.server.sql(f"ALTER DATABASE {self.name} SET {setting}")
+
+    def new_role(self, options: str = "") -> str:
+        """Make a role that may log in, and return its name."""
+        role = f"role{next(_numbers)}"
+        self.sql(f"CREATE ROLE {role} LOGIN {options}")
+        return role
+
+    def sessions(self, condition: str = "true") -> list[int]:
+        """Return the process ids of fencedlock's sessions in this database."""
+        return self.sql(
+            "SELECT pid FROM pg_stat_activity WHERE datname = current_database()"
+            f" AND application_name = 'fencedlock' AND {condition}"
+        )
+
+    def listeners(self) -> list[int]:
+        """Return the process ids of the idle sessions that hold an advisory lock."""
+        holders = "SELECT pid FROM pg_locks WHERE locktype = 'advisory'"
+        return self.sessions(f"state = 'idle' AND query NOT LIKE '%_v1(%' AND pid IN ({holders})")
+
+    def notified_waiters(self) -> list[bool]:
+        """Return for each waiter, in order, True if it is notified and False if it polls."""
+        return self.sql(
+            "SELECT bell IS NOT NULL FROM fencedlock.waiters WHERE ticket > 0 ORDER BY ticket"
+        )
+
+    def drop(self) -> None:
+        self.server.sql(f"DROP DATABASE {self.name} WITH (FORCE)")
+
+
+NewDatabase = Callable[..., Database]

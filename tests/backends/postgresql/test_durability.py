@@ -1,0 +1,288 @@
+"""What a crash, a failover, an outage and a step of the clock do to locks and tokens."""
+
+from __future__ import annotations
+
+import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import psutil
+import pytest
+
+import fencedlock
+from fencedlock._cli import main
+from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.postgresql_servers import PostgreSQLLockServer
+from tests.support.proxy import HOLD
+from tests.support.waiting import eventually, is_free, queue_up, reaches
+
+pytestmark = pytest.mark.slow
+
+QUIET = {"autovacuum": "off", "bgwriter_lru_maxpages": "0", "wal_writer_delay": "10s"}
+
+
+def stop_background_writes(server: PostgreSQLLockServer) -> None:
+    """From now on, a commit survives a crash only if it, or a later one, waits for the disk."""
+    server.sql("CHECKPOINT")
+    query = "SELECT pid, wait_event FROM pg_stat_activity WHERE backend_type = 'walwriter'"
+    writer = psutil.Process(server.sql(query)[0][0])
+
+    def stops_while_idle() -> bool:
+        writer.resume()
+        eventually(lambda: server.sql(query)[0][1] == "WalWriterMain")
+        writer.suspend()
+        eventually(lambda: writer.status() == psutil.STATUS_STOPPED)
+        return bool(server.sql(query)[0][1] == "WalWriterMain")
+
+    eventually(stops_while_idle)
+
+
+def crash(server: PostgreSQLLockServer) -> None:
+    server.kill()
+    server.start()
+
+
+@pytest.mark.parametrize("synchronous_commit", ["on", "off"])
+def test_a_crash_loses_no_grant_renewal_or_release(
+    synchronous_commit: str, start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start(synchronous_commit=synchronous_commit, **QUIET)
+    client = connect(server.url, ttl=3600)
+    client.ping()
+    lock = client.RLock("x")
+    stop_background_writes(server)
+    lock.acquire()
+    crash(server)
+    assert client.inspect("x").token == int(lock.token)
+    stop_background_writes(server)
+    lock.renew(7200)
+    crash(server)
+    assert client.inspect("x").remaining > 3600
+    stop_background_writes(server)
+    lock.release()
+    crash(server)
+    assert is_free(client, "x")
+
+
+def test_a_hand_off_is_as_durable_as_its_waiter_wants(
+    start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start(**QUIET)
+    holder = connect(f"{server.url}?durable=false", ttl=3600)
+    link = server.proxy()
+    # A renewal would make the grant durable as well.
+    link.rule = lambda request: HOLD if link.is_call(request, "renew") else None
+    lock = connect(link.url, ttl=3600).Lock("x")
+    with ThreadPoolExecutor(1) as threads, closing(link):
+        with holder.FairLock("x"):
+            taken = threads.submit(lock.acquire)
+            eventually(lambda: server.sql("SELECT 1 FROM fencedlock.waiters WHERE bell > 0"))
+            stop_background_writes(server)
+        assert taken.result(60)
+        token = lock.token
+        crash(server)
+        assert holder.inspect("x").issued == int(token)
+        link.rule = lambda _request: None
+        with suppress(fencedlock.LockLostError):  # Its first lease is short.
+            lock.release()
+
+
+def test_without_durability_a_crash_can_lose_a_grant_but_tokens_still_rise(
+    start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start(**QUIET)
+    url = f"{server.url}?durable=false&ttl=3600"
+    lock = connect(url).RLock("x")
+    visit(lock)
+    stop_background_writes(server)
+    lock.acquire()
+    forgotten = lock.token
+    crash(server)
+    other = connect(url).RLock("x")
+    assert other.acquire(blocking=False)
+    assert other.token > forgotten
+    with pytest.raises(fencedlock.LockLostError):
+        lock.release()
+    other.release()
+
+
+# --- standbys
+
+
+def url_of(*servers: PostgreSQLLockServer) -> str:
+    hosts = ",".join(f"127.0.0.1:{server.port}" for server in servers)
+    return f"postgresql://postgres@{hosts}/postgres"
+
+
+def test_a_standby_is_refused_and_skipped(
+    start: NewPostgreSQL, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary = start()
+    standby = primary.standby()
+    with pytest.raises(fencedlock.BackendMisconfiguredError, match="connect to the primary"):
+        connect(standby.url, outage_timeout=3600).RLock("x").acquire()
+    assert visit(connect(url_of(standby, primary)).RLock("x"))
+    with monkeypatch.context() as patch:
+        patch.setenv("PGHOST", "127.0.0.1,127.0.0.1")
+        patch.setenv("PGPORT", f"{standby.port},{primary.port}")
+        assert visit(connect("postgresql://postgres@/postgres").RLock("x"))
+    primary.kill()
+    with pytest.raises(fencedlock.BackendUnavailableError, match="no host is a primary"):
+        connect(url_of(standby, primary)).RLock("x").acquire(timeout=0.5)
+
+
+def test_a_read_only_database_is_refused(database: Database, connect: Connect) -> None:
+    database.set("default_transaction_read_only = on")
+    with pytest.raises(fencedlock.BackendMisconfiguredError, match="read-only"):
+        connect(database.url(), outage_timeout=3600).RLock("x").acquire()
+
+
+def test_a_synchronous_standby_takes_over_with_the_holder_and_its_waiter(
+    start: NewPostgreSQL, connect: Connect, contender: NewContender
+) -> None:
+    primary = start()
+    standby = primary.standby()
+    primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'standby'")
+    primary.sql("SELECT pg_reload_conf()")
+    eventually(lambda: primary.sql("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"))
+    client = connect(url_of(primary, standby), ttl=3600)
+    waiter = contender("thread", connect(url_of(primary, standby), ttl=3600))
+    lock = client.FairLock("x")
+    with lock as token:
+        queue_up(client, "x", waiter)
+        primary.kill()
+        standby.promote()
+        lock.renew()
+        assert client.inspect("x").token == int(token)
+    assert waiter.answer()
+    assert waiter.ask("token", "x") > token
+
+
+def test_a_grant_is_not_reported_before_the_synchronous_standby_has_it(
+    start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start()
+    patient = connect(server.url)
+    patient.ping()
+    server.sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
+    crash(server)
+    client = connect(server.url, socket_timeout=0.3, ttl=3600)
+    with pytest.raises(fencedlock.BackendUnavailableError):
+        client.RLock("x").acquire(timeout=1)
+    assert visit(connect(f"{server.url}?durable=false").RLock("y"))
+    server.sql("ALTER SYSTEM RESET synchronous_standby_names")
+    server.sql("SELECT pg_reload_conf()")
+    eventually(lambda: patient.inspect("x").issued and is_free(patient, "x"))
+
+
+def test_a_lagging_standby_loses_a_grant_but_tokens_still_rise(
+    start: NewPostgreSQL, connect: Connect
+) -> None:
+    primary = start()
+    visit(connect(primary.url).RLock("x"))
+    standby = primary.standby()
+    standby.kill()
+    lock = connect(url_of(primary, standby), ttl=3600).RLock("x")
+    lock.acquire()
+    forgotten = lock.token
+    primary.kill()
+    standby.start().promote()
+    assert visit(connect(url_of(primary, standby)).RLock("x")) > forgotten
+    with pytest.raises(fencedlock.LockLostError):
+        lock.release()
+
+
+# --- outages
+
+
+@pytest.mark.parametrize("outage", ["kill", "freeze"])
+def test_nothing_stays_held_after_an_outage(
+    outage: str, start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start()
+    connect(server.url).ping()
+    client = connect(server.url, socket_timeout=0.3, ttl=3600)
+    held = client.RLock("held")
+    held.acquire()
+    getattr(server, outage)()
+    with pytest.raises(fencedlock.BackendUnavailableError, match=str(server.port)):
+        client.RLock("wanted").acquire(timeout=0.1)
+    held.release()
+    if outage == "kill":
+        server.start()
+    else:
+        server.thaw()
+    eventually(lambda: reaches(client))
+    observer = connect(server.url)
+    eventually(lambda: is_free(observer, "held") and is_free(observer, "wanted"))
+
+
+def test_a_host_that_does_not_respond_is_skipped(
+    postgresql: PostgreSQLLockServer, connect: Connect, name: str
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = postgresql.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
+        assert visit(connect(url, socket_timeout=1).RLock(name))
+
+
+# --- the server's clock
+
+
+@pytest.mark.parametrize("step_seconds", [-3600, 3600])
+def test_a_step_of_the_clock_neither_lowers_tokens_nor_prolongs_a_lease(
+    step_seconds: int, database: Database, connect: Connect
+) -> None:
+    database.sql(
+        "CREATE TABLE step AS SELECT 0 AS seconds;"
+        "CREATE FUNCTION public.clock_timestamp() RETURNS timestamptz LANGUAGE sql AS"
+        " $$ SELECT pg_catalog.clock_timestamp() + seconds * interval '1 s' FROM public.step $$"
+    )
+    database.set("search_path = public, pg_catalog")
+    client = connect(database.url())
+    dead = client.Lock("x", ttl=1)
+    dead.acquire()
+    before = dead.token
+    dead.detach()
+    database.sql("UPDATE step SET seconds = %s", [step_seconds])
+    (now_us,) = database.sql("SELECT fencedlock.now_v1()")
+    assert abs((now_us - int(before)) / 1e6 - step_seconds) < 600
+    for each in (connect(database.url()), client):
+        with each.RLock("x").within(60) as token:
+            assert token > before
+            before = token
+
+
+# --- fencedlock doctor
+
+
+def findings(url: str, capfd: pytest.CaptureFixture[str]) -> str:
+    main(["doctor", "--json", "--url", url])
+    found = json.loads(capfd.readouterr().out)["findings"]
+    return "\n".join(f"{each['severity']}: {each['text']}" for each in found)
+
+
+def test_the_doctor_names_what_can_lose_a_grant(
+    start: NewPostgreSQL, capfd: pytest.CaptureFixture[str]
+) -> None:
+    server = start(autovacuum="off")
+    server.standby()
+    server.sql("CREATE ROLE joe LOGIN; GRANT CREATE ON DATABASE postgres TO joe")
+    report = findings(f"{server.url}?user=joe", capfd)
+    assert "ok: waiters are woken by notifications" in report
+    for risk in ("fsync is off", "autovacuum is off", "replication is asynchronous"):
+        assert f"warning: {risk}" in report
+    assert "durable=false" in findings(f"{server.url}?durable=false", capfd)
+
+
+def test_the_doctor_says_that_waiters_poll_behind_a_pooler(
+    new_database: NewDatabase, capfd: pytest.CaptureFixture[str]
+) -> None:
+    database = new_database("pgbouncer")
+    report = findings(database.url(), capfd)
+    assert "waiters poll" in report
+    assert "listen_url=" in report
+    assert "error:" not in report
+    assert "woken by" in findings(database.url(listen_url=database.direct_url()), capfd)

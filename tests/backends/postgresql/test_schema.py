@@ -1,0 +1,247 @@
+"""The tables and functions are created at first use, or by a migration, in any database."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+import fencedlock
+from fencedlock._backends.postgresql.schema import DDL
+from fencedlock._cli import main
+from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.programs import ROOT
+from tests.support.waiting import eventually, is_free, queue_up
+
+STARTERS = 20
+
+
+def exercise(client: fencedlock.Client, contender: NewContender, name: str = "x") -> None:
+    """Use each of the server's operations, and check the results."""
+    lock = client.FairLock(name)
+    waiter = contender("thread", client)
+    with lock as first:
+        lock.renew(60)
+        assert not waiter.ask("acquire", name, timeout=0.01)
+        eventually(lambda: not client.inspect(name).waiters)
+        queue_up(client, name, waiter)
+        assert name in [info.name for info in client.locks(name[:-1])]
+    assert waiter.answer()
+    second = waiter.ask("token", name)
+    assert second > first
+    waiter.ask("detach", name)
+    assert client.force_release(name) == second
+    client.raise_floor(second)
+    assert is_free(client, name)
+
+
+START_TOGETHER = """
+import multiprocessing, sys
+import fencedlock, psycopg
+
+def start(url):
+    with fencedlock.connect(url, socket_timeout=60, ttl=200) as client:
+        barrier.wait(100)
+        lock = client.RLock(client.id)
+        assert lock.acquire(blocking=False)  # This is not retried.
+        lock.release()
+
+forks = multiprocessing.get_context("fork")
+barrier = forks.Barrier(len(sys.argv) - 1)
+for url in sys.argv[1:]:
+    forks.Process(target=start, args=[url]).start()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["direct", "pgbouncer", "two roles", "serializable"])
+def test_many_processes_start_on_an_empty_database(case: str, new_database: NewDatabase) -> None:
+    database = new_database("pgbouncer" if case == "pgbouncer" else "direct")
+    roles = ["postgres", "postgres"]
+    if case == "two roles":  # Neither may replace the functions of the other.
+        roles = [database.new_role(), database.new_role()]
+        both = ", ".join(roles)
+        database.sql(f"GRANT CREATE ON DATABASE {database.name} TO {both}")
+        for kind in ("SCHEMAS", "TABLES"):
+            database.sql(f"ALTER DEFAULT PRIVILEGES FOR ROLE {both} GRANT ALL ON {kind} TO {both}")
+    elif case == "serializable":
+        database.set("default_transaction_isolation = serializable")
+    urls = [database.url(roles[number % 2]) for number in range(STARTERS)]
+    command = [sys.executable, "-c", START_TOGETHER, *urls]
+    assert subprocess.run(command, capture_output=True, text=True, cwd=ROOT).stderr == ""
+    assert database.sql("SELECT count(*) FROM fencedlock.locks") == [STARTERS]
+
+
+def grants_in_error(client: fencedlock.Client, words: str) -> str:
+    with pytest.raises(fencedlock.BackendMisconfiguredError, match=words) as caught:
+        client.RLock("x").acquire()
+    message = str(caught.value)
+    return message[message.index("GRANT ") :]
+
+
+@pytest.mark.parametrize("is_hardened", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_the_error_tells_a_role_without_privileges_what_it_needs(
+    is_hardened: bool, database: Database, connect: Connect, contender: NewContender
+) -> None:
+    role = f'The "app" of {database.name}'
+    database.sql(f'CREATE ROLE "The ""app"" of {database.name}" LOGIN')
+    if is_hardened:
+        database.sql("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+    client = connect(database.url(role), outage_timeout=3600)
+    grants = grants_in_error(client, "in a migration")
+    database.sql(DDL)
+    assert grants_in_error(client, "permission denied") == grants
+    database.sql(grants)
+    exercise(client, contender)
+
+
+@pytest.mark.slow
+def test_a_role_needs_only_a_schema_of_its_own(database: Database, connect: Connect) -> None:
+    role = database.new_role()
+    database.sql(f"CREATE SCHEMA fencedlock AUTHORIZATION {role}")
+    assert visit(connect(database.url(role)).RLock("x"))
+
+
+@pytest.mark.slow
+def test_a_release_works_again_when_the_privileges_are_back(
+    database: Database, connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    role = database.new_role("SUPERUSER")
+    database.sql(DDL)
+    client = connect(database.url(role), ttl=3600)
+    lock = client.RLock("held")
+    lock.acquire()
+    database.sql(f"ALTER ROLE {role} NOSUPERUSER")
+    lock.release()
+    assert "GRANT" in caplog.text
+    database.sql(f"ALTER ROLE {role} SUPERUSER")
+    eventually(lambda: is_free(client, "held"), 20)
+
+
+def test_the_migration_can_run_again_while_a_lock_is_held(
+    database: Database, connect: Connect
+) -> None:
+    client = connect(database.url())
+    with client.RLock("x") as token:
+        database.sql(DDL)
+        assert client.inspect("x").token == int(token)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "harm",
+    [
+        "DROP SCHEMA fencedlock CASCADE",
+        "DROP TABLE fencedlock.locks CASCADE",
+        "TRUNCATE fencedlock.locks, fencedlock.waiters, fencedlock.sweeps",
+        "TRUNCATE fencedlock.locks",
+    ],
+)
+def test_tokens_keep_rising_when_the_data_is_removed_under_running_clients(
+    harm: str, database: Database, connect: Connect, contender: NewContender
+) -> None:
+    client = connect(database.url())
+    lock = client.FairLock("x")
+    lock.acquire()
+    before = lock.token
+    waiter = contender("thread", connect(database.url()))
+    queue_up(client, "x", waiter, ttl=1)
+    database.sql(harm)
+    assert waiter.answer()
+    assert waiter.ask("token", "x") > before
+    with pytest.raises(fencedlock.LockLostError):
+        lock.release()
+    waiter.ask("release", "x")
+    exercise(client, contender, "y")
+
+
+@pytest.mark.slow
+def test_tokens_keep_rising_after_a_restart_without_data(
+    start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start()
+    client = connect(server.url)
+    first = visit(client.RLock("x"))
+    server.erase()
+    server.start()
+    assert first < visit(connect(server.url).RLock("x")) < visit(client.RLock("x"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "setting"),
+    [
+        ("direct", "default_transaction_isolation = serializable"),
+        ("pgbouncer", "default_transaction_isolation = 'repeatable read'"),
+        ("direct", "search_path = ''"),
+        ("direct", "search_path = decoy"),
+        ("direct", "standard_conforming_strings = off"),
+        ("direct", "statement_timeout = '10s'"),
+        ("direct", "client_min_messages = debug1"),
+        ("direct", "client_encoding = SJIS"),
+        ("direct", "extra_float_digits = -15"),
+        ("direct", "timezone = 'Pacific/Chatham'"),
+        ("postgresql", "plpgsql.variable_conflict = use_column"),
+    ],
+)
+def test_the_settings_of_the_database_do_not_matter(
+    kind: str,
+    setting: str,
+    new_database: NewDatabase,
+    connect: Connect,
+    contender: NewContender,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    database = new_database(kind)
+    database.sql(
+        "CREATE SCHEMA decoy; CREATE TABLE decoy.locks (); CREATE TABLE decoy.waiters ();"
+        "CREATE FUNCTION decoy.now_v1() RETURNS bigint LANGUAGE sql AS 'SELECT 0'"
+    )
+    database.set(setting)
+    exercise(connect(database.url()), contender, "\\'); \u20ac")
+    assert capfd.readouterr() == ("", "")
+
+
+ODD_NAMES = [
+    *("a\0b", "'", "''", "\\", "\\'", '"', "%", "%27", "_", "$$", "a/b", " ", "\n", "sweep"),
+    *("\u00e4", "a\u0308", "\U0001f512", "'; DROP SCHEMA fencedlock CASCADE; --"),
+    *("x" * 4096, "x" * 4095 + "y", "\U0001f512" * 1024, "x" * 289, "x" * 290),
+]
+
+
+@pytest.mark.parametrize(
+    "encoding",
+    ["UTF8", *(pytest.param(each, marks=pytest.mark.slow) for each in ("LATIN1", "SQL_ASCII"))],
+)
+def test_any_name_is_a_lock_of_its_own(
+    encoding: str, new_database: NewDatabase, connect: Connect
+) -> None:
+    client = connect(new_database(options=f"ENCODING {encoding} TEMPLATE template0").url())
+    locks = [client.RLock(name) for name in ODD_NAMES]
+    for lock in locks:
+        assert lock.acquire(blocking=False)
+    assert sorted(info.name for info in client.locks()) == sorted(ODD_NAMES)
+    for prefix in ("%", "_", "'", "\\", "a", "x" * 4095, "\U0001f512"):
+        expected = {name for name in ODD_NAMES if name.startswith(prefix)}
+        assert {info.name for info in client.locks(prefix)} == expected
+    for lock in locks:
+        lock.release()
+    assert not list(client.locks())
+
+
+def test_namespaces_do_not_see_each_other(
+    database: Database, connect: Connect, capfd: pytest.CaptureFixture[str]
+) -> None:
+    names = {"a": "b/one", "a/b": "one", "a'": "two", "\u00e4" * 200: "three"}
+    locks = [connect(database.url(namespace=each)).RLock(name) for each, name in names.items()]
+    for lock in locks:
+        assert lock.acquire(blocking=False)
+    for namespace, name in names.items():
+        assert main(["ls", "--url", database.url(namespace=namespace)]) == 0
+        _heading, line = capfd.readouterr().out.splitlines()
+        assert name in line.split()
+    for lock in locks:
+        lock.release()

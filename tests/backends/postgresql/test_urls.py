@@ -1,0 +1,182 @@
+"""A ``postgresql://`` URL means what it means to libpq, and nothing shows its password."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+import fencedlock
+from tests.backends.test_urls import SECRET, everything_told
+from tests.support.fixture_types import Connect
+from tests.support.programs import ROOT
+
+conninfo = pytest.importorskip(
+    "psycopg.conninfo", reason="psycopg is not installed", exc_type=ImportError
+)
+
+LIKE_LIBPQ = [
+    "",
+    "/db",
+    "h",
+    "h/",
+    "h/db?",
+    ":5433/db",
+    "h:/db",
+    "h:,g:2/db",
+    "h:1,g,f:3/db",
+    "[::1]:/db",
+    "[::ffff:1.2.3.4],[::2]:3/db",
+    "[fe80::1%25eth0]:1/db",
+    "%2Frun%2Fpostgresql/db",
+    "%2ftmp:55/db",
+    "%40abstract/db",
+    "C%3A%5Ctemp/db",
+    "my%2Dhost/db",
+    "/db?host=/run/postgresql&port=5433",
+    "h:1/db?host=g&port=2&dbname=other&user=joe",
+    "h/db?host=&port=",
+    "/db?host=a,b&port=1,2",
+    "/db?hostaddr=10.0.0.1",
+    "joe@h",
+    "joe@/db",
+    ":pass@h",
+    "joe:@h",
+    "joe%40corp:p%40%3A%2F%3F%23%25@h/db",
+    "joe:a+b:c?d#e&f=g,h@h/db",
+    "j%C3%B6:%E2%82%AC@h/d%C3%A4",
+    "h/a+b%20c%40d",
+    "h/a/b#c",
+    "h/db?password=a+b@c#d;e/f?g",
+    "h/?user=joe@corp",
+    "h/db?options=-c%20search_path%3Da,b",
+    "h/db?service=locks&passfile=/etc/pass",
+    "h/db?sslmode=verify-full&sslrootcert=system&channel_binding=require",
+    "h/db?ssl=true",
+    "h/db?ssl=true&sslmode=verify-full",
+    "h/db?sslmode=disable&ssl=true",
+    "h/db?requiressl=1",
+    "h/db?requiressl=0",
+    "h/db?application_name=shop&connect_timeout=9&keepalives_idle=3&",
+    "a,b/db?target_session_attrs=primary&load_balance_hosts=random",
+]
+
+
+def parameters_of(client: fencedlock.Client) -> dict[str, str]:
+    backend: Any = client._state.backend
+    return dict(backend._server.settings.target.parameters)
+
+
+@pytest.mark.parametrize("rest", LIKE_LIBPQ)
+def test_a_url_means_what_it_means_to_libpq(rest: str, connect: Connect) -> None:
+    expected = conninfo.conninfo_to_dict(f"postgresql://{rest}")
+    if not expected.get("port", "1").strip(",") and "port=" not in rest:
+        del expected["port"]
+    ours = parameters_of(connect(f"postgresql://{rest}"))
+    for default in ("fallback_application_name", "connect_timeout", "target_session_attrs"):
+        if default not in expected:
+            ours.pop(default, None)
+    assert ours == expected
+
+
+@pytest.mark.parametrize("scheme", ["postgres", "postgresql+psycopg", "postgresql+asyncpg"])
+def test_other_spellings_of_the_scheme(scheme: str, connect: Connect) -> None:
+    usual = connect("postgresql://joe@h/db")
+    other = connect(f"{scheme}://joe@h/db")
+    assert parameters_of(other) == parameters_of(usual)
+    assert other.realm == usual.realm
+
+
+def test_our_own_options_do_not_reach_libpq(connect: Connect) -> None:
+    options = "durable=false&ttl=5&namespace=shop&listen_url=postgres%3A%2F%2Fg%2Fdb"
+    client = connect(f"postgresql://h/db?{options}")
+    assert parameters_of(client) == parameters_of(connect("postgresql://h/db"))
+
+
+def test_different_databases_have_different_realms(connect: Connect) -> None:
+    places = [
+        *("", "h", "g", "h:1", "h,g", "%2Frun", "%2Ftmp", "h/a", "h/b", "h/a?host=g"),
+        *("h/a?port=1", "h/a?hostaddr=::1", "h/a?dbname=c", "?service=a", "?service=b"),
+        # Without the name of a database, libpq uses the name of the user.
+        *("joe@h", "ann@h", "h?user=bob", "joe@h/?user=eve", "joe@h/a?dbname="),
+        *("h/a%3Fhost=g", "h/?dbname=a&service=b", "h/?dbname=a%26service%3Db"),
+        *("h/a%20b?namespace=c", "h/a?namespace=b%20c"),
+    ]
+    seen: dict[str, str] = {}
+    for place in places:
+        assert seen.setdefault(connect(f"postgresql://{place}").realm, place) == place
+
+
+def test_credentials_and_options_do_not_change_the_realm(connect: Connect) -> None:
+    other = connect("postgresql://ann:x@h/db?durable=false&sslmode=require")
+    assert connect("postgresql://joe:y@h/db").realm == other.realm
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "joe:S3cret@h/db",
+        "joe:S3cret@h",
+        "joe:x@S3cret@h/db",
+        "joe:x?S3cret#S3cret@h/db",
+        "joe:S3cret%@h/db",
+        "h/db?password=S3cret@S3cret",
+        "h/db?sslpassword=S3cret",
+        "h/db?listen_url=postgresql%3A%2F%2Fjoe%3AS3cret%40g%2Fdb",
+        "h/db?listen_url=postgresql://joe:S3cret@g/db",
+    ],
+)
+def test_a_client_shows_no_password(rest: str, connect: Connect) -> None:
+    client = connect(f"postgresql://{rest}")
+    backend: Any = client._state.backend
+    shown = (client, client.RLock("x"), client.recipe, client.realm, backend._server.settings)
+    assert SECRET not in repr(shown)
+
+
+@pytest.mark.parametrize(
+    ("rest", "words"),
+    [
+        ("joe:S3cret/x@h/db", "Percent-encode"),
+        ("joe:1/S3cret@h/db", "Percent-encode"),
+        ("joe:x@S3cret/y?z@h/db", "Percent-encode"),
+        ("joe:S3cret", "write it as postgresql://"),
+        ("joe:S3cret@h:99999/db", "write it as postgresql://"),
+        ("joe:S3cret@[::1/db", "write it as postgresql://"),
+        # libpq would take everything before the last @ for a user and a password.
+        ("h?user=joe&password=S3cret@S3cret", "Percent-encode"),
+        ("h:5432?password=x@S3cret", "Percent-encode"),
+        ("h?listen_url=postgresql%3A%2F%2Fjoe:S3cret@g", "Percent-encode"),
+        ("h/db?password=x&S3cret", "unknown option"),
+        ("h/db?passwort=S3cret", "unknown option passwort="),
+        ("joe:S3cret%00@h/db", "NUL"),
+        ("joe:S3cret@h/db?durable=maybe", "durable=true or durable=false"),
+        ("joe:S3cret@h/db?ssl=S3cret", "sslmode"),
+        ("h/db?listen_url=joe:S3cret@g", "listen_url"),
+        ("h/db?listen_url=redis://joe:S3cret@g", "listen_url"),
+        ("h/db?listen_url=postgresql://joe:S3cret/x@g", "listen_url"),
+        ("joe:S3cret@h/db?min_replicas=1", "min_replicas"),
+        ("joe:S3cret@h/db?token_memory=3600", "token_memory"),
+        ("joe:S3cret@h/db?quarantine=5", "quarantine"),
+    ],
+)
+def test_a_wrong_url_is_refused_without_its_password(rest: str, words: str) -> None:
+    with pytest.raises(fencedlock.ConfigurationError, match=words) as caught:
+        fencedlock.connect(f"postgresql://{rest}")
+    assert SECRET not in everything_told(caught.value)
+
+
+@pytest.mark.slow
+def test_without_psycopg_the_error_names_the_extra() -> None:
+    program = "import sys, fencedlock; sys.modules['psycopg'] = None; fencedlock.connect(input())"
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        input=f"postgresql://joe:{SECRET}@h/db",
+        capture_output=True,
+        text=True,
+        cwd=ROOT,
+    )
+    assert "ConfigurationError" in done.stderr
+    assert "pip install 'fencedlock[postgresql]'" in done.stderr
+    assert SECRET not in done.stderr
