@@ -22,6 +22,7 @@ from tests.benchmarks import (
     handoff,
     holds,
     link,
+    postgresql,
     server_side,
     start,
     tasks,
@@ -61,20 +62,20 @@ _PACKAGES = {
 """Maps each peer to the package that it comes from."""
 
 
-def describe_run() -> str:
+def describe_run(*, with_postgresql: bool) -> str:
     """Return the command that repeats this run, and the versions that it was made with."""
     programs = [find_redis_server(any_redis_server()), find_etcd(any_etcd())]
+    distributions = ["hiredis", *_PACKAGES.values(), "grpcio"]
+    if with_postgresql:
+        programs += postgresql.programs()
+        distributions.append("psycopg")
     servers = [
         subprocess.run(
             [each, "--version"], capture_output=True, text=True, check=True
         ).stdout.splitlines()[0]
         for each in programs
     ]
-    packages = [
-        f"{name} {version(name)}"
-        for name in ("hiredis", *_PACKAGES.values(), "grpcio")
-        if found(name)
-    ]
+    packages = [f"{name} {version(name)}" for name in distributions if found(name)]
     command = shlex.join(["python", "-m", "tests.benchmarks", *sys.argv[1:]])
     python = f"Python {platform.python_version()}"
     return (
@@ -94,11 +95,11 @@ def found(distribution: str) -> bool:
 class Report:
     """Prints each table. If there is a folder, also writes the table and its picture there."""
 
-    def __init__(self, folder: Path | None) -> None:
+    def __init__(self, folder: Path | None, *, with_postgresql: bool) -> None:
         self.folder = folder
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
-            (folder / "run.txt").write_text(describe_run())
+            (folder / "run.txt").write_text(describe_run(with_postgresql=with_postgresql))
 
     def add(self, table: Table) -> None:
         table.show()
@@ -389,11 +390,12 @@ PARTS: dict[str, Callable[[Path, Report, int, float], None]] = {
 
 
 def main() -> None:
+    names = [*PARTS, *postgresql.PARTS]
     parser = argparse.ArgumentParser(
         prog="python -m tests.benchmarks", description="Compare speed with peers and the bare wire."
     )
     parser.add_argument(
-        "parts", nargs="*", metavar="PART", help=f"some of {', '.join(PARTS)} (default: all)"
+        "parts", nargs="*", metavar="PART", help=f"some of {', '.join(names)} (default: all)"
     )
     parser.add_argument(
         "--rounds",
@@ -408,22 +410,43 @@ def main() -> None:
         help="length of one contended run (default: %(default)s)",
     )
     parser.add_argument(
+        "--cycles",
+        type=int,
+        help=f"cycles of each round of postgresql-free (default: {postgresql.FREE_CYCLES}),"
+        f" of postgresql-snapshot ({postgresql.SNAPSHOT_CYCLES})"
+        f" and of postgresql-long ({postgresql.LONG_CYCLES})",
+    )
+    parser.add_argument(
+        "--tasks",
+        type=int,
+        default=1000,
+        help="waiting tasks of postgresql-crowds (default: %(default)s)",
+    )
+    parser.add_argument(
         "--report", type=Path, help="a folder for the tables (CSV) and pictures (SVG)"
     )
     options = parser.parse_args()
-    unknown = set(options.parts) - set(PARTS)
+    unknown = set(options.parts) - set(names)
     if unknown or options.rounds < 1 or options.seconds <= 0:
         parser.error(
             f"no such part: {', '.join(sorted(unknown))}"
             if unknown
             else "there must be a round, and it must take a time"
         )
+    if options.tasks < 1 or (options.cycles is not None and options.cycles < 100):
+        parser.error("there must be a task, and at least 100 cycles")
+    chosen = set(options.parts or names)
+    sizes = postgresql.Sizes(options.rounds, options.seconds, options.cycles, options.tasks)
     in_memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
-    report = Report(options.report)
+    report = Report(options.report, with_postgresql=not chosen.isdisjoint(postgresql.PARTS))
     for name, part in PARTS.items():
-        if not options.parts or name in options.parts:
+        if name in chosen:
             with tempfile.TemporaryDirectory(prefix="flb", dir=in_memory) as folder:
                 part(Path(folder), report, options.rounds, options.seconds)
+    for name, measure in postgresql.PARTS.items():
+        if name in chosen:
+            for table in measure(sizes):
+                report.add(table)
 
 
 if __name__ == "__main__":

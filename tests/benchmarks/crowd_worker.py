@@ -100,8 +100,9 @@ def tasks(url: str, name: str, kind: str, count: int, section: float, seconds: f
     async def main() -> Figures:
         begin()
         began_at = time.monotonic()
-        await asyncio.wait([asyncio.create_task(work()) for _ in range(count)], timeout=seconds)
-        return {"sections": done, "seconds": time.monotonic() - began_at}
+        crowd = [asyncio.create_task(work()) for _ in range(count)]
+        failed, _ = await asyncio.wait(crowd, timeout=seconds)
+        return {"sections": done, "seconds": time.monotonic() - began_at, "failed": len(failed)}
 
     return asyncio.new_event_loop().run_until_complete(main())
 

@@ -242,12 +242,14 @@ def compare(rounds: int, workloads: list[Workload] = WORKLOADS) -> Table:
             for figure, values in found.items():
                 before, now = (values[library] for library in libraries)
                 table.rows.append(
-                    [title, figure, _median(before), _median(now), ratio(now, before)]
+                    [title, figure, median_cell(before), median_cell(now), ratio(now, before)]
                 )
         before, now = map(
             list, zip(*[free_lock(libraries) for _ in range(2 * rounds)], strict=True)
         )
-        table.rows.append(["a free lock", RATE, _median(before), _median(now), ratio(now, before)])
+        table.rows.append(
+            ["a free lock", RATE, median_cell(before), median_cell(now), ratio(now, before)]
+        )
     return table
 
 
@@ -272,11 +274,11 @@ def service_table(
     table = Table(name, [title, "fencedlock FairLock", "etcd's Lock service", "x the service"])
     for count, ours, theirs in zip(clients, *rates.values(), strict=True):
         table.rows.append(
-            [f"{count} processes", _median(ours), _median(theirs), ratio(ours, theirs)]
+            [f"{count} processes", median_cell(ours), median_cell(theirs), ratio(ours, theirs)]
         )
     return table
 
 
-def _median(values: list[float]) -> str:
+def median_cell(values: list[float]) -> str:
     value = statistics.median(values)
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

@@ -9,10 +9,11 @@ import socket
 import statistics
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
+from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.synchronize import Barrier
 
 from tests.benchmarks.contestants import CONTESTANTS, OURS, PROCESS, Lock
@@ -37,16 +38,21 @@ class Run:
 
 
 def among_processes(
-    label: str, port: int, processes: int, seconds: float, section_seconds: float = 0.0
+    make: Callable[[], Lock],
+    processes: int,
+    seconds: float,
+    section_seconds: float,
+    *,
+    warm_up_seconds: float = 0.0,
+    context: SpawnContext | ForkServerContext = _spawn,
 ) -> Run:
-    barrier = _spawn.Barrier(processes)
+    """Run processes that each make a lock and contend for it. The warm-up is not measured."""
+    barrier = context.Barrier(processes)
     results = []
-    name = f"handoff/{label}/{processes}/{section_seconds}"
     for _ in range(processes):
-        ours_, theirs = _spawn.Pipe(duplex=False)
-        process = _spawn.Process(
-            target=_contender, args=(label, port, name, seconds, section_seconds, barrier, theirs)
-        )
+        ours_, theirs = context.Pipe(duplex=False)
+        arguments = (make, warm_up_seconds, seconds, section_seconds, barrier, theirs)
+        process = context.Process(target=_contender, args=arguments)
         process.start()
         results.append((process, ours_))
     counts, waits = zip(*(receiving.recv() for _, receiving in results), strict=True)
@@ -56,15 +62,17 @@ def among_processes(
 
 
 def _contender(
-    label: str,
-    port: int,
-    name: str,
+    make: Callable[[], Lock],
+    warm_up_seconds: float,
     seconds: float,
     section_seconds: float,
     barrier: Barrier,
     results: Connection,
 ) -> None:
-    results.send(_contend(CONTESTANTS[label](port, name), seconds, section_seconds, barrier))
+    lock = make()
+    if warm_up_seconds:
+        _contend(lock, warm_up_seconds, section_seconds, barrier)
+    results.send(_contend(lock, seconds, section_seconds, barrier))
 
 
 def _contend(
@@ -192,19 +200,14 @@ def measure(
     with_messages: bool = True,
 ) -> Measured:
     """Measure each contestant in turn, in each round."""
-    run = partial(
-        among_processes,
-        port=port,
-        processes=processes,
-        seconds=seconds,
-        section_seconds=section_seconds,
-    )
     measured = Measured({label: [] for label in labels}, [])
     for _ in range(rounds):
         if with_messages:
             measured.messages.append(ping_pong(port, seconds))
         for label, done in measured.runs.items():
-            done.append(run(label))
+            name = f"handoff/{label}/{processes}/{section_seconds}"
+            make = partial(CONTESTANTS[label], port, name)
+            done.append(among_processes(make, processes, seconds, section_seconds))
     return measured
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.benchmarks.contestants import CONTESTANTS, Lock
 from tests.benchmarks.tables import Table, ratio
 from tests.support.etcd_servers import EtcdServer
-from tests.support.servers import RedisServer
+from tests.support.servers import RedisServer, ServerProcess
 
 BLOCK = 100
 BLOCKS = 10
@@ -68,24 +68,31 @@ def measure(
                 CONTESTANTS[label](server.port, f"{prepare.__name__}/{label}") for _ in range(2)
             )
             measured[label] = prepare(lock, other)
-        times: dict[str, list[float]] = {label: [] for label in labels}
-        for round_number in range(rounds + 1):
-            blocks: dict[str, list[float]] = {label: [] for label in labels}
-            for _ in range(BLOCKS):
-                # The order decides whose caches are cold, so it is random.
-                for label, once in random.sample(list(measured.items()), len(measured)):
-                    begun = time.perf_counter()
-                    for _ in range(BLOCK):
-                        once()
-                    blocks[label].append((time.perf_counter() - begun) / BLOCK)
-            if round_number:  # the first round is a warm-up
-                for label, seconds in blocks.items():
-                    times[label].append(statistics.median(seconds))
-        return times
+        return in_turns(measured, rounds, BLOCK)
+
+
+def in_turns(
+    measured: dict[str, Callable[[], object]], rounds: int, block: int
+) -> dict[str, list[float]]:
+    """Call the functions in alternating blocks. Return the seconds of a call in each round."""
+    times: dict[str, list[float]] = {label: [] for label in measured}
+    for round_number in range(rounds + 1):
+        blocks: dict[str, list[float]] = {label: [] for label in measured}
+        for _ in range(BLOCKS):
+            # The order decides whose caches are cold, so it is random.
+            for label, once in random.sample(list(measured.items()), len(measured)):
+                begun = time.perf_counter()
+                for _ in range(block):
+                    once()
+                blocks[label].append((time.perf_counter() - begun) / block)
+        if round_number:  # the first round is a warm-up
+            for label, seconds in blocks.items():
+                times[label].append(statistics.median(seconds))
+    return times
 
 
 @contextmanager
-def on_one_cpu(*servers: RedisServer | EtcdServer) -> Iterator[None]:
+def on_one_cpu(*servers: ServerProcess) -> Iterator[None]:
     """Pin the servers and this process to one CPU."""
     pids = [os.getpid()]
     for server in servers:
