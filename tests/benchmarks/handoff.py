@@ -165,6 +165,8 @@ def _player(
         while b":1" not in reply:  # send the first message until the other process listens
             wire.sendall(ball)
             reply = wire.recv(1024)
+    else:
+        subscriber.recv(1, socket.MSG_PEEK)  # the other process may take long to start
     count, begun = 0, time.perf_counter()
     end = begun + seconds
     subscriber.settimeout(1)
