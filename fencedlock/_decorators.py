@@ -219,7 +219,8 @@ def limited(
     Raises:
         ConfigurationError: An argument is invalid, ``name`` refers to a parameter that the function
             does not have, or the function is a generator.
-        ConfigurationError: Raised by a call of the decorated function, if the client uses a quorum.
+        ConfigurationError: Raised by a call of the decorated function, if the client uses
+            PostgreSQL or a quorum.
             Also raised if another decorator, below this one, hides that the function is a generator
             or an ``async def`` function. The body of such a function would run only after the
             permit was released.

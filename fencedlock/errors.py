@@ -120,8 +120,9 @@ class StaleTokenError(FencedLockError):
     The caller has lost the lock to a newer holder. Stop the work, and do not retry with the same
     token.
 
-    :class:`~fencedlock.fencing.etcd.EtcdFence` is stricter than other fences. It rejects a token as
-    soon as the token's holder no longer holds the lock.
+    :class:`~fencedlock.fencing.etcd.EtcdFence` and
+    :class:`~fencedlock.fencing.postgresql.PostgreSQLLockFence` are stricter than other fences. They
+    reject a token as soon as the token's holder no longer holds the lock.
 
     Args:
         message: What happened, and what to do about it.
@@ -133,8 +134,9 @@ class StaleTokenError(FencedLockError):
 
     Attributes:
         presented: The number of the rejected token.
-        stored: The number of the higher token, or None if it is unknown. With ``EtcdFence``, the
-            number of the current holder's token, or None if the lock is free.
+        stored: The number of the higher token, or None if it is unknown. With ``EtcdFence`` and
+            ``PostgreSQLLockFence``, the number of the current holder's token, or None if the lock
+            is free.
     """
 
     def __init__(

@@ -90,13 +90,15 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     - ``redis+quorum://h1:6379,h2:6379,h3:6379/0``: a :term:`quorum` of three or more independent
       Redis servers.
     - ``etcd://h1:2379,h2:2379``: an etcd cluster.
+    - ``postgresql://user@host:5432/database``: a PostgreSQL database. The URL can have any
+      connection parameter of libpq. See :doc:`/deployment/postgresql`.
     - ``embedded://``: a local server that starts on demand. The current user's processes on this
       host share it.
     - ``memory://`` or ``memory://name``: locks within this process only, for tests.
 
-    For TLS, write ``rediss`` instead of ``redis``, or ``etcds`` instead of ``etcd``. You can also
-    write ``valkey`` instead of ``redis``, with either server. Percent-encode special characters in
-    user names, passwords and options.
+    For TLS, write ``rediss`` instead of ``redis``, or ``etcds`` instead of ``etcd``. On
+    PostgreSQL, add ``?sslmode=verify-full``. You can also write ``valkey`` instead of ``redis``,
+    with either server. Percent-encode special characters in user names, passwords and options.
 
     Every setting except the callbacks can also go in the URL, as in
     ``redis://host/0?ttl=10&namespace=shop``. A keyword argument overrides the URL, unless its value
@@ -133,7 +135,7 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             request for a lock never waits longer than 30% of that lock's lease.
         token_memory: How long Redis remembers the last token of an unused lock, in seconds. Must be
             at least 60, and at least ``ttl`` plus ``lock_delay``. Defaults to 7 days. Not supported
-            on etcd. Use the same value in all clients.
+            on etcd or PostgreSQL. Use the same value in all clients.
 
             Rarely used locks are forgotten sooner, except on Redis Cluster. If a lock was acquired
             fewer than 100 times, Redis forgets its last token one hour after a normal release.

@@ -385,6 +385,9 @@ class FairLock(RLock):
     waiter might only be slow, so it stays in the queue until its lease expires, and gets another
     turn every 10 seconds. Each missed turn delays the other waiters by 0.25 seconds.
 
+    PostgreSQL skips a crashed waiter at once, like Redis. Behind a pooler in transaction mode,
+    waiters poll, and a waiter is skipped when its next poll is about a second overdue.
+
     An ``RLock`` and a ``FairLock`` with the same name exclude each other, but a caller that uses
     the ``RLock`` can occasionally jump the queue. See :doc:`/concepts/fairness` for when the order
     is not guaranteed.

@@ -223,7 +223,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
-        ConfigurationError: An argument is invalid, or the client uses a quorum.
+        ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
 
     Attributes:
         name: The name of the semaphore.
@@ -389,7 +389,7 @@ class BoundedSemaphore(Semaphore):
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
-        ConfigurationError: An argument is invalid, or the client uses a quorum.
+        ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
 
     Example:
         >>> connections = fencedlock.BoundedSemaphore("db/connections", 20)

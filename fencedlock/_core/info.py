@@ -91,7 +91,8 @@ class LockInfo:
     held_since: float | None = None
     """When the holder acquired the lock, as a Unix timestamp in seconds. None if the lock is free.
 
-    On Redis, the time comes from the server's clock. On etcd, it comes from the holder's clock.
+    On Redis and PostgreSQL, the time comes from the server's clock. On etcd, it comes from the
+    holder's clock.
     """
 
     kind: str = "lock"

@@ -105,7 +105,7 @@ class RWLock(BaseRWLock):
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
-        ConfigurationError: An argument is invalid, or the client uses a quorum.
+        ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
 
     Attributes:
         name: The name of the lock.

@@ -128,7 +128,7 @@ class Semaphore(BaseSemaphore[Permit]):
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
-        ConfigurationError: An argument is invalid, or the client uses a quorum.
+        ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
 
     Attributes:
         name: The name of the semaphore.
@@ -325,7 +325,7 @@ class BoundedSemaphore(Semaphore):
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
-        ConfigurationError: An argument is invalid, or the client uses a quorum.
+        ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
     """
 
     _is_bounded = True
