@@ -52,7 +52,7 @@ class Hello(NamedTuple):
 
 
 class _PsycopgConnection(psycopg.Connection[Any]):
-    def __del__(self) -> None:
+    def __del__(self, *_: object) -> None:
         """Do not warn. A forked child must drop the connections of its parent unclosed."""
 
 

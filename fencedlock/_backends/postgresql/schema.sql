@@ -1,5 +1,5 @@
--- The tables and functions of fencedlock. Run this script in one transaction. It is safe to run it
--- again, and in several sessions at once.
+-- The tables and functions of fencedlock. It is safe to create them again, and in several sessions
+-- at once.
 --
 -- Each operation on a lock is one call of a function, and leaves no state in its session. The names
 -- of the functions end in a version, so that clients of two versions can share the tables. Times
@@ -73,8 +73,8 @@ CREATE OR REPLACE FUNCTION fencedlock.mutex_v1(p_key text) RETURNS bigint LANGUA
 $$;
 
 -- The number of the advisory lock that a check holds in shared mode, and that a grant must get.
--- The check's row lock is not enough. PostgreSQL (seen in 15 and 18) loses a FOR KEY SHARE lock that
--- is taken while an UPDATE, such as a renewal, looks for space for the row on another page.
+-- The check's row lock is not enough. PostgreSQL (seen in 15 and 18) loses a FOR KEY SHARE lock
+-- that is taken while an UPDATE, such as a renewal, looks for space for the row on another page.
 CREATE OR REPLACE FUNCTION fencedlock.gate_v1(p_key text) RETURNS bigint LANGUAGE sql AS $$
     SELECT hashtextextended(p_key COLLATE "C", 1734440037)
 $$;
@@ -779,7 +779,7 @@ BEGIN
         USING ERRCODE = 'FL001',
             DETAIL = CASE WHEN is_held THEN 'held ' ELSE 'free ' END || coalesce(l.token, 0);
     END IF;
-    -- A holder that freezes must not keep the lock for longer than its lease. A stricter limit stays.
+    -- A frozen holder must not keep the lock for longer than its lease. A stricter limit stays.
     idle_ms := least(
         l.lease_us / 1000 + 1, nullif(date_part('epoch', own_limit) * 1000, 0), 2000000000
     );

@@ -14,7 +14,7 @@ from tests.support.postgresql_servers import any_postgresql
 
 NOW_US = 10**15
 
-ROWS = {
+ROWS: dict[str, list[object]] = {
     "claim": ["NULL", "'a'", "'kept'"],
     "until_us": [NOW_US - 1, NOW_US + 1],
     "abandoned": ["false", "true"],
@@ -42,7 +42,7 @@ def replaced(pattern: str, replacement: str, text: str, count: int) -> str:
 def outcomes(connection: Any, ddl: str) -> list[object]:
     """Return the reply, the durability and the row after each call on each row."""
     connection.execute(ddl)
-    found = []
+    found: list[object] = []
     for values, call in itertools.product(itertools.product(*ROWS.values()), CALLS):
         with connection.transaction(force_rollback=True):
             connection.execute(
