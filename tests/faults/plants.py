@@ -11,6 +11,7 @@ from typing import Any
 
 from fencedlock import FencingToken
 from fencedlock._backends.floors import Floors
+from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._backends.redis.quorum.votes import Ballot
@@ -35,6 +36,14 @@ class Plant:
     kind: str = ""
     """The kind of servers that it needs. Any Redis will do if it is empty."""
     threads: int = 2
+    sql: tuple[str, str] = ("", "")
+    """A part of PostgreSQL's ``schema.sql``, and its wrong replacement."""
+
+    def ddl(self) -> str:
+        """Return the SQL that a run installs in PostgreSQL before any client connects."""
+        right, wrong = self.sql
+        assert right in DDL, right
+        return DDL.replace(right, wrong)
 
 
 def release_without_compare() -> None:
@@ -206,6 +215,11 @@ def check_after_the_read() -> None:
     PostgreSQLRegister.check_and_read = wrong  # type: ignore[assignment, method-assign]
 
 
+def in_sql(right: str, wrong: str, nemeses: tuple[str, ...], rules: tuple[str, ...]) -> Plant:
+    """Return a bug in the functions of PostgreSQL. The contenders' library stays as it is."""
+    return Plant(lambda: None, nemeses, rules, "postgresql", sql=(right, wrong))
+
+
 PLANTS: dict[str, Plant] = {
     "release without compare": Plant(release_without_compare, ("late-packets",), ("exclusion",)),
     "plain counter": Plant(plain_counter, ("wipe-server",), ("rising tokens",)),
@@ -229,6 +243,24 @@ PLANTS: dict[str, Plant] = {
     "one server is enough": Plant(one_server_is_enough, ("cut",), ("exclusion",), "quorum"),
     "check after the read": Plant(
         check_after_the_read, ("wipe-server", "freeze-client"), ("read-modify-write",)
+    ),
+    "commits that do not wait": in_sql(
+        "PERFORM fencedlock.make_durable_v1();",
+        "NULL;",
+        ("restart-server",),
+        ("exclusion", "counts", "passing"),
+    ),
+    "last ticket first": in_sql(
+        "ticket >= l.queue_from\n        ORDER BY ticket\n",
+        "ticket >= l.queue_from\n        ORDER BY ticket DESC\n",
+        ("step-client-clock",),
+        ("fairness",),
+    ),
+    "short lease after a hand-off": in_sql(
+        "w.until_us + w.delay_us",
+        "(w.until_us + fencedlock.now_v1()) / 2",
+        ("step-client-clock",),
+        ("deadlines",),
     ),
 }
 

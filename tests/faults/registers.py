@@ -8,14 +8,20 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import psycopg
+from psycopg import errors
 
 from fencedlock import FencingToken
+from fencedlock._backends.postgresql.keys import key_of
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
 
 
 class RefusedError(Exception):
     """The store did not accept the write in time, and has done nothing."""
+
+
+class UnconfirmedError(Exception):
+    """The connection to the store has failed, so the write may or may not have been committed."""
 
 
 class Register(Protocol):
@@ -112,12 +118,56 @@ class PostgreSQLRegister(SQLRegister):
         try:
             with self._connection.transaction():
                 yield
-        except psycopg.errors.LockNotAvailable as error:
+        except errors.LockNotAvailable as error:
+            raise RefusedError(str(error)) from error
+
+
+class LockDatabaseRegister(SQLRegister):
+    """A register in the database of the locks, which the nemeses break too.
+
+    Its fence is ``check_v1``. Nothing locks the register's row between the read and the write, so
+    an update is lost if the next holder gets the lock before a checked transaction has ended.
+    """
+
+    parameter = "%s"
+
+    def __init__(self, url: str) -> None:
+        super().__init__(None, None)
+        self._url = url
+
+    def prepare(self) -> None:
+        """Do nothing, because the target makes the table."""
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+
+    def check_and_read(self, token: FencingToken) -> tuple[int, str]:
+        key = key_of("fencedlock", token.lock)
+        self._connection.execute("SELECT fencedlock.check_v1(%s, %s)", (key, int(token)))
+        return self.read(token.lock)
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        try:
+            if self._connection is None:
+                self._connection = psycopg.connect(self._url, prepare_threshold=None)
+            yield
+            self._connection.commit()
+        except (psycopg.OperationalError, errors.IdleInTransactionSessionTimeout) as error:
+            self.close()
+            raise UnconfirmedError(str(error)) from error
+        except psycopg.Error as error:
+            self.close()
+            if error.sqlstate != "FL001":
+                raise
             raise RefusedError(str(error)) from error
 
 
 REGISTERS: dict[str, Callable[[Any], Register]] = {
     "sqlite": SQLiteRegister,
     "postgresql": PostgreSQLRegister,
+    "lock database": LockDatabaseRegister,
 }
 """Maps the name of each register to its class, which takes the arguments to connect with."""

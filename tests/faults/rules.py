@@ -32,7 +32,7 @@ REFUSING = ("maxmemory",)
 """The names of faults during which an acquire may be refused with an error of the server."""
 
 
-REVIVING = ("step-server-clock", "fail-over", "kill-master", "freeze-master")
+REVIVING = ("step-server-clock", "fail-over", "kill-master", "freeze-master", "lose-commits")
 """The names of faults after which a hold that was released may live again for its lease."""
 
 

@@ -28,12 +28,14 @@ from tests.faults import hosts
 from tests.faults.history import NOTE, OK, History, Recorder, Violation, load
 from tests.faults.hosts import Host
 from tests.faults.nemeses import Nemesis
+from tests.faults.plants import PLANTS
 from tests.faults.registers import REGISTERS
 from tests.faults.replay import Replay
 from tests.faults.rules import overlaps, stalls, violations
 from tests.faults.shared_locks import NAMES as SHARED_LOCKS
 from tests.faults.shared_locks import probe
 from tests.faults.targets.base import Target
+from tests.faults.targets.postgresql import PostgreSQLTarget
 from tests.faults.targets.redis import RedisTarget
 from tests.faults.wire import Link, Network
 from tests.faults.worker import Settings, inspect
@@ -239,6 +241,9 @@ class Run:
     def _begin(self) -> None:
         self._open.callback(self.target.stop)
         self.target.start()
+        self.stores = self.stores | self.target.prepared_stores()
+        if self.plant and isinstance(self.target, PostgreSQLTarget):
+            self.target.install(PLANTS[self.plant].ddl())
         if self.replay is not None:
             self._open.enter_context(self.replay)
         network = Network()

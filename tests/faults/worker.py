@@ -39,7 +39,7 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.detaching import detached_by
 from tests.faults import crowds, plants, shared_locks
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
-from tests.faults.registers import REGISTERS, RefusedError
+from tests.faults.registers import REGISTERS, RefusedError, UnconfirmedError
 from tests.faults.tasks import LockOfTask, Loop, Task, unanswered
 from tests.support.forks import fork_in_c
 
@@ -202,6 +202,8 @@ class Worker:
             calls = [str(visit) for visit in list(backend.connections._gate.inside)]
             # The stream of the watcher is always inside the gate.
             return calls[len(backend.connections._streams) :]
+        if self.settings.url.startswith("postgresql"):
+            return [str(slot) for slot in backend._server.pool._slots if not slot.is_free()]
         if self.settings.url.startswith("redis+quorum"):
             servers = backend._nodes
         elif self.settings.url.startswith("redis+cluster"):
@@ -765,6 +767,8 @@ class Contender:
             self.write(FAIL, "write", lock, stored=error.stored)
         except RefusedError as error:
             self.write(FAIL, "write", lock, why=str(error))
+        except UnconfirmedError as error:
+            self.write(UNKNOWN, "write", lock, why=str(error))
         else:
             self.write(OK, "write", lock, read_version=version, read_value=found)
 

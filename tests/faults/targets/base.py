@@ -53,6 +53,12 @@ class Target(ABC):
     def url(self, endpoints: Sequence[str]) -> str:
         """The target of ``fencedlock.connect``, if the ports are reached at these endpoints."""
 
+    def prepared_stores(self) -> dict[str, Any]:
+        """Make the registers that are in the started servers themselves, if there are any. Return
+        the arguments with which to connect to each.
+        """
+        return {}
+
     def why_not(self, nemesis: str, /) -> str | None:  # noqa: ARG002
         """Why these servers can't suffer from it here; None if they can."""
         return None
