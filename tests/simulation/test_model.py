@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.models import batch, etcd_lock, quorum_lock, redis_lock
+from tests.models import batch, etcd_lock, postgresql_lock, quorum_lock, redis_lock
 from tests.models.search import Model, model_of, search
 from tests.simulation.test_simulation import simulation
 
@@ -24,6 +24,7 @@ MODELS: dict[str, Any] = {
     "etcd": etcd_lock,
     "quorum": quorum_lock,
     "batch": batch,
+    "postgresql": postgresql_lock,
 }
 BACKENDS = pytest.mark.parametrize("backend", MODELS)
 
@@ -52,6 +53,14 @@ def test_no_promise_is_broken(backend: str, arguments: str) -> None:
 @pytest.mark.timeout(600)  # enough on a busy machine
 def test_a_calm_world_with_two_contenders_is_searched_to_the_end(backend: str) -> None:
     found = search(asked_for(backend, ["--faults="]), 200_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+def test_all_faults_with_three_contenders_are_searched_to_the_end_on_postgresql() -> None:
+    faults = ",".join(postgresql_lock.FAULTS)
+    found = search(asked_for("postgresql", ["--contenders", "3", "--faults", faults]), 200_000)
     assert found.is_complete
     assert not found.damage, found
 

@@ -1,0 +1,269 @@
+"""A model of what PostgreSQL adds to the protocol: checked transactions, and waiters that poll.
+
+Delayed requests and notifications are handled as in ``redis_lock.py``, so here they arrive at once.
+The model takes PostgreSQL's row locks for granted: ``FOR KEY SHARE`` conflicts only with
+``FOR UPDATE``, and fails if the row was locked that way and then updated since the snapshot.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from tests.models.search import run
+
+RULES = {
+    "key-share": "a check locks the row until the end of its transaction",
+    "weak-lock": "a check takes FOR KEY SHARE, which does not block a release",
+    "lock-first": "a grant takes FOR UPDATE before it writes the token",
+    "skip-locked": "a grant does not wait for a checked transaction",
+    "idle-limit": "the server ends a checked transaction that stays idle",
+    "mutex": "the operations on a name run one at a time",
+    "alert": "a listening waiter is told to poll if a free lock is not handed off",
+    "bell": "the lock is handed only to a waiter whose session still listens",
+    "no-hand-off": "the lock is not handed to a waiter that polls",
+    "turn": "a free lock is reserved for the first waiter that polls",
+    "turn-end": "a turn ends if its waiter does not poll",
+    "durable": "a grant is on disk before its client learns of it",
+}
+
+FAULTS = ("crash", "slow", "leave", "freeze", "restart")
+
+NAMES = "abcdefgh"
+NOBODY = -1
+
+STOPPED = ("dead", "frozen")
+
+
+class Contender(NamedTuple):
+    """A client. It acquires the lock once, and may run one transaction."""
+
+    state: str = "idle"
+    """idle, waits, holds, releases (during that call), done, dead or frozen."""
+    token: int = 0
+    is_valid: bool = False
+    """It relies on its lease."""
+    transaction: str = "none"
+    """none, begun (its snapshot shows the hold), checked or ended."""
+    listens: bool = False
+    polls: bool = False
+    """It will send another request without being notified."""
+    has_turn: bool = False
+    """It does not listen, and its last poll was recent."""
+
+
+class World(NamedTuple):
+    """The contenders, and the committed rows of the lock."""
+
+    contenders: tuple[Contender, ...]
+    owner: int = NOBODY
+    """Who has a lease that has not ended."""
+    token: int = 0
+    queue: tuple[int, ...] = ()
+    is_blocked: bool = False
+    """An operation holds the mutex of the name, and waits for a checked transaction."""
+    damage: str = ""
+
+
+Steps = Iterator[tuple[str, World]]
+
+
+class Model:
+    """All contenders are alike, so they arrive in the order of their names."""
+
+    def __init__(self, contenders: int, without: str, faults: Sequence[str]) -> None:
+        self.first = World((Contender(),) * contenders)
+        self.without = without
+        self.faults = faults
+
+    def steps(self, world: World) -> Steps:
+        yield from self._progress(world)
+        yield from self._options(world)
+        yield from self._faults(world)
+
+    def damage_of(self, world: World) -> str:
+        if world.damage:
+            return world.damage
+        if sum(each.is_valid for each in world.contenders) > 1:
+            return "two hold the lock"
+        is_awaited = any(each.state in ("waits", "releases") for each in world.contenders)
+        if is_awaited and all(after == world for _, after in self._progress(world)):
+            return "a contender is stuck"
+        return ""
+
+    # --- what happens sooner or later
+
+    def _progress(self, world: World) -> Steps:
+        # Keepalives would hide a missing notification, so only a stopped process may need them.
+        has_keepalives = any(each.state in STOPPED for each in world.contenders)
+        for who, me in enumerate(world.contenders):
+            name = NAMES[who]
+            if me.state in STOPPED:
+                yield from self._timeouts(world, who)
+            elif me.transaction == "checked" and me.state != "releases":
+                yield f"{name} commits", self._commit(world, who)
+            if world.is_blocked:
+                continue
+            if me.state == "waits" and (me.polls or has_keepalives):
+                yield f"{name} polls", self._acquire(world, who)
+            elif me.state == "holds":
+                yield f"{name} releases", self._release(world, who)
+            elif me.state == "releases":
+                yield f"the release of {name} commits", _done(world._replace(owner=NOBODY), who)
+
+    def _timeouts(self, world: World, who: int) -> Steps:
+        me = world.contenders[who]
+        if world.owner == who:
+            yield f"the lease of {NAMES[who]} ends", _expire(world)
+        if me.has_turn and self.without != "turn-end":
+            yield f"the turn of {NAMES[who]} ends", _change(world, who, has_turn=False)
+        if me.transaction == "checked" and self.without != "idle-limit":
+            after = _change(world, who, transaction="ended")
+            yield f"the server ends the transaction of {NAMES[who]}", after
+
+    # --- what a contender may do
+
+    def _options(self, world: World) -> Steps:
+        for who, me in enumerate(world.contenders):
+            name = NAMES[who]
+            if me.state == "idle":
+                if not world.is_blocked:
+                    yield f"{name} asks, and does not listen", self._acquire(world, who)
+                    listening = _change(world, who, listens=True)
+                    yield f"{name} asks, and listens", self._acquire(listening, who)
+                return
+            if me.state == "holds" and me.transaction == "none" and world.owner == who:
+                yield f"{name} begins a transaction", _change(world, who, transaction="begun")
+            is_accepted = me.token == world.token or self.without == "lock-first"
+            if me.state in ("holds", "done") and me.transaction == "begun" and is_accepted:
+                yield f"{name} passes the check", _change(world, who, transaction="checked")
+
+    def _faults(self, world: World) -> Steps:
+        for who, me in enumerate(world.contenders):
+            name = NAMES[who]
+            if me.state in ("waits", "holds") and "crash" in self.faults:
+                dead = Contender("dead", listens=me.listens, has_turn=me.has_turn)
+                yield f"{name} dies", _with(world, who, dead)
+            if me.state in ("waits", "holds") and "freeze" in self.faults:
+                yield f"{name} freezes", _change(world, who, state="frozen")
+            if me.state == "waits" and "leave" in self.faults and not world.is_blocked:
+                yield f"{name} gives up", self._offer(_done(_unqueue(world, who), who), who)
+            if me.state == "waits" and me.has_turn and "slow" in self.faults:
+                yield f"{name} misses its turn", _change(world, who, has_turn=False)
+            if me.state == "holds" and world.owner == who and "slow" in self.faults:
+                yield f"the lease of {name} ends", _expire(world)
+        if "restart" in self.faults:
+            yield "the server crashes and restarts", self._restart(world)
+
+    def _restart(self, world: World) -> World:
+        for who, me in enumerate(world.contenders):
+            if me.transaction != "none":
+                world = _change(world, who, transaction="ended")
+            if me.state == "waits":
+                world = _change(world, who, polls=True)
+        return world._replace(owner=NOBODY) if self.without == "durable" else world
+
+    # --- the functions of schema.sql
+
+    def _acquire(self, world: World, who: int) -> World:
+        if who not in world.queue:
+            world = world._replace(queue=(*world.queue, who))
+        listens = world.contenders[who].listens
+        world = _change(world, who, state="waits", has_turn=not listens)
+        if world.owner == NOBODY:
+            first = self._first_waiter(world, who)
+            world = self._grant(world, who) if first == who else self._hand_off(world, first)
+        if world.owner == who:
+            return world
+        return _change(world, who, polls=not listens or world.owner == NOBODY)
+
+    def _release(self, world: World, who: int) -> World:
+        if world.owner != who:
+            return _done(world, who)
+        in_call = _change(world, who, state="releases", is_valid=False)
+        if self.without == "weak-lock" and _is_checked(world):
+            return in_call._replace(is_blocked=True)
+        if self.without == "mutex" and not world.queue:
+            return in_call  # It has seen an empty queue, and has not committed yet.
+        after = self._offer(in_call._replace(owner=NOBODY), who)
+        return after if after.is_blocked else _done(after, who)
+
+    def _offer(self, world: World, caller: int) -> World:
+        first = self._first_waiter(world, caller)
+        if world.owner != NOBODY or first == NOBODY:
+            return world
+        world = self._hand_off(world, first)
+        listeners = [who for who in world.queue if self._is_listening(world.contenders[who])]
+        if world.owner == NOBODY and listeners and self.without != "alert":
+            return _change(world, listeners[0], polls=True)
+        return world
+
+    def _first_waiter(self, world: World, caller: int) -> int:
+        for who in world.queue:
+            waiter = world.contenders[who]
+            has_turn = waiter.has_turn and self.without != "turn"
+            if who == caller or has_turn or self._is_listening(waiter):
+                return who
+        return NOBODY
+
+    def _is_listening(self, waiter: Contender) -> bool:
+        return waiter.listens and (waiter.state != "dead" or self.without == "bell")
+
+    def _hand_off(self, world: World, who: int) -> World:
+        if world.contenders[who].listens or self.without == "no-hand-off":
+            return self._grant(world, who)
+        return world
+
+    def _grant(self, world: World, who: int) -> World:
+        if _is_checked(world) and self.without != "key-share":
+            return world._replace(is_blocked=self.without == "skip-locked")
+        state = world.contenders[who].state
+        ahead = [world.contenders[each] for each in world.queue[: world.queue.index(who)]]
+        if state == "dead":
+            return world._replace(damage="the lock is granted to a dead process")
+        if any(each.state == "waits" and (each.listens or each.has_turn) for each in ahead):
+            return world._replace(damage="a waiter is overtaken")
+        world = _unqueue(world, who)._replace(owner=who, token=world.token + 1)
+        holder = Contender("frozen" if state == "frozen" else "holds", world.token, is_valid=True)
+        return _with(world, who, holder)
+
+    def _commit(self, world: World, who: int) -> World:
+        if world.contenders[who].token != world.token:
+            return world._replace(damage="a transaction commits after the next grant")
+        return _change(world, who, transaction="ended")._replace(is_blocked=False)
+
+
+def _is_checked(world: World) -> bool:
+    return any(each.transaction == "checked" for each in world.contenders)
+
+
+def _expire(world: World) -> World:
+    """End the lease. The waiters know when it ends, and poll at that time."""
+    for who in world.queue:
+        if world.contenders[who].state == "waits":
+            world = _change(world, who, polls=True)
+    return _change(world, world.owner, is_valid=False)._replace(owner=NOBODY)
+
+
+def _unqueue(world: World, who: int) -> World:
+    return world._replace(queue=tuple(each for each in world.queue if each != who))
+
+
+def _done(world: World, who: int) -> World:
+    me = world.contenders[who]
+    if me.transaction in ("none", "ended"):
+        return _with(world, who, Contender("done"))
+    return _with(world, who, Contender("done", me.token, transaction=me.transaction))
+
+
+def _change(world: World, who: int, **fields: Any) -> World:
+    return _with(world, who, world.contenders[who]._replace(**fields))
+
+
+def _with(world: World, who: int, me: Contender) -> World:
+    return world._replace(contenders=(*world.contenders[:who], me, *world.contenders[who + 1 :]))
+
+
+if __name__ == "__main__":
+    sys.exit(run("postgresql_lock", Model, RULES, FAULTS))
