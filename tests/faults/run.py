@@ -276,6 +276,9 @@ class Run:
             self._open.callback(slot.close)
             self.slots.append(slot)
             slot.start()
+        # On a busy machine, a short run could otherwise be over before the imports are.
+        logs = [self._events / f"{slot.process}.jsonl" for slot in self.slots]
+        eventually(lambda: all(log.exists() for log in logs))
 
     def _port(self, place: int) -> int:
         return self.target.ports()[place]

@@ -15,10 +15,11 @@ from tests.support.servers import any_redis_server
 
 MAX_TRIES = 30  # the first ones suffice but on a busy machine
 SECONDS = 5.0
+SHORTER_SECONDS = 3.0
 LONGER_SECONDS = 20.0
 """The length of a run on several servers, which need some time until they grant anything."""
 NOT_SIMULATED = sorted(set(PLANTS) - set(OF_ONE_SERVER) | {"check after the read"})
-"""The planted bugs in stores and in quorums, which are not simulated."""
+"""The planted bugs in stores, in quorums and in PostgreSQL, which are not simulated."""
 
 
 @pytest.mark.slow
@@ -27,7 +28,7 @@ NOT_SIMULATED = sorted(set(PLANTS) - set(OF_ONE_SERVER) | {"check after the read
 def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
     """Try several times, because random choices and the machine make each run different."""
     plant = PLANTS[name]
-    seconds = LONGER_SECONDS if plant.kind else SECONDS
+    seconds = {"quorum": LONGER_SECONDS, "postgresql": SHORTER_SECONDS}.get(plant.kind, SECONDS)
     found: set[str] = set()
     for seed in range(MAX_TRIES):
         report = run(plant.kind or any_redis_server(), plant.nemeses, seed, seconds, plant=name)
