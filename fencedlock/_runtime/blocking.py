@@ -121,9 +121,12 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
                 else _wait(entry, claim, outcome, deadline, cancel)
             )
             if grant is not None and enter(settings, owner, claim, grant):
-                return True
+                if claim.id.startswith(state.client_id):
+                    return True
+                undo_enter(settings, claim)  # a signal handler has forked after the response
+                raise CopiedProcessError
             give_up(state, claim)
-        except CopiedProcessError:  # C code has forked, without running Python's fork hooks
+        except CopiedProcessError:  # the claim is the parent's; a fork from C ran no hooks
             reset_if_forked()
             owner = owner if owner.kind == "handle" else current_owner()
             continue
