@@ -28,10 +28,12 @@ from fencedlock._api.base_client import state_of
 from fencedlock._api.candidacy import Leader
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
-from fencedlock._api.handle import handle_of
+from fencedlock._api.handle import ObjectOwned, handle_of
+from fencedlock._api.locks import Lock
 from fencedlock._api.permits import PERMIT
 from fencedlock._api.semaphore import Permit
 from fencedlock._api.spec import LockSpec
+from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.info import LockInfo
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import ConfigurationError, FencedLockError
@@ -58,6 +60,15 @@ MAX_VALUE_CHARACTERS = 100_000
 
 _HOLD = PERMIT._replace(mode="pytest")
 """A mode of its own keeps ``lose`` and ``assert_held`` in the tests from seeing the holds."""
+
+_EXCLUSIVE_HOLD = _HOLD._replace(permit_request=None)
+
+
+class _Exclusive(Lock):
+    """Takes the place of a write lock if the backend has no shared locks."""
+
+    def __init__(self, spec: LockSpec) -> None:
+        self._handle = ObjectOwned(self, spec)
 
 
 class _Borrowed(NamedTuple):
@@ -89,7 +100,7 @@ class Run:
     def __init__(self, config: pytest.Config) -> None:
         if not hasattr(config.option, "fencedlock_url"):
             raise pytest.UsageError("the fencedlock plugin is not loaded: pass -p fencedlock")
-        self.held: dict[str, Permit] = {}
+        self.held: dict[str, Lock] = {}
         self._config = config
         self._pid = os.getpid()
         self._prefix = f"runs/{config.option.fencedlock_run_id}"
@@ -97,14 +108,14 @@ class Run:
         self._item: pytest.Item | None = None
         self._failure = ""
         self._choosers: dict[str, str | None] = {}
-        self._presence: Permit | None = None
+        self._presence: Lock | None = None
         self._borrowed: dict[str, _Borrowed] = {}
         """The shared fixtures that other workers have made, by the name of their lock."""
         self._scopes: Scopes | None = None
         xdist_run = getattr(config, "workerinput", {}).get("testrunuid")
         self._stop_name = xdist_run and f"runs/{xdist_run} (stop)"
-        """The name that a worker holds when it ends early. None without xdist."""
-        self._stop: Permit | None = None
+        """The group that a worker enters when it ends early. None without xdist."""
+        self._stop: Lock | None = None
         self._next_poll = Deadline(0)
 
     @cached_property
@@ -113,19 +124,50 @@ class Run:
         with naming_the_option():
             return connect(url, namespace="fencedlock-pytest", outage_timeout=OUTAGE_SECONDS)
 
+    @property
+    def _capabilities(self) -> Capabilities:
+        return state_of(self._client).backend.capabilities
+
     def _hold(
         self, name: str, permit_request: PermitRequest, timeout: float | None = None, note: str = ""
-    ) -> Permit:
-        if name not in self._specs:
-            self._specs[name] = LockSpec(name, _HOLD, self._client)
+    ) -> Lock:
+        hold = self._new_lock(name, permit_request)
         if state_of(self._client).outage.since:
             self._client.ping()  # so that not every test waits out the same outage
-        hold = Permit(self._specs[name], permit_request, timeout)
         if note:
             handle_of(hold).label(quote(note, safe="/:[]=,@"))
-        if not hold.acquire():
-            raise handle_of(hold).timeout_error(max(0, timeout or 0))
+        seconds = -1 if timeout is None or timeout == -1 else max(0, timeout)
+        if not hold.acquire(timeout=seconds):
+            raise handle_of(hold).timeout_error(seconds)
         return hold
+
+    def _new_lock(self, name: str, permit_request: PermitRequest) -> Lock:
+        if permit_request != ALONE:
+            self._capabilities.require(Feature.SHARED_LOCKS, "shared=, permits= and one_of()")
+        can_share = Feature.SHARED_LOCKS in self._capabilities
+        if name not in self._specs:
+            kind = _HOLD if can_share else _EXCLUSIVE_HOLD
+            self._specs[name] = LockSpec(name, kind, self._client)
+        spec = self._specs[name]
+        return Permit(spec, permit_request, None) if can_share else _Exclusive(spec)
+
+    def _enter_group(self, group: str, timeout: float | None = None) -> Lock:
+        """Become a member of a group of workers, until the returned lock is released.
+
+        If the backend has no shared locks, each member holds a lock of its own.
+        """
+        if Feature.SHARED_LOCKS in self._capabilities:
+            return self._hold(group, SHARED, timeout)
+        return self._hold(f"{group} (member) {self._client.id}", ALONE, timeout)
+
+    def _locks_of_group(self, group: str) -> list[str]:
+        """Return the names of the locks that the members of a group may hold."""
+        if Feature.SHARED_LOCKS in self._capabilities:
+            return [group]
+        return [info.name for info in self._client.locks(f"{group} (member) ")]
+
+    def _has_living_members(self, group: str) -> bool:
+        return any(self._living(name).locked for name in self._locks_of_group(group))
 
     def _living(self, name: str) -> LockInfo:
         """Return the state of a lock, after ending the holds of dead processes on this host."""
@@ -137,7 +179,7 @@ class Run:
         """Keep all shared fixtures of the run alive until this worker has run its last test."""
         if self._has_shared_fixtures:
             with suppress(FencedLockError):  # the tests that need the server report the error
-                self._presence = self._hold(self._prefix, SHARED, OUTAGE_SECONDS)
+                self._presence = self._enter_group(self._prefix, OUTAGE_SECONDS)
 
     def close(self) -> None:
         """Release everything."""
@@ -159,7 +201,7 @@ class Run:
         except MARK_ERRORS as error:
             self._failure = f"this test did not get its resources: {error}"
 
-    def take(self, need: Need, test: str) -> Permit:
+    def take(self, need: Need, test: str) -> Lock:
         """Hold a lock until the end of the test."""
         if need.name not in self.held:
             self.held[need.name] = self._hold(*need, note=test[:200])
@@ -174,7 +216,9 @@ class Run:
                 f"for the same pool, {need.name}. Give each one_of() its own name and "
                 "choices"
             )
-        return self.take(need, request.node.nodeid).slot
+        permit = self.take(need, request.node.nodeid)
+        assert isinstance(permit, Permit)
+        return permit.slot
 
     def set_up(self, item: pytest.Item) -> None:
         """Fail the test if it lacks a resource. Discard shared fixtures whose makers have died."""
@@ -218,14 +262,15 @@ class Run:
         """Make the other xdist workers stop after their current tests."""
         if self._stop_name is not None:
             with suppress(FencedLockError):
-                self._stop = self._hold(self._stop_name, SHARED, OUTAGE_SECONDS)
+                self._stop = self._enter_group(self._stop_name, OUTAGE_SECONDS)
 
     def _has_other_worker_stopped(self) -> bool:
         if self._stop_name is None or self._presence is None or self._next_poll.left():
             return False
         try:
             self._next_poll = Deadline(POLL_SECONDS)
-            return self._client.inspect(self._stop_name).locked
+            names = self._locks_of_group(self._stop_name)
+            return any(self._client.inspect(name).locked for name in names)
         except FencedLockError:
             self._next_poll = Deadline(6 * OUTAGE_SECONDS)  # so that tests seldom wait for it
             return False
@@ -251,7 +296,7 @@ class Run:
                 note = self._make(name, request, function, pickles)
             else:
                 note = maker.candidate
-                use = self._hold(f"{name} {int(maker.token)}", SHARED)
+                use = self._enter_group(f"{name} {int(maker.token)}")
                 self._borrowed[name] = _Borrowed(int(maker.token), request)
                 request.addfinalizer(partial(self._borrowed.pop, name, None))
                 request.addfinalizer(partial(_release, use))
@@ -291,7 +336,7 @@ class Run:
         request.addfinalizer(self.ensure_held)
         return note
 
-    def _take_down(self, session: pytest.Session, made: Permit, teardown: ExitStack) -> None:
+    def _take_down(self, session: pytest.Session, made: Lock, teardown: ExitStack) -> None:
         """Tear down a shared fixture once all workers are done, without blocking any of them."""
         # This runs during the teardown of the last test, whose timeouts should not apply to it.
         cancel_timer = getattr(self._config.hook, "pytest_timeout_cancel_timer", None)
@@ -308,9 +353,9 @@ class Run:
         users = f"{made.name} {int(made.token)}"
         with ExitStack() as turn:
             while True:
-                if not self._living(self._prefix).locked:
+                if not self._has_living_members(self._prefix):
                     turn.callback(_release, self._hold(f"{made.name} (turn)", ALONE))
-                    if not self._living(users).locked:
+                    if not self._has_living_members(users):
                         break
                     turn.close()
                 time.sleep(POLL_SECONDS)
@@ -332,7 +377,7 @@ def _refuse_parameters(request: pytest.FixtureRequest, names: list[str]) -> None
             names += set(fixture.argnames) - set(names)
 
 
-def _release(hold: Permit) -> None:
+def _release(hold: Lock) -> None:
     with suppress(FencedLockError):  # a loss is logged
         hold.release()
 
