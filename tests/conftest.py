@@ -17,7 +17,7 @@ import redis
 
 import fencedlock
 from fencedlock.testing import shared_fixture
-from tests.support.any_server import end_server, make_server, shared_server
+from tests.support.any_server import any_kind_of, end_server, make_server, shared_server
 from tests.support.contenders import Contender
 from tests.support.databases import DATABASE_SERVERS, DatabaseServer
 from tests.support.etcd_servers import EtcdServer, any_etcd
@@ -25,8 +25,8 @@ from tests.support.fixture_types import (
     Connect,
     NewContender,
     NewServer,
+    ServerOf,
 )
-from tests.support.postgresql_servers import any_postgresql
 from tests.support.servers import (
     SERVER_KINDS,
     SYSTEM_FOLDERS,
@@ -74,6 +74,12 @@ def etcd_server(_servers: dict[str, LockServer], short_folder: Path) -> EtcdServ
 
 
 @pytest.fixture
+def server_of(_servers: dict[str, LockServer], short_folder: Path) -> ServerOf:
+    """Returns the server of a family that the tests of this worker share."""
+    return lambda family: shared_server(_servers, short_folder, any_kind_of(family))
+
+
+@pytest.fixture
 def own_server() -> Iterator[Callable[..., Any]]:
     """Makes servers for this test alone, so the test may harm them. The default kind is Redis."""
     made: list[LockServer] = []
@@ -99,8 +105,7 @@ def family(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def new_server(family: str, own_server: Callable[..., LockServer]) -> NewServer:
     """Makes servers for this test alone. The test runs once with each family of servers."""
-    kinds = {"redis": any_redis_server, "etcd": any_etcd, "postgresql": any_postgresql}
-    return lambda: own_server(kinds[family]())
+    return lambda: own_server(any_kind_of(family))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -12,6 +12,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 import redis
@@ -19,7 +20,7 @@ import redis
 import fencedlock
 from fencedlock._api import connecting
 from fencedlock._api.handle import handle_of
-from tests.support.fixture_types import Connect, NewContender
+from tests.support.fixture_types import Connect, NewContender, ServerOf
 from tests.support.servers import RedisServer
 
 
@@ -238,6 +239,24 @@ def test_the_settings_travel(
         "travels",
     )
     again.close()
+
+
+@pytest.mark.slow
+def test_a_lock_on_postgresql_works_in_another_process(
+    server_of: ServerOf, connect: Connect, name: str
+) -> None:
+    url = server_of("postgresql").url
+    client = connect(f"{url}?durable=false&listen_url={quote(url, safe='')}")
+    program = """if True:
+        import pickle, sys
+        lock = pickle.load(sys.stdin.buffer)
+        settings = lock._handle.settings.state.backend._server.settings
+        print(lock.acquire(False), settings.is_durable, settings.listen_target is settings.target)
+    """
+    with client.RLock(name):
+        packed = pickle.dumps(client.RLock(name))
+        done = subprocess.run([sys.executable, "-c", program], input=packed, capture_output=True)
+    assert done.stdout.split() == [b"False"] * 3, done.stderr
 
 
 def test_only_so_many_are_kept_for_locks_that_are_gone(

@@ -28,15 +28,16 @@ from fencedlock._core.wording import for_several_processes, who
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import acquiring, blocking
 from fencedlock.fencing.memory import MonotonicFence
-from tests.support.fixture_types import Connect, NewContender, NewServer
+from tests.support.any_server import SLOW_POSTGRESQL
+from tests.support.fixture_types import Connect, NewContender, NewServer, ServerOf
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, queue_up
 
 
-@pytest.fixture(params=["redis", "etcd"])
-def server(request: pytest.FixtureRequest, server: LockServer) -> LockServer:
+@pytest.fixture(params=["redis", "etcd", SLOW_POSTGRESQL])
+def server(request: pytest.FixtureRequest, server_of: ServerOf) -> LockServer:
     """A lock server of each family."""
-    return server if request.param == "redis" else request.getfixturevalue("etcd_server")
+    return server_of(request.param)
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
@@ -19,8 +20,9 @@ import pytest
 import fencedlock
 from fencedlock._cli import COMMANDS, EXAMPLES, main
 from fencedlock._cli.locks import _pause_after
+from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
-from tests.support.fixture_types import Connect, NewRedis
+from tests.support.fixture_types import Connect, NewRedis, ServerOf
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
 
@@ -389,17 +391,18 @@ def test_an_operator_finds_a_lock_and_breaks_it(
         return main([*words, "--url", backend.url]), capsys.readouterr().out
 
     client = connect(backend.url)
+    can_share = Feature.SHARED_LOCKS in client._state.backend.capabilities
     with (
         pytest.raises(fencedlock.LockLostError),
         client.RLock(name) as token,
-        client.Semaphore(f"{name}\x1b", 3),
+        client.Semaphore(f"{name}\x1b", 3) if can_share else client.Lock(f"{name}\x1b"),
     ):
         table = call("top", name, "--count", "1")[1]
-        assert "1 of 3" in table
+        assert ("1 of 3" if can_share else "held") in table
         assert all(len(line) <= 80 and line.isprintable() for line in table.splitlines())
         assert [each["kind"] for each in json.loads(call("ls", name, "--json")[1])] == [
             "lock",
-            "semaphore",
+            "semaphore" if can_share else "lock",
         ]
         assert f"token {int(token)}" in call("show", name)[1]
         assert call("wait", name, "-w0")[0] == 75
@@ -409,6 +412,39 @@ def test_an_operator_finds_a_lock_and_breaks_it(
         assert json.loads(call("break", name, "-y", "--json")[1])["broken"] == [int(token)]
     assert (call("wait", name)[0], call("show", name)[0]) == (0, 1)
     assert call("break", name) == (1, f"nothing was released: lock {name!r} is free\n")
+
+
+@pytest.mark.slow
+class TestPostgreSQL:
+    @pytest.fixture
+    def server(self, server_of: ServerOf) -> Any:
+        """The shared server, with an empty database for this test."""
+        shared: Any = server_of("postgresql")
+        return SimpleNamespace(url=shared.new_database())
+
+    def test_the_token_and_at_least(self, shell: Shell, client: fencedlock.Client) -> None:
+        test_the_command_gets_the_token_and_the_input_and_gives_its_status(shell, client)
+
+    @pytest.mark.parametrize(
+        ("words", "status"),
+        [("x y -- false", 1), ("x --candidate a -- true", 0), ("x -- RUN x -- true", 125)],
+    )
+    def test_exit_statuses(
+        self, words: str, status: int, shell: Shell, client: fencedlock.Client
+    ) -> None:
+        test_exit_statuses(words, status, shell, client)
+
+    @pytest.mark.parametrize("option", ["--permits 2", "--read"])
+    def test_shared_locks_are_refused(self, option: str, shell: Shell) -> None:
+        run = shell(f"{RUN} x {option} -- echo ran 2>&1")
+        (line,) = run.stdout.read().splitlines()
+        assert "PostgreSQL does not support" in line
+        assert run.wait() == 125
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+    def test_a_killed_run(self, shell: Shell, server: Any, client: fencedlock.Client) -> None:
+        test_nothing_of_a_command_is_left_for_the_next_holder("kill", -9, shell, server, client)
+        test_waiting_ends_when_the_holder_has_died(shell, server)
 
 
 def test_the_help_has_an_example_of_each_command() -> None:

@@ -37,7 +37,7 @@ def test_each_kind_of_server_is_described_and_used(
     status = main(["doctor", "--url", backend.url])
     output = capsys.readouterr().out
     found = lines(output)
-    assert re.match(r"(Redis|Valkey|etcd|a cluster of) \d", found["ok"][0]), output
+    assert re.match(r"(Redis|Valkey|etcd|PostgreSQL|a cluster of) \d", found["ok"][0]), output
     assert any("round trip" in text for text in found["ok"])
     assert any("after its release" in text for text in found["ok"]), output
     assert not found["error"]

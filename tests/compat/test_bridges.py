@@ -23,7 +23,7 @@ from fencedlock.compat import client_of, redis_lock, redis_py
 from fencedlock.compat._keys import TOKEN_KEY
 from tests.support.drop_ins import BRIDGES, NOT_OWNED, Locks, Uniform, each_of, original_of
 from tests.support.etcd_servers import EtcdServer
-from tests.support.fixture_types import Connect, NewProxy, NewRedis
+from tests.support.fixture_types import Connect, NewProxy, NewRedis, ServerOf
 from tests.support.proxy import HOLD_AND_CUT, LOSE, Proxy
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually, is_free
@@ -435,6 +435,15 @@ def test_etcd_is_refused(
 ) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="can't use etcd or a quorum"):
         locks(with_client(cls, connect(etcd_server.url)))
+
+
+@pytest.mark.slow
+@each_bridge
+def test_the_native_lock_may_be_on_postgresql(
+    cls: type, locks: Locks, server_of: ServerOf, connect: Connect, raw: Any
+) -> None:
+    client = connect(server_of("postgresql").url)
+    test_it_excludes_native_locks(with_client(cls, client), locks, client, raw)
 
 
 def test_clients_of_one_server_share_a_native_client(server: RedisServer) -> None:

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.any_server import SLOW_POSTGRESQL
+from tests.support.fixture_types import ServerOf
 from tests.support.programs import Program
 from tests.support.servers import LockServer
 
@@ -48,7 +50,18 @@ def program(command: Callable[..., Program]) -> Callable[..., Program]:
     return start
 
 
-@pytest.fixture(params=["redis", "etcd"])
-def lock_server(request: pytest.FixtureRequest) -> LockServer:
+@pytest.fixture(params=["redis", "etcd", SLOW_POSTGRESQL])
+def lock_server(request: pytest.FixtureRequest, server_of: ServerOf) -> LockServer:
     """A lock server of each family."""
-    return request.getfixturevalue("server" if request.param == "redis" else "etcd_server")  # type: ignore[no-any-return]
+    return server_of(request.param)
+
+
+@pytest.fixture(params=["redis", SLOW_POSTGRESQL])
+def socket_family(request: pytest.FixtureRequest) -> str:
+    """A family of servers whose clients use plain sockets. gRPC has other limits."""
+    return str(request.param)
+
+
+@pytest.fixture
+def socket_server(socket_family: str, server_of: ServerOf) -> LockServer:
+    return server_of(socket_family)

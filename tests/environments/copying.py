@@ -11,6 +11,7 @@ import atexit
 import ctypes
 import faulthandler
 import gc
+import itertools
 import linecache
 import os
 import pickle
@@ -20,6 +21,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -29,7 +31,9 @@ import psutil
 import fencedlock
 from fencedlock._api import connecting
 from fencedlock._api.handle import handle_of
+from fencedlock._runtime import blocking
 from tests.support.forks import FORKS, fork_in_c, fork_in_python, libc, settle
+from tests.support.interrupts import Handler
 from tests.support.waiting import eventually
 
 PATIENCE_SECONDS = 45
@@ -96,6 +100,10 @@ def raises(kind: type[BaseException], call: Callable[[], object]) -> None:
     except kind:
         return
     raise AssertionError(f"it did not raise {kind.__name__}")
+
+
+def _is_postgresql(url: str) -> bool:
+    return url.startswith("postgresql")
 
 
 def count_up(lock: fencedlock.RLock, counter: Path, times: int = TIMES) -> None:
@@ -421,15 +429,18 @@ def mutexes(url: str, name: str) -> None:
     with world.other:
         pass
     backend: Any = world.client._state.backend
+    if _is_postgresql(url):
+        pool = backend._server.pool
+        of_backend = [pool._mutex, backend._server.floors._mutex]
+        of_backend += [connection._mutex for connection in pool._connections()]
+    else:
+        of_backend = [backend._subscriber._turn, backend.floors._mutex]
     taken, done = threading.Event(), threading.Event()
 
     def be_busy() -> None:
-        with (
-            world.client._state.mutex,
-            backend._subscriber._turn,
-            backend.floors._mutex,
-            connecting._mutex,
-        ):
+        with ExitStack() as stack:
+            for mutex in (world.client._state.mutex, *of_backend, connecting._mutex):
+                stack.enter_context(mutex)
             taken.set()
             done.wait()
 
@@ -473,9 +484,8 @@ def waiting(url: str, name: str) -> None:
     thread = threading.Thread(target=visit)
     thread.start()
     eventually(lambda: client.inspect(name).waiters)
-    subscriber: Any = client._state.backend._subscriber  # type: ignore[attr-defined]
-    stream = subscriber._stream
-    assert stream is not None
+    subscription = _subscription(client, url)
+    assert subscription is not None
 
     def wait_too(copy: Copy) -> None:
         with lock:
@@ -496,7 +506,15 @@ def waiting(url: str, name: str) -> None:
     assert copy.hear() == "entered"
     thread.join()
     copy.end()
-    assert subscriber._stream is stream, "the copy's end has cut the subscriber of its original"
+    assert _subscription(client, url) is subscription, "the copy's end has cut its original's"
+
+
+def _subscription(client: fencedlock.Client, url: str) -> object:
+    """Return the connection on which the client receives notifications."""
+    backend: Any = client._state.backend
+    if _is_postgresql(url):
+        return backend._server.listening._connection
+    return backend._subscriber._stream
 
 
 class _notifications:  # noqa: N801 - a context manager
@@ -654,6 +672,89 @@ def _after_asking(
         original.send(b".")
 
 
+def handler_after_the_grant(url: str, name: str) -> None:
+    """A handler forks when a grant has been received, and is not a hold yet."""
+    client = fencedlock.connect(url, ttl=30)
+    lock = client.RLock(name)
+    runtime: Any = blocking
+    enter = runtime.enter
+    pids: list[int] = []
+
+    def fork_and_enter(*arguments: object) -> object:
+        runtime.enter = enter
+        pids.append(fork_in_python())
+        return enter(*arguments)
+
+    def check_copy() -> None:
+        assert not got
+
+    runtime.enter = fork_and_enter
+    got = lock.acquire(False)
+    if pids == [0]:
+        finish(check_copy)
+    assert os.waitpid(pids[0], 0)[1] == 0
+    assert got
+    lock.release()
+
+
+def handler_at_each_place(url: str, name: str, how: str) -> None:
+    """A handler forks at each place at which a request uses its PostgreSQL connection.
+
+    The copy finishes the call and ends, and then the original continues in the same session.
+    """
+    client = fencedlock.connect(url, ttl=600)
+    backend: Any = client._state.backend
+    before = client.id
+
+    def session() -> str:
+        return str(backend._server.value("SELECT pg_backend_pid()", PATIENCE_SECONDS))
+
+    def try_with_fork(number: int) -> Handler:
+        lock = client.RLock(f"{name}/{number}")
+        pids: list[int] = []
+
+        def fork() -> None:
+            if handler.where.startswith("connection.py"):
+                pids.append(FORKS[how]())
+                if pids != [0]:
+                    assert os.waitpid(pids[0], 0)[1] == 0, handler.where
+
+        def check_copy() -> None:
+            owner = client.inspect(lock.name).owner or ""
+            assert client.id != before
+            assert lock._is_owned() == owner.startswith(f"{client.id}/")
+
+        handler = Handler(number, fork)
+        with suppress(fencedlock.BackendUnavailableError):
+            handler.run(lambda: lock.acquire(False))
+        if pids == [0]:
+            finish(check_copy)
+        assert lock._is_owned(), handler.where
+        lock.release()
+        return handler
+
+    with client.RLock(name):
+        settle()
+    first = session()
+    for number in itertools.count(1):
+        signal.alarm(PATIENCE_SECONDS)
+        handler = try_with_fork(number)
+        assert session() == first, handler.where
+        if not handler.came:
+            break
+    assert number > 50
+
+
+def orphan(url: str, name: str) -> None:
+    """A process forks while it waits. The test kills it, and the copy lives on."""
+    client = fencedlock.connect(url, ttl=30)
+    threading.Thread(target=client.FairLock(name).acquire, daemon=True).start()
+    eventually(lambda: client.inspect(name).waiters)
+    if fork_in_python() == 0:
+        print("forked", flush=True)
+    sys.stdin.readline()
+
+
 # --- a client of etcd, which can't be used in a copy once it was used
 
 
@@ -740,7 +841,7 @@ def namespaces(url: str, name: str) -> None:
 def _original(url: str, name: str) -> None:
     client = fencedlock.connect(url, ttl=30)
     lock = client.RLock(name)
-    holds = url.startswith("redis")  # a client of etcd can't be used in a copy once it was used
+    holds = not url.startswith("etcd")  # a client of etcd can't be used in a copy once it was used
     if holds:
         lock.acquire()
         # After unshare() no thread can be started.
@@ -786,6 +887,9 @@ SCENARIOS: dict[str, Callable[..., None]] = {
         waiting,
         handler_while_waiting,
         handler_while_asking,
+        handler_after_the_grant,
+        handler_at_each_place,
+        orphan,
         used_on_etcd,
         used_by_another_on_etcd,
         namespaces,

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 import pytest
 
+from tests.support.any_server import any_kind_of
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
@@ -28,32 +29,33 @@ class GreenletTests:
             pytest.skip(f"{self.library} is not installed")
         return lambda scenario, url, name: program("greenlets", self.library, scenario, url, name)
 
-    def finished(self, running: Program, server: RedisServer, name: str) -> None:
+    def finished(self, running: Program, server: LockServer, name: str) -> None:
         running.expect("done")
         running.end()
         # The claim of an interrupted request is remembered until the request's time is over.
         eventually(lambda: server.leftovers(name) == set())
 
     def test_each_greenlet_is_an_owner(
-        self, server: RedisServer, greenlets: Callable[..., Program], name: str
+        self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:
-        self.finished(greenlets("owners", server.url, name), server, name)
+        self.finished(greenlets("owners", socket_server.url, name), socket_server, name)
 
     def test_waiting_can_be_ended_from_outside(
-        self, server: RedisServer, greenlets: Callable[..., Program], name: str
+        self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:
-        self.finished(greenlets("cancelled", server.url, name), server, name)
+        self.finished(greenlets("cancelled", socket_server.url, name), socket_server, name)
 
     def test_a_hand_over_wakes_its_greenlet(
-        self, server: RedisServer, greenlets: Callable[..., Program], name: str
+        self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:
-        self.finished(greenlets("handed_over", server.url, name), server, name)
+        self.finished(greenlets("handed_over", socket_server.url, name), socket_server, name)
 
     @pytest.mark.parametrize("scenario", ["frozen", "lost"])
     @pytest.mark.slow
     def test_a_silent_server(
         self,
         scenario: str,
+        socket_family: str,
         own_server: Callable[..., Any],
         greenlets: Callable[..., Program],
         name: str,
@@ -62,7 +64,7 @@ class GreenletTests:
 
         In ``lost``, a holder learns that its lease has ended.
         """
-        server = own_server()
+        server = own_server(any_kind_of(socket_family))
         running = greenlets(scenario, server.url, name)
         running.expect("freeze")
         server.freeze()
@@ -71,6 +73,15 @@ class GreenletTests:
         server.thaw()
         running.tell("thawed")
         self.finished(running, server, name)
+
+    @pytest.mark.slow
+    def test_a_handshake_with_postgresql_blocks_no_other_greenlet(
+        self, greenlets: Callable[..., Program], name: str
+    ) -> None:
+        pytest.importorskip("psycopg", reason="psycopg is not installed", exc_type=ImportError)
+        running = greenlets("silent_handshake", "postgresql://", name)
+        running.expect("done")
+        running.end()
 
     def test_patched_after_the_import_there_is_one_clear_error(
         self, server: RedisServer, greenlets: Callable[..., Program], name: str

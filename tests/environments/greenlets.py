@@ -23,6 +23,7 @@ elif LIBRARY == "eventlet" and not SCENARIO.startswith("late"):
     eventlet.monkey_patch()
 
 import logging
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -167,6 +168,20 @@ def frozen(url: str, name: str) -> None:
     green.kill(ticking)
     with lock:
         pass
+    client.close()
+
+
+def silent_handshake(url: str, _name: str) -> None:
+    """A server accepts the connection and says nothing. Other greenlets run meanwhile."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        scheme = url.partition(":")[0]
+        address = f"{scheme}://127.0.0.1:{listener.getsockname()[1]}"
+        client = fencedlock.connect(address, socket_timeout=20 * PATIENCE_SECONDS)
+        pinging = green.spawn(raises, fencedlock.BackendUnavailableError, client.ping)
+        accepted, _ = listener.accept()
+        assert accepted.recv(1)
+    accepted.close()
+    green.join(pinging)
     client.close()
 
 
@@ -378,6 +393,7 @@ SCENARIOS: dict[str, Callable[[str, str], None]] = {
         strangers,
         works_or_says_why,
         frozen,
+        silent_handshake,
         cancelled,
         lost,
         handed_over,

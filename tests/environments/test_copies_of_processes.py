@@ -6,13 +6,16 @@ The copy notices this, and becomes a client of its own.
 from __future__ import annotations
 
 import ctypes
+import re
 import sys
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.fixture_types import Connect, ServerOf
 from tests.support.forks import FORKS
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer
@@ -45,18 +48,22 @@ def test_copies_of_copies_of_a_client_that_was_not_used(
 
 
 def test_copies_of_a_client_that_was_used_count_up_together(
-    server: RedisServer, program: Callable[..., Program], name: str, tmp_path: Path
+    socket_server: LockServer, program: Callable[..., Program], name: str, tmp_path: Path
 ) -> None:
-    finished(program("copying", "used", server.url, name, tmp_path / "counter"), server, name)
+    finished(
+        program("copying", "used", socket_server.url, name, tmp_path / "counter"),
+        socket_server,
+        name,
+    )
 
 
 def test_copies_of_copies_hold_for_themselves(
-    server: RedisServer, program: Callable[..., Program], name: str
+    socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
-    running = program("copying", "generations", server.url, name)
+    running = program("copying", "generations", socket_server.url, name)
     running.expect("done")
     running.end()
-    assert [server.leftovers(f"{name}/{generation}") for generation in range(3)] == [
+    assert [socket_server.leftovers(f"{name}/{generation}") for generation in range(3)] == [
         set(),
         set(),
         set(),
@@ -64,15 +71,15 @@ def test_copies_of_copies_hold_for_themselves(
 
 
 def test_a_copy_of_a_holder_is_no_holder_whatever_it_does_first(
-    server: RedisServer, program: Callable[..., Program], name: str
+    socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
-    finished(program("copying", "holding", server.url, name), server, name)
+    finished(program("copying", "holding", socket_server.url, name), socket_server, name)
 
 
 def test_a_copy_may_force_its_original_s_lock(
-    server: RedisServer, program: Callable[..., Program], name: str
+    socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
-    finished(program("copying", "holding_and_forced", server.url, name), server, name)
+    finished(program("copying", "holding_and_forced", socket_server.url, name), socket_server, name)
 
 
 def test_a_look_at_all_locks_goes_on_in_a_copy(
@@ -82,25 +89,25 @@ def test_a_look_at_all_locks_goes_on_in_a_copy(
 
 
 def test_a_copy_does_not_wait_for_mutexes_of_threads_that_it_does_not_have(
-    server: RedisServer, program: Callable[..., Program], name: str
+    socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
-    finished(program("copying", "mutexes", server.url, name), server, name)
+    finished(program("copying", "mutexes", socket_server.url, name), socket_server, name)
 
 
 def test_a_copy_of_a_process_that_waits_has_a_place_and_a_subscriber_of_its_own(
-    server: RedisServer, program: Callable[..., Program], name: str
+    socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
-    finished(program("copying", "waiting", server.url, name), server, name)
+    finished(program("copying", "waiting", socket_server.url, name), socket_server, name)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", ["FairLock", "Lock"])
 @pytest.mark.parametrize("fork", FORKS)
 def test_a_copy_that_a_signal_handler_makes_of_a_waiter_waits_for_itself(
-    fork: str, cls: str, server: RedisServer, program: Callable[..., Program], name: str
+    fork: str, cls: str, socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
-    running = program("copying", "handler_while_waiting", server.url, name, fork, cls)
-    finished(running, server, name)
+    running = program("copying", "handler_while_waiting", socket_server.url, name, fork, cls)
+    finished(running, socket_server, name)
 
 
 @pytest.mark.slow
@@ -130,6 +137,47 @@ def test_a_copy_that_reads_a_reply_to_another_request_of_its_original_begins_ane
     server = own_server()
     arguments = (server.url, name, "C", "copy", server.process.pid, "two")
     finished(program("copying", "handler_while_asking", *arguments), server, name)
+
+
+@pytest.mark.slow
+def test_a_child_that_is_forked_after_a_grant_does_not_take_it(
+    socket_server: LockServer, program: Callable[..., Program], name: str
+) -> None:
+    running = program("copying", "handler_after_the_grant", socket_server.url, name)
+    finished(running, socket_server, name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fork", FORKS)
+def test_a_copy_never_uses_the_postgresql_session_of_its_original(
+    fork: str,
+    server_of: ServerOf,
+    proxy: Callable[..., Any],
+    program: Callable[..., Program],
+    name: str,
+) -> None:
+    server = server_of("postgresql")
+    wire = proxy(server)
+    finished(program("copying", "handler_at_each_place", wire.url, name, fork), server, name)
+    # Each request has its own claim and deadline, so a second one was sent by a copy.
+    sent = Counter(re.findall(rb"acquire_v1[^\0]*", b"".join(wire.requests)))
+    assert [request for request, count in sent.items() if count > 1] == []
+    assert len(sent) > 50
+
+
+@pytest.mark.slow
+def test_a_child_does_not_keep_its_dead_parent_in_the_queue_of_postgresql(
+    server_of: ServerOf, connect: Connect, program: Callable[..., Program], name: str
+) -> None:
+    server = server_of("postgresql")
+    client = connect(server.url)
+    with client.RLock(name):
+        running = program("copying", "orphan", server.url, name)
+        running.expect("forked")
+        (waiter,) = client.inspect(name).waiters
+        running.process.kill()
+        server.wait_until_gone(waiter)
+    assert not client.inspect(name).locked
 
 
 def test_a_copy_of_a_client_of_etcd_that_was_used_gets_one_clear_error(

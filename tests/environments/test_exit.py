@@ -13,13 +13,12 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from tests.environments.exiting import KINDS
-from tests.support.fixture_types import Connect
+from tests.support.fixture_types import Connect, NewServer
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer, free_port
 from tests.support.waiting import eventually
@@ -39,14 +38,10 @@ def test_an_exit_handler_can_lock(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["redis", "etcd"])
 def test_a_silent_server_delays_the_exit_once_and_not_once_for_each_client(
-    kind: str, own_server: Callable[..., Any], program: Callable[..., Program], name: str
+    new_server: NewServer, program: Callable[..., Program], name: str
 ) -> None:
-    from tests.support.etcd_servers import any_etcd
-    from tests.support.servers import any_redis_server
-
-    server = own_server(any_redis_server() if kind == "redis" else any_etcd())
+    server = new_server()
     running = program("exiting", "frozen", server.url, name, CLIENTS)
     running.expect("freeze")
     server.freeze()

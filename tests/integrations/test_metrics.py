@@ -23,7 +23,7 @@ from fencedlock import Client
 from fencedlock._runtime import statistics
 from fencedlock.fencing.memory import MonotonicFence
 from tests.support.contenders import visit
-from tests.support.fixture_types import Connect, NewRedis
+from tests.support.fixture_types import Connect, NewRedis, ServerOf
 from tests.support.servers import free_port, start_server
 from tests.support.waiting import eventually
 
@@ -54,6 +54,18 @@ def test_threads_tasks_and_permits_are_counted_by_group(client: Client, name: st
     ] == [2, 1]
     assert total(client, "hold_duration_seconds", kind="semaphore", group="gpu/*") == 1
     assert name not in repr(client.statistics().samples())
+
+
+@pytest.mark.slow
+def test_locks_on_postgresql_are_counted(server_of: ServerOf, connect: Connect, name: str) -> None:
+    client = connect(server_of("postgresql").url)
+    client.statistics()
+    with client.Lock(name):
+        assert not client.Lock(name).acquire(False)
+        assert total(client, "held") == 1
+    assert total(client, "acquire_duration_seconds", outcome="acquired") == 1
+    assert total(client, "acquire_duration_seconds", outcome="busy") == 1
+    assert total(client, "hold_duration_seconds", kind="lock") == 1
 
 
 def test_an_observer_that_locks_blocks_and_raises_harms_nothing(

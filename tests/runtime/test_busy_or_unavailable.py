@@ -13,15 +13,15 @@ import fencedlock.asyncio
 from fencedlock import BackendUnavailableError
 from fencedlock import _errors as errors
 from fencedlock._backends.redis.lock import RedisLock
-from tests.support.etcd_servers import any_etcd
+from tests.support.any_server import any_kind_of
 from tests.support.fixture_types import Connect
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=["single", "cluster", "quorum", "etcd"])
+@pytest.fixture(params=["single", "cluster", "quorum", "etcd", "postgresql"])
 def servers(request: pytest.FixtureRequest, own_server: Callable[..., Any]) -> Any:
-    kind = any_etcd() if request.param == "etcd" else request.param
+    kind = any_kind_of(request.param) if request.param in ("etcd", "postgresql") else request.param
     return own_server(None if kind == "single" else kind)
 
 

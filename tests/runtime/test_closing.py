@@ -107,3 +107,13 @@ def test_closing_at_each_line_leaves_nothing(
                 break
         assert len(tried) > 50
     assert not left, " ".join(left)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("server_kind", ["postgresql18"])
+def test_closing_at_each_line_leaves_nothing_on_postgresql(
+    backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tasks are left out. They call the backend in threads, as they do on etcd."""
+    test_closing_at_each_line_leaves_nothing(in_threads, backend, connect, name, monkeypatch)

@@ -13,8 +13,10 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import LockLostError
+from fencedlock._core.capabilities import Feature
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewProxy, NewServer
+from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.servers import RedisServer
 
 TTL_SECONDS = 600
@@ -32,12 +34,23 @@ def restart_empty(server: Any, while_down: Callable[[], object]) -> None:
     while_down()
     if isinstance(server, EtcdServer):
         shutil.rmtree(server.folder / "data")
+    elif isinstance(server, PostgreSQLLockServer):
+        server.erase()
     server.start()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("world", ["thread", "task"])
-@pytest.mark.parametrize("hold", HOLDS)
+@pytest.mark.parametrize(
+    "hold",
+    [
+        "lock",
+        *(
+            pytest.param(each, marks=pytest.mark.needs(Feature.SHARED_LOCKS))
+            for each in ("permit", "reader")
+        ),
+    ],
+)
 def test_a_holder_learns_of_an_empty_restart(
     hold: str, world: str, new_server: NewServer, connect: Connect
 ) -> None:

@@ -29,8 +29,8 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
 from fencedlock._runtime.bulk import Attempt
-from tests.support.any_server import shared_server
-from tests.support.fixture_types import Connect, NewProxy, NewServer
+from tests.support.any_server import SLOW_POSTGRESQL, shared_server
+from tests.support.fixture_types import Connect, NewProxy, NewServer, ServerOf
 from tests.support.interrupts import FamiliarError, Interrupt, TimeLimit, TimeLimitError
 from tests.support.proxy import LOSE_REPLY
 from tests.support.servers import LockServer, RedisServer
@@ -40,17 +40,17 @@ MAX_PLACES = 5000
 TTL_SECONDS = 20.0
 
 
-@pytest.fixture(params=["redis", "quorum", "etcd"])
+@pytest.fixture(params=["redis", "quorum", "etcd", SLOW_POSTGRESQL])
 def server(
     request: pytest.FixtureRequest,
-    server: LockServer,
+    server_of: ServerOf,
     _servers: dict[str, LockServer],
     short_folder: Path,
 ) -> LockServer:
     """Lock servers of each kind that clients ask in a way of its own."""
     if request.param == "quorum":
         return shared_server(_servers, short_folder, "quorum")  # type: ignore[no-any-return]
-    return server if request.param == "redis" else request.getfixturevalue("etcd_server")
+    return server_of(request.param)
 
 
 @pytest.fixture(autouse=True)
@@ -277,6 +277,28 @@ def test_at_each_place_of_a_wait_in_a_window(size: int, stage: _Stage, name: str
                 break
     assert number > 10
     assert not state.windows._by_key
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("call", ["ping", "was_disconnected"])
+def test_no_connection_stays_lent_to_an_error_that_is_kept(call: str, stage: _Stage) -> None:
+    """A job queue may keep the error of a job, and thereby the variables of all its frames."""
+    backend: Any = stage.client._state.backend
+    act = stage.client.ping if call == "ping" else backend.was_disconnected
+    slots = backend._server.pool._slots
+    kept = []
+    for number in range(1, MAX_PLACES):
+        stage.client.ping()
+        interrupt = Interrupt(number, TimeLimit)
+        try:
+            interrupt.run(act)
+        except TimeLimit as error:
+            kept.append(error)
+        eventually(lambda: all(slot.is_free() for slot in slots))
+        if not interrupt.came:
+            break
+    assert len(kept) == number - 1 > 10
 
 
 class LostByHandlerError(errors.LockLostError):

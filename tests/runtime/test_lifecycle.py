@@ -26,7 +26,8 @@ from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from fencedlock._runtime.scheduler import Scheduler
-from tests.support.fixture_types import Connect, NewContender
+from tests.support.any_server import SLOW_POSTGRESQL
+from tests.support.fixture_types import Connect, NewContender, ServerOf
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
@@ -34,10 +35,10 @@ TTL_SECONDS = 0.6
 CLOSES = 150
 
 
-@pytest.fixture(params=["redis", "etcd"])
-def server(request: pytest.FixtureRequest, server: LockServer) -> LockServer:
+@pytest.fixture(params=["redis", "etcd", SLOW_POSTGRESQL])
+def server(request: pytest.FixtureRequest, server_of: ServerOf) -> LockServer:
     """A lock server of each family."""
-    return server if request.param == "redis" else request.getfixturevalue("etcd_server")
+    return server_of(request.param)
 
 
 def test_a_thread_that_ends_while_holding_loses_the_lock_after_its_lease(
@@ -100,6 +101,43 @@ def test_a_handle_is_free_of_cycles(client: fencedlock.Client, name: str) -> Non
         assert dead() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["postgresql"], indirect=True)
+def test_requests_to_postgresql_leave_no_cycles_and_no_sessions(
+    server: Any, connect: Connect, proxy: Callable[..., Any], name: str
+) -> None:
+    wire = proxy(server)
+    application = f"test{os.getpid()}"
+    client = connect(f"{wire.url}&application_name={application}", socket_timeout=1)
+    unreachable = connect("postgresql://127.0.0.1:1")
+    sessions = "SELECT 1 FROM pg_stat_activity WHERE application_name = %s"
+
+    def use() -> None:
+        with client.Lock(name):
+            assert not client.Lock(name).acquire(timeout=0.05)
+        wire.cut()
+        client.ping()
+        with contextlib.suppress(fencedlock.BackendUnavailableError):
+            unreachable.ping()
+
+    use()  # what happens only once
+    gc.collect()
+    gc.disable()
+    try:
+        use()
+        assert server.sql(sessions, [application])
+        client.close()
+        eventually(lambda: not server.sql(sessions, [application]))
+        gc.set_debug(gc.DEBUG_SAVEALL)
+        gc.collect()
+        modules = {str(type(each).__module__) for each in gc.garbage}
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+        gc.enable()
+    assert [each for each in modules if each.startswith(("fencedlock", "psycopg"))] == []
 
 
 SCRIPT = """
@@ -531,7 +569,15 @@ def suppressed(action: Callable[[], object]) -> None:
 
 # gRPC keeps a mutex of its own, so closing a client of etcd there may take its 5 s.
 @pytest.mark.parametrize(
-    ("server", "closes"), [("redis", False), ("redis", True), ("etcd", False)], indirect=["server"]
+    ("server", "closes"),
+    [
+        ("redis", False),
+        ("redis", True),
+        ("etcd", False),
+        pytest.param("postgresql", False, marks=pytest.mark.slow),
+        pytest.param("postgresql", True, marks=pytest.mark.slow),
+    ],
+    indirect=["server"],
 )
 def test_a_handler_uses_a_client_whose_first_call_is_under_way(
     closes: bool, server: LockServer, connect: Connect, name: str

@@ -6,7 +6,9 @@ import itertools
 from pathlib import Path
 from typing import Any
 
-from tests.support.etcd_servers import EtcdServer, find_etcd
+import pytest
+
+from tests.support.etcd_servers import EtcdServer, any_etcd, find_etcd
 from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer, any_postgresql
 from tests.support.servers import (
     TOPOLOGIES,
@@ -17,7 +19,18 @@ from tests.support.servers import (
     find_redis_server,
 )
 
+SLOW_POSTGRESQL = pytest.param("postgresql", marks=pytest.mark.slow)
+"""The family PostgreSQL, as a parameter that only ``--all`` uses."""
+
+SLOW_POSTGRESQL18 = pytest.param("postgresql18", marks=pytest.mark.slow)
+"""The kind of PostgreSQL that comes with a wheel, as a parameter that only ``--all`` uses."""
+
 _numbers = itertools.count(1)
+
+
+def any_kind_of(family: str) -> str:
+    """Return the kind of server to use when any server of this family will do."""
+    return {"redis": any_redis_server, "etcd": any_etcd, "postgresql": any_postgresql}[family]()
 
 
 def make_server(folder: Path, kind: str, **settings: str) -> Any:

@@ -22,7 +22,17 @@ from typing import Any
 
 from fencedlock import BackendUnavailableError, LockLostError
 
-_PACKAGES = ("fencedlock", "redis", "grpc", "contextlib", "threading", "ssl", "socket", "queue")
+_PACKAGES = (
+    "fencedlock",
+    "redis",
+    "grpc",
+    "psycopg",
+    "contextlib",
+    "threading",
+    "ssl",
+    "socket",
+    "queue",
+)
 
 _TRACES_ARE_INCOMPLETE = sys.version_info >= (3, 14)
 """True if ``sys.settrace`` leaves out instructions of a function in which a trace function has
@@ -194,6 +204,17 @@ class ThreadSwitch(_AtPlace):
         outcome = pool.submit(self._other)
         pool.shutdown(wait=False)
         outcome.result(60)
+
+
+class Handler(_AtPlace):
+    """Calls ``handle`` at the place with this number, like a signal handler that returns."""
+
+    def __init__(self, number: int, handle: Callable[[], object]) -> None:
+        super().__init__(number)
+        self._handle = handle
+
+    def _happen(self) -> None:
+        self._handle()
 
 
 def _close_sockets(error: BaseException) -> None:

@@ -8,11 +8,13 @@ import subprocess
 import sys
 import tempfile
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from tests.support.fixture_types import ServerOf
 from tests.support.programs import kill_group
 from tests.support.waiting import eventually
 
@@ -43,6 +45,9 @@ many = pytest.mark.parametrize("n", range(8))
 class Suite:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.url = f"embedded://{folder}/locks"
+        if sys.platform == "win32":  # which has no embedded server
+            self.url = f"{os.environ['SUITE_LOCKS']}?namespace={folder.name}"
         self.runs: list[subprocess.Popen[str]] = []
         (folder / "notes").touch()
 
@@ -54,9 +59,7 @@ class Suite:
         environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         main = "import signal, pytest; signal.signal(2, signal.default_int_handler); pytest.main()"
         plugins = ["-pfencedlock", *["-pxdist"] * ("-n" in options)]
-        url = f"--fencedlock-url=embedded://{self.folder}/locks"  # an option may override it
-        if sys.platform == "win32":  # which has no embedded server
-            url = f"--fencedlock-url={os.environ['SUITE_LOCKS']}?namespace={self.folder.name}"
+        url = f"--fencedlock-url={self.url}"  # an option may override it
         self.runs.append(
             subprocess.Popen(
                 [*before, sys.executable, "-c", main, *plugins, url, *options.split()],
@@ -85,6 +88,13 @@ def suite() -> Iterator[Suite]:
         for run in made.runs:
             with run:
                 kill_group(run.pid)
+
+
+@pytest.fixture
+def postgresql_suite(suite: Suite, server_of: ServerOf) -> Suite:
+    """A suite whose lock server has no shared locks."""
+    suite.url = f"{server_of('postgresql').url}?namespace={suite.folder.name}"
+    return suite
 
 
 def slow(*values: str) -> list[object]:
@@ -479,3 +489,47 @@ def test_where_no_server_can_be_started_the_tests_are_told_the_option(suite: Sui
     )
     assert " 1 passed, 2 errors" in said
     assert said.count("another lock server, pass --fencedlock-url=URL") >= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "test",
+    [
+        partial(test_a_shared_fixture_is_made_once_and_outlives_its_users, "-n2"),
+        partial(test_who_uses_the_value_of_a_dead_maker_gets_a_new_one),
+        partial(test_a_maker_that_stops_early_stops_the_other_workers, "pytest.exit('down')", ""),
+        partial(test_a_time_out_names_the_test_that_has_the_resource),
+    ],
+    ids=lambda test: test.func.__name__.removeprefix("test_"),
+)
+def test_on_postgresql(test: Callable[[Suite], None], postgresql_suite: Suite) -> None:
+    test(postgresql_suite)
+
+
+@pytest.mark.slow
+def test_on_postgresql_only_the_tests_that_share_are_refused(postgresql_suite: Suite) -> None:
+    said = postgresql_suite.run(
+        "--tb=line",
+        """
+        from fencedlock.testing import lose
+        import fencedlock
+
+        browser = one_of("browser", ["a", "b"])
+        def test_choice(browser): pass
+
+        @pytest.mark.fencedlock(shared="db")
+        def test_reader(): pass
+
+        @pytest.mark.fencedlock("db", permits=2)
+        def test_permit(): pass
+
+        @pytest.mark.fencedlock("db")
+        def test_alone(fencedlock_client):
+            with pytest.raises(fencedlock.NotOwnedError):
+                lose("db")
+            with pytest.raises(fencedlock.LockLostError), fencedlock.RLock("x"):
+                lose("x")
+        """,
+    )
+    assert " 1 passed, 3 errors" in said
+    assert said.count("PostgreSQL does not support shared=, permits= and one_of(): use") >= 3
