@@ -22,10 +22,12 @@ from fencedlock import BackendError, ConfigurationError, FencedLockError
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.keys import locks_prefix
 from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.checks import MAX_NAME_BYTES
 from tests.support.etcd_servers import EtcdServer
 from tests.support.everyday import examples
 from tests.support.fixture_types import Connect
+from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.proxy import hang_up
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
@@ -275,8 +277,27 @@ def corrupt_etcd(server: EtcdServer, name: str, rng: random.Random) -> None:
     connections.close()
 
 
+def corrupt_postgresql(server: PostgreSQLLockServer, name: str, rng: random.Random) -> None:
+    """Put wrong values of the right type into the row of the lock, if it has one."""
+    texts = (None, "", "0", "x" * 5000, "1 2 3", "%ff%", "'", "kept")
+    numbers = (0, -1, 1, 2**31 - 1)
+    wrong: dict[str, tuple[object, ...]] = {
+        **dict.fromkeys(["claim", "holder", "long_name"], texts),
+        **dict.fromkeys(["grants", "depth", "token", "lease_us", "queue_from"], numbers),
+        **dict.fromkeys(["since_us", "until_us"], (*numbers, 2**63 - 1)),
+    }
+    for column in rng.sample(sorted(wrong), rng.randint(1, 3)):
+        query = f"UPDATE fencedlock.locks SET {column} = %s WHERE key = %s"
+        server.sql(query, [rng.choice(wrong[column]), key_of("fencedlock", name)])
+
+
 def corrupt(server: Any, name: str, rng: random.Random) -> None:
-    (corrupt_redis if isinstance(server, RedisServer) else corrupt_etcd)(server, name, rng)
+    if isinstance(server, RedisServer):
+        corrupt_redis(server, name, rng)
+    elif isinstance(server, EtcdServer):
+        corrupt_etcd(server, name, rng)
+    else:
+        corrupt_postgresql(server, name, rng)
 
 
 @pytest.mark.slow
@@ -297,6 +318,7 @@ def test_corrupted_keys_raise_our_errors_and_hang_nobody(
         "locks": lambda: list(client.locks(name)),
         "force": lambda: client.force_release(name),
     }
+    client.ping()  # creates the tables on PostgreSQL
     with within(MAX_SECONDS):
         if rng.random() < 0.5:
             corrupt(backend, name, rng)

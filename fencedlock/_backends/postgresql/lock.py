@@ -244,7 +244,7 @@ class PostgreSQLLock:
         now_us = found.get("now_us", 0)
         is_held = row.get("claim") is not None and row["until_us"] > now_us
         waiters = [
-            Waiter(claim_id, unquote(holder), (until_us - now_us) / 1e6)
+            Waiter(claim_id, unquote(holder or ""), (until_us - now_us) / 1e6)
             for claim_id, holder, until_us in found.get("waiters") or ()
             if until_us > now_us
         ]
@@ -252,7 +252,7 @@ class PostgreSQLLock:
             name=self.name,
             locked=is_held,
             owner=row["claim"] if is_held else None,
-            holder=unquote(row["holder"]) if is_held else None,
+            holder=unquote(row["holder"] or "") if is_held else None,
             token=row["token"] if is_held else None,
             count=row["depth"] if is_held else 0,
             remaining=(row["until_us"] - now_us) / 1e6 if is_held else 0.0,
