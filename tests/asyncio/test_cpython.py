@@ -19,8 +19,10 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
+from fencedlock._core.capabilities import Feature
 from tests.support.fixture_types import Connect
-from tests.support.servers import LockServer
+from tests.support.postgresql_servers import POSTGRESQL_KINDS
+from tests.support.servers import SERVER_KINDS, LockServer
 
 try:
     from test.test_asyncio import test_locks
@@ -138,18 +140,22 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
                     await asyncio.sleep(0)
 
     names = {name: getattr(asyncio, name) for name in dir(asyncio) if not name.startswith("__")}
-    return SimpleNamespace(
-        **names
-        | {
-            "Lock": Lock,
-            "Semaphore": Semaphore,
-            "BoundedSemaphore": BoundedSemaphore,
-            "sleep": sleep,
-        }
-    )
+    names |= {"Lock": Lock, "sleep": sleep}
+    # One of the tests of Lock also makes semaphores. It gets CPython's if the backend has none.
+    if Feature.SHARED_LOCKS in client._state.backend.capabilities:
+        names |= {"Semaphore": Semaphore, "BoundedSemaphore": BoundedSemaphore}
+    return SimpleNamespace(**names)
 
 
-@pytest.mark.parametrize("case", ["LockTests", "SemaphoreTests"])
+@pytest.fixture(params=list(dict.fromkeys([*SERVER_KINDS, *POSTGRESQL_KINDS])))
+def server_kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.mark.parametrize(
+    "case",
+    ["LockTests", pytest.param("SemaphoreTests", marks=pytest.mark.needs(Feature.SHARED_LOCKS))],
+)
 def test_suite(
     case: str, backend: LockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

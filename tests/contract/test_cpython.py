@@ -13,25 +13,37 @@ import pytest
 import fencedlock
 from fencedlock._core.capabilities import Feature
 from tests.support.fixture_types import Connect
-from tests.support.servers import LockServer
+from tests.support.postgresql_servers import POSTGRESQL_KINDS
+from tests.support.servers import SERVER_KINDS, LockServer
 
 try:
     from test import lock_tests
 except ImportError:
     pytest.skip("this Python comes without its test package", allow_module_level=True)
 
+needs_shared_locks = pytest.mark.needs(Feature.SHARED_LOCKS)
+
 _numbers = itertools.count(1)
+
+
+@pytest.fixture(params=list(dict.fromkeys([*SERVER_KINDS, *POSTGRESQL_KINDS, "memory"])))
+def server_kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
 
 
 @pytest.mark.parametrize(
     ("cls", "suite"),
     [
         ("FairLock", "RLockTests"),
-        ("Semaphore", "SemaphoreTests"),
+        pytest.param("Semaphore", "SemaphoreTests", marks=needs_shared_locks),
+        pytest.param(
+            "BoundedSemaphore",
+            "BoundedSemaphoreTests",
+            marks=[needs_shared_locks, pytest.mark.slow],
+        ),
         *(
             pytest.param(*case, marks=pytest.mark.slow)
             for case in (
-                ("BoundedSemaphore", "BoundedSemaphoreTests"),
                 ("Lock", "LockTests"),
                 ("RLock", "RLockTests"),
                 ("RLock", "ConditionTests"),
@@ -42,8 +54,6 @@ _numbers = itertools.count(1)
 )
 def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> None:
     client = connect(backend.url)
-    if "Semaphore" in cls and Feature.SHARED_LOCKS not in client._state.backend.capabilities:
-        pytest.skip("the backend has no semaphores")
     client._state.scheduler.start()
     _start_threads(client)
     make = lambda *a, **k: getattr(client, cls)(f"cpython/{next(_numbers)}", *a, **k)  # noqa: E731

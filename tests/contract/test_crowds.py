@@ -31,7 +31,9 @@ from tests.support.fixture_types import Connect, NewServer
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
-pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
+needs_shared_locks = pytest.mark.needs(Feature.SHARED_LOCKS)
+SEMAPHORE = pytest.param("Semaphore", marks=needs_shared_locks)
+WRITE = pytest.param("write", marks=needs_shared_locks)
 
 
 def window_of(client: Client) -> int:
@@ -48,7 +50,7 @@ def make(kind: str, name: str, client: Client) -> Any:
     return getattr(fencedlock.asyncio, kind)(name, client=client)
 
 
-@pytest.mark.parametrize("cls", ["FairLock", "Semaphore", "write"])
+@pytest.mark.parametrize("cls", ["FairLock", SEMAPHORE, WRITE])
 def test_a_window_of_tasks_waits_at_the_server_and_all_are_served_in_order(
     cls: str, client: Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
@@ -92,7 +94,7 @@ def test_threads_keep_their_order_when_the_whole_window_gives_up(client: Client,
     assert served == list(range(leaving, leaving + 20))
 
 
-@pytest.mark.parametrize("cls", ["RLock", "FairLock", "Semaphore"])
+@pytest.mark.parametrize("cls", ["RLock", "FairLock", SEMAPHORE])
 def test_waiters_in_the_process_time_out_and_are_cancelled(
     cls: str, client: Client, name: str
 ) -> None:
@@ -118,6 +120,7 @@ def test_waiters_in_the_process_time_out_and_are_cancelled(
     eventually(lambda: is_free(client, name))
 
 
+@needs_shared_locks
 def test_changes_of_the_limit_do_not_widen_the_window(
     client: Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
@@ -140,6 +143,7 @@ def test_changes_of_the_limit_do_not_widen_the_window(
     asyncio.run(main())
 
 
+@needs_shared_locks
 def test_a_holder_that_waits_for_a_crowd_of_its_own_is_told(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
@@ -220,6 +224,7 @@ def test_the_cohort_of_an_rlock_does_not_flood_the_server_after_an_outage(
     asyncio.run(main())
 
 
+@needs_shared_locks
 def test_many_holders_have_the_lowest_free_slots(client: Client, name: str) -> None:
     semaphore = client.Semaphore(name, 1000)
     with ExitStack() as stack:
@@ -244,6 +249,7 @@ def test_many_holders_have_the_lowest_free_slots(client: Client, name: str) -> N
             single[2].release()
 
 
+@needs_shared_locks
 def test_a_release_among_many_permits_gives_back_the_right_one(client: Client, name: str) -> None:
     semaphore = client.BoundedSemaphore(name, 100)
 

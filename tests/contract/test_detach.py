@@ -18,6 +18,7 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock import LockLostError, NotOwnedError
 from fencedlock._api.handle import handle_of
+from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import ExpiringLock
 from fencedlock.testing import lose
@@ -644,6 +645,7 @@ def is_about(wire: Any, request: Any, name: str) -> bool:
     return bool(wire.is_operation(request)) and (
         wire.mentions(request, f"{name.replace('/', '%2F')}/holder".encode())  # etcd
         or wire.mentions(request, f"{{{name}}}".encode())
+        or wire.mentions(request, f"'{key_of('fencedlock', name)}'".encode())  # PostgreSQL
     )
 
 

@@ -33,11 +33,13 @@ from fencedlock import (
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.keys import locks_prefix
 from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.capabilities import Feature
 from tests.support import servers
 from tests.support.etcd_servers import EtcdServer
 from tests.support.everyday import examples
 from tests.support.fixture_types import Connect
+from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
 
@@ -326,6 +328,10 @@ def end_lease(server: LockServer, name: str) -> None:
         for part in server.parts:
             with part.client() as raw:
                 servers.end_lease(raw, name)
+        return
+    if isinstance(server, PostgreSQLLockServer | PgBouncerServer):
+        query = "UPDATE fencedlock.locks SET until_us = fencedlock.now_v1() WHERE key = %s"
+        server.sql(query, [key_of("fencedlock", name)])
         return
     assert isinstance(server, EtcdServer)
     connections, known = server.connections(), messages()

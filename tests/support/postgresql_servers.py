@@ -40,6 +40,9 @@ from tests.support.servers import (
 if TYPE_CHECKING:
     import psycopg
 
+POSTGRESQL_KINDS = ("postgresql18", "postgresql", "pgbouncer", "pgbouncer/postgresql")
+"""The PostgreSQL of the wheel and that of the system, each directly and behind PgBouncer."""
+
 RESTART_PAUSE_SECONDS = 0.5
 """The pause before a restart is retried. Another socket may have taken the port meanwhile."""
 
