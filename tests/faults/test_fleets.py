@@ -1,4 +1,4 @@
-"""A busy fleet goes through a deploy, a rollback, an empty restart and a full Redis, unattended."""
+"""A busy fleet goes through a deploy, a rollback, an empty restart and other faults, unattended."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ import asyncio
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any, NamedTuple
 
 import pytest
 
 import fencedlock
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.support.fixture_types import NewRedis
 from tests.support.waiting import eventually
 
@@ -86,6 +87,8 @@ class Instance:
             return package.Semaphore(NAME, self._version.limit, client=self._client), "permit"
         if self._primitive == "Election":
             return package.Election(NAME, candidate=str(self._version), client=self._client), "lead"
+        if self._primitive in ("RLock", "FairLock"):
+            return getattr(package, self._primitive)(NAME, client=self._client), "hold"
         side = "read" if number else "write"
         return getattr(package.RWLock(NAME, client=self._client), side), side
 
@@ -138,44 +141,76 @@ class Instance:
                 worker.result(60)
 
 
+class Fleet:
+    """The instances of the service. They begin with the old version."""
+
+    def __init__(self, url: str, primitive: str) -> None:
+        self._url = url
+        self._primitive = primitive
+        self.room = Room()
+        self._instances = [Instance(url, primitive, OLD, self.room) for _ in range(INSTANCES)]
+
+    def limit_of(self, version: Version) -> int:
+        return version.limit if self._primitive == "Semaphore" else 1
+
+    def _wait_for_all(self) -> None:
+        for instance in self._instances:
+            instance.wait_for_progress()
+
+    def check(self, version: Version) -> None:
+        """Require that all workers make progress, and that the limit of this version applies."""
+        self._wait_for_all()
+        self.room.forget()
+        self._wait_for_all()
+        eventually(lambda: self.room.most() >= self.limit_of(version))
+        assert self.room.most() == self.limit_of(version)
+
+    def deploy_and_roll_back(self) -> None:
+        self.check(OLD)
+        for version in (NEW, OLD):
+            for _ in range(INSTANCES):
+                self._instances.append(Instance(self._url, self._primitive, version, self.room))
+                self._wait_for_all()
+                self._instances.pop(0).stop()
+            assert self.room.most() <= self.limit_of(NEW)
+            self.check(version)
+
+    def close(self) -> None:
+        with ThreadPoolExecutor(len(self._instances)) as threads:
+            list(threads.map(Instance.stop, self._instances))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("primitive", ["Semaphore", "RWLock", "Election"])
 def test_a_fleet_needs_no_manual_step(primitive: str, own_server: NewRedis) -> None:
-    server, room = own_server(), Room()
-    fleet = [Instance(server.url, primitive, OLD, room) for _ in range(INSTANCES)]
-
-    def limit_of(version: Version) -> int:
-        return version.limit if primitive == "Semaphore" else 1
-
-    def wait_for_all() -> None:
-        for instance in fleet:
-            instance.wait_for_progress()
-
-    def check(version: Version) -> None:
-        wait_for_all()
-        room.forget()
-        wait_for_all()
-        eventually(lambda: room.most() >= limit_of(version))
-        assert room.most() == limit_of(version)
-
-    try:
-        check(OLD)
-        for version in (NEW, OLD):
-            for _ in range(INSTANCES):
-                fleet.append(Instance(server.url, primitive, version, room))
-                wait_for_all()
-                fleet.pop(0).stop()
-            assert room.most() <= limit_of(NEW)
-            check(version)
+    server = own_server()
+    with closing(Fleet(server.url, primitive)) as fleet:
+        fleet.deploy_and_roll_back()
         server.kill()
         server.start()
-        check(OLD)
+        fleet.check(OLD)
         with server.client() as raw:
             raw.config_set("maxmemory", 1)
             time.sleep(FULL_SECONDS)  # the length of the fault
             raw.config_set("maxmemory", 0)
-        assert room.most() == limit_of(OLD)
-        check(OLD)
-    finally:
-        with ThreadPoolExecutor(len(fleet)) as threads:
-            list(threads.map(Instance.stop, fleet))
+        assert fleet.room.most() == fleet.limit_of(OLD)
+        fleet.check(OLD)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["postgresql18", "pgbouncer"])
+@pytest.mark.parametrize("primitive", ["RLock", "FairLock", "Election"])
+def test_a_fleet_on_postgresql_needs_no_manual_step(
+    primitive: str, kind: str, own_server: Callable[..., Any]
+) -> None:
+    server = own_server(kind)
+    with closing(Fleet(server.url, primitive)) as fleet:
+        fleet.deploy_and_roll_back()
+        server.sql(PostgreSQLLockFence().ddl())  # the migration of a deploy
+        server.kill()
+        server.start()
+        assert fleet.room.most() == 1
+        fleet.check(OLD)
+        server.erase()
+        server.start()
+        fleet.check(OLD)
