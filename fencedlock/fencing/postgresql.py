@@ -447,7 +447,7 @@ class PostgreSQLLockFence(_OnPostgreSQL):
         packages = {cls.__module__.partition(".")[0] for cls in type(connection).__mro__}
         if "sqlalchemy" in packages:
             from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
-            from fencedlock.fencing.sqlalchemy import call_with_connection
+            from fencedlock.fencing._sqlalchemy_sessions import call_with_connection
 
             def act(core: Any) -> None:
                 _require_postgresql(core.dialect.name)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, overload
+from collections.abc import Coroutine, Mapping
+from typing import Any, ClassVar, overload
 
 from sqlalchemy import (
     BigInteger,
@@ -17,7 +16,6 @@ from sqlalchemy import (
 from sqlalchemy.dialects import registry
 from sqlalchemy.engine import Dialect
 from sqlalchemy.exc import NoSuchModuleError
-from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.schema import CreateTable
 
 from fencedlock._errors import ConfigurationError
@@ -26,24 +24,16 @@ from fencedlock.fencing._checks import checked_resource, parts_of
 from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
 from fencedlock.fencing._portable import MAX_PORTABLE_CHARACTERS, PortableFence
 from fencedlock.fencing._sqlalchemy_events import (
-    expire_unchanged,
     guard_transaction,
-    refuse_changes_from_before,
 )
+from fencedlock.fencing._sqlalchemy_sessions import Asynchronous, Synchronous, call_with_connection
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import SQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
 
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
-
 __all__ = ["SQLAlchemyFence"]
-
-
-Synchronous: TypeAlias = Connection | Session | scoped_session[Any]
-Asynchronous: TypeAlias = "AsyncConnection | AsyncSession | async_scoped_session[Any]"
 
 
 class SQLAlchemyFence:
@@ -223,43 +213,3 @@ class SQLAlchemyFence:
             Column("lock_name", String(MAX_PORTABLE_CHARACTERS)),
             schema=schema or None,
         )
-
-
-def call_with_connection(
-    fence: object,
-    target: Synchronous | Asynchronous,
-    act: Callable[[Connection], None],
-    *,
-    is_check: bool = True,
-) -> Any:
-    """Call ``act`` with the target's connection, or return a coroutine that calls it."""
-    # SQLAlchemy's asyncio module needs greenlet, so it is used only if already imported.
-    asynchronous = sys.modules.get("sqlalchemy.ext.asyncio")
-    if isinstance(target, scoped_session) or (
-        asynchronous and isinstance(target, asynchronous.async_scoped_session)
-    ):
-        target = target()
-    if asynchronous and isinstance(
-        target, asynchronous.AsyncSession | asynchronous.AsyncConnection
-    ):
-        coroutine: Any = target.run_sync(
-            lambda synchronous: call_with_connection(fence, synchronous, act, is_check=is_check)
-        )
-        # Python shows this name in its warning if the caller forgets to await the result.
-        coroutine.__qualname__ = f"{type(fence).__name__}.check"
-        return coroutine
-    if isinstance(target, Session):
-        if is_check:
-            refuse_changes_from_before(target)
-        act(target.connection())
-        if is_check:
-            expire_unchanged(target)
-    elif isinstance(target, Connection):
-        act(target)
-    else:
-        raise TypeError(
-            f"{fence!r} takes a Connection, Session or AsyncSession as its first argument, not "
-            f"{type(target).__name__}: if you have an engine, use 'with engine.begin() as "
-            "connection:'"
-        )
-    return None
