@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import weakref
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any, TypeVar
@@ -72,14 +72,32 @@ def _not_sent() -> BackendUnavailableError:
 class _Contenders:
     """The state shared by the tasks of one event loop that request the same lock.
 
-    Only the loop uses ``turn``. The request threads call :meth:`record`, which needs no mutex.
+    Only the loop uses ``_turns``. The request threads call :meth:`record`, which needs no mutex.
     """
 
     def __init__(self) -> None:
-        self.turn = asyncio.Lock()
+        self._turns: OrderedDict[asyncio.Future[None], None] = OrderedDict()
         """Orders fair claims, which the threads would otherwise send in any order."""
         self._busy_at: dict[str, float] = {}
         """When the lock was last found busy, for each permit request (as a string)."""
+
+    def join(self) -> asyncio.Future[None]:
+        """Return a future that is done when it is the caller's turn to send a request."""
+        turn = asyncio.get_running_loop().create_future()
+        self._turns[turn] = None
+        self._begin_turn()
+        return turn
+
+    def leave(self, turn: asyncio.Future[None]) -> None:
+        """End a turn, or give up waiting for it."""
+        del self._turns[turn]
+        if not turn.get_loop().is_closed():  # The task may be getting garbage-collected.
+            self._begin_turn()
+
+    def _begin_turn(self) -> None:
+        first = next(iter(self._turns), None)
+        if first is not None and not first.done():
+            first.set_result(None)
 
     def record(self, claim: Claim, response: ClaimResponse) -> None:
         """Remember whether the response shows that the lock is busy for claims like this one."""
@@ -137,23 +155,21 @@ class ThreadCalls:
             return await self._acquire(claim, join, timeout_seconds)
         began_at = now_seconds()
         contenders = self._contenders_for(claim)
-        turn = contenders.turn
-        next_turn = asyncio.ensure_future(turn.acquire())
+        turn = contenders.join()
         try:
-            while not next_turn.done():
+            while not turn.done():
                 left = claim.give_up_at - now_seconds()
                 if contenders.may_give_up(claim, began_at):
                     return Busy()
                 if left <= 0:
                     break
                 asked_at = now_seconds()
-                await asyncio.wait((next_turn,), timeout=min(timeout_seconds, left))
-                if not next_turn.done():
+                await asyncio.wait((turn,), timeout=min(timeout_seconds, left))
+                if not turn.done():
                     self._lane(claim.bound).raise_if_unresponsive(asked_at)
             return await self._acquire(claim, join, timeout_seconds)
         finally:
-            if not (next_turn.cancel() or next_turn.cancelled()):
-                turn.release()
+            contenders.leave(turn)
 
     def _contenders_for(self, claim: Claim) -> _Contenders:
         name = claim.bound.name

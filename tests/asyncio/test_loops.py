@@ -492,6 +492,24 @@ def test_tasks_of_a_loop_that_was_closed_wait_no_more(client: fencedlock.Client,
     abandoned[0]._log_destroy_pending = False  # type: ignore[attr-defined]
 
 
+def test_a_request_needs_no_task_that_a_closed_loop_would_leave_unstarted(
+    client: fencedlock.Client, name: str
+) -> None:
+    async def main() -> None:
+        async def visit() -> None:
+            async with FairLock(name, client=client):
+                pass
+
+        await visit()  # opens the connection
+        before = asyncio.all_tasks()
+        task = asyncio.create_task(visit())
+        await asyncio.sleep(0)
+        assert asyncio.all_tasks() <= {*before, task}
+        await task
+
+    asyncio.run(main())
+
+
 def test_the_end_of_a_loop_with_a_crowd_of_waiters_is_quiet(
     client: fencedlock.Client, name: str
 ) -> None:
