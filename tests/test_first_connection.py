@@ -20,6 +20,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._cli import main
+from fencedlock._platform import liveness
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewProxy, NewRedis, NewServer
 from tests.support.forks import fork_in_python
@@ -200,6 +201,7 @@ def test_the_commands(command: str, capfd: pytest.CaptureFixture[str]) -> None:
     url = f"{nowhere('redis').replace('redis', 'valkey')}?outage_timeout={FOR_EVER}"
     for wrong, words in ((url, "can't connect"), ("localhost:6379", "scheme is missing")):
         assert main([*command.split(), "--url", wrong, *program]) == (125 if program else 2)
+        assert liveness._deputy_pid == 0  # or later tests would lose their locks by a takeover
         assert words in capfd.readouterr().err
 
 

@@ -114,6 +114,7 @@ def _run_with_watchdog(options: argparse.Namespace) -> int:
         say(str(error))
         return LOST if isinstance(error, LockLostError) else FAILED
     finally:
+        liveness.dismiss_deputy()
         ours.close()
         with suppress(ChildProcessError):
             os.waitpid(watchdog_pid, 0)

@@ -29,6 +29,11 @@ def appoint_deputy(pid: int) -> None:
     _deputy_pid = pid
 
 
+def dismiss_deputy() -> None:
+    """Undo :func:`appoint_deputy` before the deputy ends, because its PID may then be reused."""
+    appoint_deputy(0)
+
+
 def identity() -> str:
     """Return a string by which other processes on this host can detect that this one has ended.
 
