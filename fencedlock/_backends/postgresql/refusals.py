@@ -60,7 +60,13 @@ def unavailable(target: Target, why: str, *, sent: bool) -> BackendUnavailableEr
 def no_connection(target: Target) -> BackendUnavailableError:
     """Return the error for a handshake that has timed out, as it does on the port of Redis."""
     why = "the connection timed out; check the address, and that PostgreSQL is running"
-    return unavailable(target, why, sent=False)
+    return _not_connected(target, why)
+
+
+def _not_connected(target: Target, why: str) -> BackendUnavailableError:
+    error = BackendUnavailableError(f"can't connect to the lock server at {target.where}: {why}")
+    error.record_attempt(sent=False)
+    return error
 
 
 def no_response(target: Target) -> BackendUnavailableError:
@@ -86,17 +92,17 @@ def words_of(error: Exception) -> str:
 def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendError:
     """Explain a connection that has failed other than by a timeout. See decision 32."""
     if [sign for sign in _NOT_NOW if sign in words]:
-        return unavailable(target, words, sent=False)
+        return _not_connected(target, words)
     if "session is read-only" in words or "hot standby mode" in words:
         # The other hosts of the URL are down, so a failover may be in progress.
-        return unavailable(target, f"no host is a primary: {words}", sent=False)
+        return _not_connected(target, f"no host is a primary: {words}")
     for sign, advice in _ADVICE_BY_REFUSAL.items():
         if sign in words:
             return misconfigured(target, f"{words}; {advice}")
     if was_reached:
-        return unavailable(target, words, sent=False)
+        return _not_connected(target, words)
     why = f"{words}; check the address, and that PostgreSQL is running"
-    return unavailable(target, why, sent=False).as_final()
+    return _not_connected(target, why).as_final()
 
 
 def of_version(target: Target, major: int) -> BackendError:
