@@ -428,7 +428,8 @@ def mutexes(url: str, name: str) -> None:
     world = World(url, name)
     with world.other:
         pass
-    backend: Any = world.client._state.backend
+    state: Any = world.client._state
+    backend = state.backend
     if _is_postgresql(url):
         pool = backend._server.pool
         of_backend = [pool._mutex, backend._server.floors._mutex]
@@ -439,8 +440,9 @@ def mutexes(url: str, name: str) -> None:
 
     def be_busy() -> None:
         with ExitStack() as stack:
-            for mutex in (world.client._state.mutex, *of_backend, connecting._mutex):
-                stack.enter_context(mutex)
+            for mutex in [state.mutex, *of_backend, connecting._mutex]:
+                mutex.acquire()  # enter_context() rejects the mutexes of Python 3.14
+                stack.callback(mutex.release)
             taken.set()
             done.wait()
 
