@@ -216,7 +216,8 @@ class ThreadCalls:
                     raise _not_sent()
             return await response
         finally:
-            response.cancel()
+            if not response.get_loop().is_closed():  # The task may be getting garbage-collected.
+                response.cancel()
 
     async def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float

@@ -492,22 +492,33 @@ def test_tasks_of_a_loop_that_was_closed_wait_no_more(client: fencedlock.Client,
     abandoned[0]._log_destroy_pending = False  # type: ignore[attr-defined]
 
 
-def test_a_request_needs_no_task_that_a_closed_loop_would_leave_unstarted(
-    client: fencedlock.Client, name: str
+@pytest.mark.parametrize("iterations", [1, 2])
+def test_a_task_is_collected_quietly_if_its_loop_was_closed_during_a_request(
+    iterations: int, client: fencedlock.Client, name: str
 ) -> None:
-    async def main() -> None:
-        async def visit() -> None:
-            async with FairLock(name, client=client):
-                pass
+    async def visit(name: str) -> None:
+        async with FairLock(name, client=client):
+            pass
 
-        await visit()  # opens the connection
-        before = asyncio.all_tasks()
-        task = asyncio.create_task(visit())
-        await asyncio.sleep(0)
-        assert asyncio.all_tasks() <= {*before, task}
-        await task
+    def is_collected() -> bool:
+        gc.collect()
+        return reference() is None
 
-    asyncio.run(main())
+    loop = asyncio.new_event_loop()
+    with client.Lock(name):
+        loop.run_until_complete(visit(f"{name}/other"))
+        task = loop.create_task(visit(name))
+        task._log_destroy_pending = False  # type: ignore[attr-defined]
+        for _ in range(iterations):
+            loop.stop()
+            loop.run_forever()
+        loop.close()
+        assert not task.done()
+        asyncio.run(visit(f"{name}/other"))
+        reference = weakref.ref(task)
+        del task
+        # pytest reports the warnings and errors of the task's destructor.
+        eventually_here(is_collected)
 
 
 def test_the_end_of_a_loop_with_a_crowd_of_waiters_is_quiet(
