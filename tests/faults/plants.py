@@ -144,9 +144,9 @@ def floor_as_a_number() -> None:
     Floors.of = lambda self, name, local_us: self.of_all  # type: ignore[method-assign]
     _rewrite(
         SCRIPTS.raise_floor,
-        "if needed_us > was.ahead_us then",
+        "if needed_us > 0 then",
         "if not call('HGET', lock, 'owner') then call('HSET', lock, 'token', ARGV[1]) end\n"
-        "if needed_us > was.ahead_us then",
+        "if needed_us > 0 then",
     )
 
 

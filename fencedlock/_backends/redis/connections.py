@@ -511,15 +511,19 @@ class Connections:
 WAIT_FRACTION = 0.25
 """The fraction of a request's timeout for which the server waits for its replicas."""
 
-_GRANTS = (b":", b"+granted ", b"+renewed ")
-"""The prefixes of the replies that grant or renew a lease."""
+_PROMISES = (b":", b"+granted ", b"+renewed ", b"+done", b"+raised")
+"""The prefixes of the replies that grant or extend a lease, or that raise a floor."""
 
 
 class ConfirmedConnections(Connections):
     """A pool that sends ``WAIT`` after each script, to learn how many replicas have its writes.
 
-    ``WAIT`` only covers the writes of the same connection. If a reply grants or renews a lease and
-    too few replicas have confirmed it, BackendUnavailableError is raised instead.
+    If a reply promises something that must survive a failover, and too few replicas have confirmed
+    it, BackendUnavailableError is raised instead.
+
+    ``WAIT`` only covers what the master wrote up to the last write of the same connection. A script
+    must therefore write before every such reply, even if it finds that an earlier copy of the
+    request has done the work. That copy may have come through another connection.
     """
 
     def __init__(
@@ -534,12 +538,14 @@ class ConfirmedConnections(Connections):
         self._unconfirmed = (
             scripts.release.head.encode(),
             scripts.withdraw.head.encode(),
+            scripts.force_release.head.encode(),
             scripts.shared.release.head.encode(),
             scripts.shared.withdraw.head.encode(),
+            scripts.shared.force_release.head.encode(),
         )
         """The prefixes of the calls that need no confirmation, as they return no lease."""
-        self._closing = scripts.leave.head.encode()
-        """The prefix of a release that keeps the lock closed for a successor."""
+        self._closing = (scripts.leave.head.encode(), scripts.shared.leave.head.encode())
+        """The prefixes of a release that keeps the lock closed for a successor."""
 
     def converse(
         self,
@@ -552,7 +558,8 @@ class ConfirmedConnections(Connections):
         arguments: tuple[Any, ...] = (),
     ) -> tuple[Any, int]:
         count = _script_calls(talk)
-        if not count or packed.startswith(self._unconfirmed):
+        keeps_closed = True in [head in packed for head in self._closing]
+        if not count or (packed.startswith(self._unconfirmed) and not keeps_closed):
             return super().converse(packed, timeout_seconds, now, attempts, talk, repack, arguments)
         wait_ms = max(1, int(1000 * WAIT_FRACTION * timeout_seconds))
         wait = pack("WAIT", str(self._min_replicas), str(wait_ms))
@@ -570,19 +577,24 @@ class ConfirmedConnections(Connections):
             None if repack is None else pack_again,
             arguments,
         )
+        # Without a promise, even an error of WAIT is ignored. It would hide the script's own error.
+        if _any_starts_with(lines, (*_PROMISES, b"+released") if keeps_closed else _PROMISES):
+            self._raise_unless_confirmed(confirmed, now)
+        return (lines[0] if talk is None else lines), sent
+
+    def _raise_unless_confirmed(self, confirmed: LineReply, asked_at: float) -> None:
+        """Raise BackendError unless this reply to ``WAIT`` names enough replicas."""
         if isinstance(confirmed, Exception):
             raise self.refusal(confirmed) from confirmed
         replicas = int(confirmed[1:])
-        prefixes = (*_GRANTS, b"+released") if packed.startswith(self._closing) else _GRANTS
-        if replicas < self._min_replicas and _any_starts_with(lines, prefixes):
+        if replicas < self._min_replicas:
             error = BackendUnavailableError(
                 f"only {replicas} of the {self._min_replicas} replicas that min_replicas requires "
                 f"confirmed the write to {self._connector.where}: check that the replicas are "
                 "connected"
             )
-            error.record_attempt(sent=True, asked_at=now)
+            error.record_attempt(sent=True, asked_at=asked_at)
             raise error
-        return (lines[0] if talk is None else lines), sent
 
 
 def _script_calls(talk: Callable[[Wire, bytes], object] | None) -> int:

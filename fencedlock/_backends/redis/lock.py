@@ -259,7 +259,7 @@ class RedisLock:
         lease_ms = str(whole_ms(seconds))
         packed = self._scripts.expire.pack(self._keys, str(token), lease_ms, self._server.channels)
         reply, _ = self._server.call(packed, timeout_seconds, attempts=2)
-        return reply == b"+done\r\n"
+        return reply in (b"+done\r\n", b"+released\r\n")
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         packed = self._scripts.raise_floor.pack(self._keys, str(token))

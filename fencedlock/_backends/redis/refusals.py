@@ -77,6 +77,9 @@ _BY_CODE: dict[str, Explanation] = {
         Meaning.MOVED_AWAY,
         "it is a replica: check that the address points to the current master",
     ),
+    "UNBLOCKED": Explanation(
+        Meaning.MOVED_AWAY, "it became a replica while it waited for its own replicas"
+    ),
     "MOVED": _misconfigured(CLUSTER_ADVICE),
     "ASK": _misconfigured(CLUSTER_ADVICE),
     "CROSSSLOT": _misconfigured(CLUSTER_ADVICE),
@@ -119,6 +122,7 @@ _BY_WORDS: dict[str, str] = {
     "can't run this command": "NOPERM",
     "can't access at least one of the keys": "NOPERM",
     "SELECT is not allowed in cluster mode": "MOVED",
+    "WAIT cannot be used with": "READONLY",
     "DB index is out of range": "SELECT",  # also a node of a Valkey cluster
     "no password is set": "WRONGPASS",
     "without any password configured": "WRONGPASS",

@@ -6,14 +6,19 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
 
 import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock import BackendUnavailableError, ConfigurationError
-from tests.support.fixture_types import Connect, NewContender, NewRedis
-from tests.support.servers import RedisServer
+from fencedlock import BackendUnavailableError, ConfigurationError, FencingToken
+from tests.support.fixture_types import Connect, NewContender, NewProxy, NewRedis
+from tests.support.proxy import LOSE_REPLY
+from tests.support.servers import RedisServer, free_port
 from tests.support.waiting import eventually
 
 TTL_SECONDS = 1.5
@@ -76,6 +81,106 @@ def test_a_lock_that_is_kept_for_somebody_has_to_be_confirmed_too(
     kept.release(keep=60)
     assert "the release of lock 'kept' was not confirmed" in caplog.text  # so it is repeated
     replicas[0].thaw()
+
+
+def _prepare(operation: str, client: fencedlock.Client, name: str) -> Callable[[], object]:
+    """Bring a lock into the state that the operation needs, and return the operation."""
+    lock = client.RLock(name)
+    if operation == "raise_floor":
+        return partial(client.raise_floor, FencingToken(name, 2**52))
+    if operation == "acquire":
+        return lock.acquire
+    if operation == "permit":
+        return client.Semaphore(name, 2).acquire
+    lock.acquire()
+    if operation == "attach":
+        return partial(lock.attach, lock.detach())
+    if operation == "expire":
+        token = int(lock.token)
+        lock.detach()
+        bound: Any = client._state.backend.bind_lock(name)
+        return partial(bound.expire_detached, token, 60, 2)
+    if operation == "keep":
+        return partial(lock.release, keep=60)
+    return lock.detach if operation == "detach" else lock.renew
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "operation", ["detach", "keep", "raise_floor", "expire", "attach", "renew", "acquire", "permit"]
+)
+def test_a_repeated_request_that_finds_its_work_done_has_to_be_confirmed_too(
+    operation: str,
+    own_server: NewRedis,
+    proxy: NewProxy,
+    connect: Connect,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Since Redis 7.2, WAIT returns at once on a connection that has written nothing."""
+    master, replica = own_server("valkey", repl_diskless_sync_delay="0"), own_server("valkey")
+    with master.client() as raw, replica.client() as raw_replica:
+        raw_replica.replicaof("127.0.0.1", str(master.port))
+        eventually(lambda: raw.incr("written") and raw.wait(1, 100) == 1)
+    wire = proxy(master)
+    client = connect(wire.url, min_replicas=1, socket_timeout=2, outage_timeout=1)
+    earlier = _prepare(operation, client, "earlier")
+    earlier()  # so that the server knows the script
+    operate = _prepare(operation, client, "x")
+    replica.freeze()
+
+    def break_connection(_reply: bytes) -> None:
+        wire.reply_rule = lambda _: None
+        wire.cut()
+
+    def lose_first_reply(request: bytes) -> str | None:
+        if b"{x}" not in request:
+            return None
+        wire.rule = lambda _: None
+        wire.reply_rule = break_connection
+        return LOSE_REPLY
+
+    wire.rule = lose_first_reply
+    if operation == "keep":
+        operate()
+        assert "the release of lock 'x' was not confirmed" in caplog.text
+    else:
+        with pytest.raises(BackendUnavailableError):
+            operate()
+    assert len([request for request in wire.requests if b"{x}" in request]) > 1
+    replica.thaw()
+
+
+@pytest.mark.parametrize("moment", ["during WAIT", "before the request"])
+def test_an_acquisition_is_retried_when_the_master_becomes_a_replica(
+    moment: str,
+    master: RedisServer,
+    replicas: list[RedisServer],
+    proxy: NewProxy,
+    connect: Connect,
+) -> None:
+    wire = proxy(master)
+    client = connect(wire.url, min_replicas=1, socket_timeout=60, ttl=200)
+    with client.RLock("earlier"):
+        pass
+    with replicas[0].client() as promoted, replicas[1].client() as other:
+        promoted.config_set("repl-diskless-sync-delay", "0")
+        promoted.replicaof("NO", "ONE")
+        other.replicaof("127.0.0.1", str(replicas[0].port))
+    wire.switch(replicas[0].port)
+
+    def visit() -> None:
+        with client.RLock("x"):
+            pass
+
+    with master.client() as raw, ThreadPoolExecutor() as threads:
+        demote = partial(raw.replicaof, "127.0.0.1", str(free_port()))
+        if moment == "before the request":
+            demote()
+        visited = threads.submit(visit)
+        if moment == "during WAIT":
+            eventually(lambda: raw.info("clients")["blocked_clients"])
+            demote()
+        visited.result(60)
 
 
 def test_a_renewal_that_too_few_replicas_have_does_not_move_the_deadline(

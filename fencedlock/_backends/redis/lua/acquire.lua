@@ -77,8 +77,7 @@ if was.kind then
   was = read_lock()
 end
 if was.owner == claim then
-  -- This branch always writes, because the client may go on to ask whether the replicas have
-  -- received its writes.
+  -- Write even if an earlier copy of this request has done the work: see ConfirmedConnections.
   was.left_ms = math.max(was.left_ms, lease_ms)
   set_lease(token, now, was.left_ms)
   return advised(answer('granted', now, token, was.left_ms, was.hold_abandoned))

@@ -2,7 +2,7 @@
 --
 -- KEYS: see keys.lua
 -- ARGV: 1 token, 2 lease_ms (0 releases the hold), 3 channels (see queue.lua)
--- Replies: done | lost
+-- Replies: done | released | lost
 -- The token makes the request safe to repeat: a duplicate never changes the next holder's hold.
 --@include keys
 --@include now
@@ -17,7 +17,7 @@ if lease_ms == 0 then
   was.abandoned = '0'
   hand_off(was, channels)
   settle(was)
-  return answer('done')
+  return answer('released')
 end
 call('PEXPIRE', lock, MEMORY_MS) -- first, because PEXPIRE is allowed at maxmemory
 set_lease(was.token, now, ARGV[2])

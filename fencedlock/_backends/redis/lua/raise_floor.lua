@@ -12,8 +12,9 @@
 --@include grant
 local needed_us = tonumber(ARGV[1]) + 1 - now_us
 local was = read_lock()
-if needed_us > was.ahead_us then
-  call('HSET', lock, 'ahead', string.format('%.0f', needed_us), 'more', 'a')
+if needed_us > 0 then
+  -- Write even if an earlier copy of this request has done the work: see ConfirmedConnections.
+  call('HSET', lock, 'ahead', string.format('%.0f', math.max(needed_us, was.ahead_us)), 'more', 'a')
   call('PEXPIRE', lock, math.max(MEMORY_MS, was.left_ms))
 end
 if was.kind and tonumber(call('HGET', lock, 'readers') or 0) <= tonumber(ARGV[1]) then

@@ -50,7 +50,10 @@ end
 --@include hand_off
 local was, successor = read_lock(), ARGV[5]
 if successor and was.owner == successor and was.token == ARGV[7] then
-  return answer('released') -- by an earlier copy of this request
+  -- An earlier copy of this request has done the work. Write anyway: see ConfirmedConnections.
+  call('HDEL', lock, 'operation')
+  call('HSET', lock, 'owner', successor)
+  return answer('released')
 end
 if ARGV[3] ~= '0' then
 --@include tombstone
