@@ -140,8 +140,8 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             Rarely used locks are forgotten sooner, except on Redis Cluster. If a lock was acquired
             fewer than 100 times, Redis forgets its last token one hour after a normal release.
             After Redis has forgotten a token, the next token is still higher, because new tokens
-            are based on the server's clock. However, if you had raised the lock's tokens with
-            :meth:`Client.raise_floor`, that increase is forgotten with the token.
+            are based on the server's clock. If a token is ahead of that clock, for example after
+            :meth:`Client.raise_floor`, the time counts from when the clock reaches the token.
         min_replicas: The number of Redis replicas that must confirm each acquisition and renewal. A
             failover to one of those replicas then loses no lock. If too few replicas confirm, the
             call raises :class:`BackendUnavailableError`. Defaults to 0. Use the same value in all

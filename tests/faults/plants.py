@@ -137,8 +137,7 @@ def floor_as_a_number() -> None:
     for script in (SCRIPTS.acquire, SCRIPTS.release, SCRIPTS.withdraw):
         _rewrite(
             script,
-            "math.max(was.issued, floor, was.high_water or 0) + BATCH - 1, "
-            "now_us + was.ahead_us - 1",
+            "math.max(remembered, floor) + BATCH - 1, now_us + was.ahead_us - 1",
             "was.issued, was.ahead_us > 0 and 0 or tonumber(floor), now_us - 1",
         )
     Floors.of = lambda self, name, local_us: self.of_all  # type: ignore[method-assign]

@@ -19,6 +19,7 @@ from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
 STEP_SECONDS = 300
+YEAR_SECONDS = 365 * 86400
 TTL_SECONDS = 1.5
 
 
@@ -130,6 +131,45 @@ def test_tokens_rise_through_steps_of_the_clock_by_hand_overs_too(
             clocked.step(step)
     assert tokens == sorted(tokens)
     assert len(set(tokens)) == len(tokens)
+
+
+@pytest.mark.parametrize("use", ["lock", "renewed", "attached", "permit", "quorum", "lifted"])
+def test_a_token_from_a_clock_that_was_far_ahead_is_kept_until_the_clock_has_passed_it(
+    use: str, clocked: _Clocked, own_server: NewRedis, connect: Connect
+) -> None:
+    servers = [clocked.server]
+    if use in ("quorum", "lifted"):
+        servers += [own_server(), own_server()]
+    url = url_of(servers) if len(servers) > 1 else clocked.server.url
+    clocked.step(YEAR_SECONDS)
+    with connect(url if use == "quorum" else clocked.server.url).RLock("earlier"):
+        pass
+    clocked.step(0)
+    client = connect(url)
+    if use == "lifted":  # so that the majority includes the server whose clock was wrong
+        servers.pop().kill()
+    if use == "permit":
+        with client.Semaphore("x", 2).permit() as permit:
+            token = permit.token
+    else:
+        lock = client.RLock("x")
+        lock.acquire()
+        token = lock.token
+        if use == "renewed":
+            lock.renew()
+        elif use == "attached":
+            lock.attach(lock.detach())
+        lock.release(keep=0 if len(servers) > 1 or use == "lock" else 60)
+    kept = 0
+    for server in servers:
+        with server.client() as raw:
+            keys = ("fencedlock:{x}", "fencedlock:high-water")
+            kept += any(
+                int(raw.hget(key, "token") or 0) >= int(token)
+                and time.time() + raw.ttl(key) > int(token) / 1e6
+                for key in keys
+            )
+    assert kept >= min(2, len(servers))
 
 
 @pytest.mark.parametrize("late", range(2))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import random
 from collections.abc import Callable
 from typing import Any
@@ -134,6 +135,69 @@ class World:
     def set_clock(self, by_seconds: float) -> None:
         self.now_us += int(by_seconds * 1e6)
         self.store.command("EXISTS", *list(self.store.data))  # as the server's own sweep
+
+
+KINDS = {"lock": "", "semaphore": "1,2, ", "writer": "-1,0, "}
+
+
+def after_a_wrong_clock(seconds: float) -> World:
+    """Return a server that has released a lock while its clock was this far ahead."""
+    pytest.importorskip("lupa")
+    world = World(without_mark=False)
+    world.use("before", "")
+    world.set_clock(seconds)
+    world.use("during", "")
+    world.set_clock(1 - seconds)
+    return world
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("uses", [1, 2, 10])
+@pytest.mark.parametrize("seconds", [30, 9 * DAY, 365 * DAY, -365 * DAY])
+def test_tokens_rise_through_long_pauses_after_the_clock_was_wrong(
+    seconds: float, uses: int, kind: str
+) -> None:
+    world = after_a_wrong_clock(seconds)
+    for name in ("during", "after"):
+        last = 0
+        for pause_days in (9, 9, 100, 400, 0):
+            for _ in range(uses):
+                token = world.use(name, KINDS[kind])
+                assert token > last
+                last = token
+            world.set_clock(pause_days * DAY)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("replicated", [0, 1, 10])
+@pytest.mark.parametrize("seconds", [30, 3600, 365 * DAY])
+def test_a_grant_that_a_failover_loses_is_not_repeated_after_the_clock_was_wrong(
+    seconds: float, replicated: int, kind: str
+) -> None:
+    world = after_a_wrong_clock(seconds)
+    for _ in range(replicated):
+        world.use("x", KINDS[kind])
+    replica = copy.deepcopy((world.store.data, world.store.expires_ms))
+    lost = world.use("x", KINDS[kind])
+    world.store.data, world.store.expires_ms = replica
+    world.set_clock(2)
+    assert world.use("x", KINDS[kind]) != lost
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_names_are_still_forgotten_after_the_clock_was_far_ahead(kind: str) -> None:
+    world = after_a_wrong_clock(365 * DAY)
+    world.use("x", KINDS[kind])
+    world.set_clock(IDLE_SECONDS + 1)
+    assert "ns:{x}" not in world.store.data
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_tokens_follow_the_clock_again_soon_after_it_was_far_behind(kind: str) -> None:
+    world = after_a_wrong_clock(-365 * DAY)
+    for name in ("during", "after"):
+        world.set_clock(120)
+        assert world.use(name, KINDS[kind]) == world.now_us
 
 
 def check_tokens(seed: int, *, without_mark: bool = False) -> int:

@@ -155,9 +155,10 @@ def test_tokens_rise_by_a_hand_over_when_the_servers_clock_goes_back(
     with server.client() as raw:
         raw.hset(f"fencedlock:{{{name}}}", "token", ahead)
     lock.acquire()
-    assert int(lock.token) == ahead + 16
+    handed_over = int(lock.token)
+    assert handed_over >= ahead + 16
     # The successor's client has not seen these tokens.
-    assert hand_over(lock, connect(server.url)) == ahead + 32
+    assert hand_over(lock, connect(server.url)) >= handed_over + 16
 
 
 def test_tokens_rise_by_a_hand_over_above_what_the_next_one_has_seen(
@@ -207,7 +208,7 @@ def test_a_name_is_remembered_for_the_clients_own_time(
             assert is_remembered()
         raw.delete(key)
         brief.raise_floor(FencingToken(name, int(token) + DAY_US))
-        assert is_remembered()
+        assert 3000 < raw.ttl(key) - 86_400 <= 3600 * 8 / 7 + 1  # from the time of the token
         with client.RLock(f"{name}/other"):
             assert raw.ttl(f"fencedlock:{{{name}/other}}") > 7 * 86_400
         assert raw.memory_usage(key) < 250

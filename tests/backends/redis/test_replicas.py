@@ -88,10 +88,8 @@ def _prepare(operation: str, client: fencedlock.Client, name: str) -> Callable[[
     lock = client.RLock(name)
     if operation == "raise_floor":
         return partial(client.raise_floor, FencingToken(name, 2**52))
-    if operation == "acquire":
-        return lock.acquire
-    if operation == "permit":
-        return client.Semaphore(name, 2).acquire
+    if operation in ("acquire", "permit"):
+        return lock.acquire if operation == "acquire" else client.Semaphore(name, 2).acquire
     lock.acquire()
     if operation == "attach":
         return partial(lock.attach, lock.detach())

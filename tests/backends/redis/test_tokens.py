@@ -49,7 +49,7 @@ def test_tokens_do_not_fall_below_what_the_client_has_seen(
     with server.client() as raw:
         raw.hset("fencedlock:{x}", "token", ahead)
         with client.RLock("x") as before:
-            assert int(before) == ahead + 16
+            assert int(before) >= ahead + 16
         raw.flushall()
     with client.RLock("x") as after:
         assert after > before

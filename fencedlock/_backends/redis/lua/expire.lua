@@ -19,7 +19,7 @@ if lease_ms == 0 then
   settle(was)
   return answer('released')
 end
-call('PEXPIRE', lock, MEMORY_MS) -- first, because PEXPIRE is allowed at maxmemory
+call('PEXPIRE', lock, retention_ms(was.issued)) -- first, because PEXPIRE is allowed at maxmemory
 set_lease(was.token, now, ARGV[2])
 if lease_ms < was.left_ms then
   ask_first_to_look(channels)

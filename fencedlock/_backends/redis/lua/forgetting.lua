@@ -5,6 +5,7 @@
 -- KEYS: see keys.lua. The hash <namespace>:high-water stores the greatest token of all names that
 -- may be forgotten early. That key is not declared, because it is in another slot. Where the key
 -- cannot be used, as in a cluster, every name is remembered for MEMORY_MS.
+--@include ahead_of_clock
 local YOUNG_USES = 100 -- a name is young for this many grants, which skip the fast paths
 local IDLE_MS = math.min(@idle_ms@, MEMORY_MS)
 local high_water = string.match(lock, '^[^{]*') .. 'high-water'
@@ -33,21 +34,28 @@ local function count_use(uses)
   return uses + 1
 end
 
+-- Returns true if the mark may be raised to this token. A token that is ahead of the clock would
+-- raise the tokens of all new names. That does no further harm if the mark is far ahead already,
+-- and the server would otherwise have to keep every new name until the clock has caught up.
+local function may_raise(mark, token)
+  local far_us = MEMORY_MS * 1000
+  return token - now_us < SLACK_US or mark - now_us > far_us and token - mark < far_us
+end
+
 -- Gives the short TTL to the hash of a young name that stores nothing of value except its token.
--- Returns true if the TTL was set. A token that is ahead of the clock is kept, because it would
--- otherwise raise the tokens of all new names.
+-- Returns true if the TTL was set.
 -- The token moves to the field 'last'. A client that predates this file therefore sees a new name,
 -- and restores the long TTL when it acquires the lock.
 local function forget_soon(token, channels)
   local mark = string.sub(channels, 1, 1) == '1' and read_high_water(channels)
-  if not mark or token - now_us >= 1000000 then
+  if not mark or not may_raise(mark, token) then
     return false
   end
   local raised = string.format('%.0f', math.max(mark, token))
-  if type(redis.pcall('HSET', high_water, 'token', raised)) == 'table' then
+  if type(redis.pcall('HSET', high_water, 'token', raised, 'at', now)) == 'table' then
     return false
   end
-  call('PEXPIRE', high_water, math.max(MEMORY_MS, call('PTTL', high_water)))
+  call('PEXPIRE', high_water, math.max(retention_ms(raised), call('PTTL', high_water)))
   call('HSET', lock, 'last', token)
   call('HDEL', lock, 'token')
   call('PEXPIRE', lock, IDLE_MS)

@@ -93,7 +93,8 @@ end
 -- was.high_water is set if the server does not know the name, which it may have forgotten.
 -- The owner is written first, so nothing has changed if memory or a permission is missing.
 local function grant(was, claim, holder, since_us, span_ms, floor)
-  local above = math.max(math.max(was.issued, floor, was.high_water or 0) + BATCH - 1, now_us + was.ahead_us - 1)
+  local remembered = was.high_water and advanced(high_water, was.high_water, was.ahead_us) or advanced(lock, was.issued, was.ahead_us)
+  local above = math.max(math.max(remembered, floor) + BATCH - 1, now_us + was.ahead_us - 1)
   -- The number is formatted, because Lua would print one of this size as 1.79e+15.
   local token = above < now_us and now or string.format('%.0f', above + 1)
   call('HSET', lock, 'owner', claim, 'token', token, 'holder', holder)
@@ -106,6 +107,7 @@ local function grant(was, claim, holder, since_us, span_ms, floor)
   elseif was.issued == 0 or math.floor(was.issued / PERIOD_US) ~= math.floor(now_us / PERIOD_US) then
     call('PEXPIRE', lock, MEMORY_MS) -- the hash is new, or this is the first grant of a period
   end
+  retain_if_ahead(token)
   return token
 end
 

@@ -25,7 +25,8 @@
 --              mute      the time at which a script last failed to publish (see polling.lua)
 --              These fields exist only when needed: count (if not 1) and operation; abandoned (1 if
 --              the previous hold ended without a release); ahead (how many µs tokens are ahead of the
---              clock, see raise_floor.lua); uses and last (for a young name, see forgetting.lua).
+--              clock, see raise_floor.lua); uses and last (for a young name, see forgetting.lua);
+--              at (when a token was issued that is ahead of the clock, see ahead_of_clock.lua).
 -- 2 queue      A sorted set with an entry 'claim span_ms floor holder' for each waiting claim. The
 --              score is the arrival time, raised if necessary so that scores always increase.
 -- 3 waiters    A hash from each claim to 'since_us floor' of its last keepalive. Before its first
@@ -38,6 +39,7 @@ local lock, queue, waiters, withdrawn = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local MAX_TOKEN = 9007199254740991 - 2 * @batch@ -- so that the next batch is exact in Lua
 -- scripts.py fills in both values. The TTL is set on the first grant of each period, and a period
 -- is an eighth of the TTL. So at least seven eighths of the TTL remain after the last use.
+-- A token that is ahead of the clock is kept longer (see ahead_of_clock.lua).
 local MEMORY_MS = '@memory_ms@'
 local PERIOD_US = @period_us@
 -- The tokens of two grants differ by at least this much, because a client may pass the lock on to

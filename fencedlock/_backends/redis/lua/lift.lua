@@ -7,6 +7,7 @@
 --@include keys
 --@include now
 --@include lease
+--@include ahead_of_clock
 local held = call('HMGET', lock, 'owner', 'token', 'holder', 'beat')
 if held[1] == ARGV[1] and held[2] == ARGV[3] then
   return { ok = 'lifted' }
@@ -16,4 +17,5 @@ if left_ms <= 0 then
   return { ok = 'lost' }
 end
 call('HSET', lock, 'token', ARGV[3], 'beat', ARGV[3] .. ' ' .. now .. ' ' .. left_ms)
+retain_if_ahead(ARGV[3])
 return { ok = 'lifted' }

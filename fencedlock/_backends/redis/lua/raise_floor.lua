@@ -14,8 +14,10 @@ local needed_us = tonumber(ARGV[1]) + 1 - now_us
 local was = read_lock()
 if needed_us > 0 then
   -- Write even if an earlier copy of this request has done the work: see ConfirmedConnections.
-  call('HSET', lock, 'ahead', string.format('%.0f', math.max(needed_us, was.ahead_us)), 'more', 'a')
-  call('PEXPIRE', lock, math.max(MEMORY_MS, was.left_ms))
+  local ahead_us = math.max(needed_us, was.ahead_us)
+  call('HSET', lock, 'ahead', string.format('%.0f', ahead_us), 'more', 'a')
+  local highest = math.max(was.issued, now_us + ahead_us)
+  call('PEXPIRE', lock, math.max(retention_ms(highest), was.left_ms))
 end
 if was.kind and tonumber(call('HGET', lock, 'readers') or 0) <= tonumber(ARGV[1]) then
   call('HDEL', lock, 'readers') -- later readers must not share this token

@@ -13,6 +13,7 @@
 --@include keys
 --@include now
 --@include lease
+--@include ahead_of_clock
 local claim, token, lease_ms, operation = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[5])
 
 if now_us > tonumber(ARGV[4]) then
@@ -27,7 +28,7 @@ local stored = tonumber(held[3]) or 0
 if operation < stored then
   lease_ms = math.max(lease_ms, left_ms)
 end
-call('PEXPIRE', lock, math.max(MEMORY_MS, lease_ms))
+call('PEXPIRE', lock, math.max(retention_ms(token), lease_ms))
 local beat = token .. ' ' .. now .. ' ' .. lease_ms
 if operation > stored then
   call('HSET', lock, 'beat', beat, 'count', ARGV[6], 'operation', ARGV[5], 'more', 'a')

@@ -12,8 +12,8 @@
 -- - The count argument of renew is the number of permits that the hold keeps.
 -- - 'refused kind' is the reply to a claim on a name that is in use as another kind.
 --
--- The lock's hash has the fields token, ahead, uses, last and abandoned (which refers to the last
--- writer), and also these:
+-- The lock's hash has the fields token, ahead, at, uses, last and abandoned (which refers to the
+-- last writer), and also these:
 --   kind            the kind of the latest claims. It applies only while there are holders or waiters.
 --   'held <claim>'  'grant allocation permits until_us operation host/pid/thread'
 --   readers         the token that the current readers share
@@ -134,7 +134,7 @@ if is_other_kind then
   abandoned = kind == 'rwlock' and was_abandoned and '1' or '0'
   call('HSET', lock, 'kind', kind, 'more', 'a', 'abandoned', abandoned)
   call('HDEL', lock, 'owner')
-  call('PEXPIRE', lock, MEMORY_MS)
+  call('PEXPIRE', lock, retention_ms(issued or 0))
 elseif not is_acquire then
   call('HDEL', lock, 'nothing') -- after this write, the others are allowed at maxmemory
 end
@@ -234,8 +234,8 @@ local function save(reply)
   for number in pairs(changed_pages) do
     call('HSET', lock, 'slots ' .. number, pages[number], 'full', full)
   end
-  if at_us < now_us - now_us % PERIOD_US and call('PTTL', lock) < tonumber(MEMORY_MS) then
-    call('PEXPIRE', lock, MEMORY_MS)
+  if at_us < now_us - now_us % PERIOD_US and call('PTTL', lock) < retention_ms(issued) then
+    call('PEXPIRE', lock, retention_ms(issued))
   end
   return reply and { ok = reply }
 end
@@ -251,9 +251,11 @@ end
 
 -- Makes the claim a holder. Returns the number of the grant (see grant.lua) and its allocation.
 local function grant(owner, who, permits, limit, until_us, floor)
-  local above = math.max(math.max(issued, floor, mark or 0) + BATCH - 1, now_us + ahead_us - 1)
+  local remembered = mark and issued == '0' and advanced(high_water, mark, ahead_us) or advanced(lock, issued, ahead_us)
+  local above = math.max(math.max(remembered, floor) + BATCH - 1, now_us + ahead_us - 1)
   issued = above < now_us and now or format('%d', above + 1)
   uses = uses and count_use(uses)
+  retain_if_ahead(issued)
   local share = format('0,%d', limit)
   if permits < 0 then
     writer = owner
