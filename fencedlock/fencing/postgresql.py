@@ -4,14 +4,19 @@
 that the locks are in the same database as the data.
 
 Both fences can also install triggers that refuse changes to a table without a check.
+
+The statements run in the application's session, whose search path may put any schema before
+``pg_catalog``. They therefore name the schema of every function, operator, type, collation and
+system table, or else set the search path themselves.
 """
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from importlib import resources
-from typing import TYPE_CHECKING, Any, ClassVar, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast, overload
 
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
@@ -44,6 +49,10 @@ if TYPE_CHECKING:
 
 __all__ = ["PostgreSQLFence", "PostgreSQLLockFence"]
 
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+_EQUALS = "OPERATOR(pg_catalog.=)"
+
 _CHECK = "SELECT fencedlock.check_v1(:key, :token)"
 
 _NOT_INSTALLED = (
@@ -64,6 +73,16 @@ _ADVICE_BY_SQLSTATE = {
 }
 
 _BEGIN_LATER = "At REPEATABLE READ and SERIALIZABLE, begin the transaction after acquire()"
+
+
+class _TriggerFunction(NamedTuple):
+    """The function that the triggers of ``protect()`` call."""
+
+    schema: str | None
+    """None for the schema in which the caller's search path finds ``fence_table``."""
+    name: str
+    fence_table: str
+    """The table in the same schema in which writers must check tokens. Empty if there is none."""
 
 
 class _OnPostgreSQL(StepRunner):
@@ -94,7 +113,8 @@ class _OnPostgreSQL(StepRunner):
         The triggers catch forgotten checks, and do not stop malicious users. They have these
         limits:
 
-        - A transaction that has passed any check may change every protected table.
+        - A transaction that has passed the check for any lock may change every table that the
+          fence protects.
         - They do not cover DDL (ALTER, ATTACH, DETACH, DROP), or changes that logical replication
           applies to a subscriber.
         - Call this method again after you add a partition or a child table. Until you do, a new
@@ -149,7 +169,19 @@ class _OnPostgreSQL(StepRunner):
         Raises:
             ConfigurationError: ``table`` is not a valid table name.
         """
-        return self._render("postgresql_protect.sql", table)
+        function = self._trigger_function()
+        schemas = (
+            "pg_catalog.current_schemas(false)"
+            if function.schema is None
+            else f"ARRAY['{function.schema}']"
+        )
+        return _render(
+            "postgresql_protect.sql",
+            table=_quoted(table),
+            schemas=schemas,
+            function=function.name,
+            fence_table=function.fence_table,
+        )
 
     def unprotect_ddl(self, table: str) -> str:
         """Return the SQL that :meth:`unprotect` runs, for use in a migration.
@@ -163,16 +195,11 @@ class _OnPostgreSQL(StepRunner):
         Raises:
             ConfigurationError: ``table`` is not a valid table name.
         """
-        return self._render("postgresql_unprotect.sql", table)
+        return _render("postgresql_unprotect.sql", table=_quoted(table))
 
     @abstractmethod
-    def _trigger_function(self) -> str:
-        """Return the name of the function that the triggers of :meth:`protect` call."""
-
-    def _render(self, file: str, table: str) -> str:
-        text = (resources.files(__package__) / file).read_text("utf-8")
-        function = _quoted(self._trigger_function())
-        return text.replace("{function}", function).replace("{table}", _quoted(table))
+    def _trigger_function(self) -> _TriggerFunction:
+        """Return the function that the triggers of :meth:`protect` call."""
 
     def _execute(self, connection: Any, sql: str) -> Any:
         return self._run(self.driver_of(connection), _statements(sql))
@@ -189,7 +216,8 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
 
     Args:
         table: The name of the fence table. It may include the schema, as in ``"app.fences"``.
-            Defaults to ``"fences"``.
+            Without a schema, the connection's search path must contain exactly one table of this
+            name. Defaults to ``"fences"``.
         strict: If true, :meth:`check` raises ConfigurationError if the transaction has already used
             a table. See :class:`~fencedlock.fencing.sql.SQLFence` for the limits. Defaults to
             False.
@@ -198,6 +226,7 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
         ConfigurationError: ``table`` is not a valid table name.
     """
 
+    operator: ClassVar[str] = "OPERATOR(pg_catalog.{})"
     mistakes: ClassVar[Mapping[Any, Mistake]] = {
         "42P01": Mistake.NO_TABLE,
         "42703": Mistake.NO_COLUMN,
@@ -213,9 +242,9 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
         """
         return (
             f"CREATE TABLE IF NOT EXISTS {self._table} (\n"
-            '    resource text COLLATE "C" PRIMARY KEY,\n'
+            '    resource pg_catalog.text COLLATE pg_catalog."C" PRIMARY KEY,\n'
             "    token bigint NOT NULL,\n"
-            "    lock_name text\n"
+            "    lock_name pg_catalog.text\n"
             ")"
         )
 
@@ -227,16 +256,34 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
         Yields:
             The statements to run.
         """
-        (found,) = yield Statement(
-            f"SELECT CAST(to_regclass('{self._table}') AS text)", {}, Gives.ROW
-        )
-        if found is not None:
+        (exists,) = yield Statement(f"SELECT {self._oid_sql()} IS NOT NULL", {}, Gives.ROW)
+        if exists:
             return  # This lets a role that may not create tables call create() too.
         # This is a single statement, because in autocommit mode the lock ends with its statement.
         yield Statement(
-            "DO $fencedlock$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('fencedlock')); "
+            "DO $fencedlock$ BEGIN "
+            "PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtext('fencedlock')); "
             f"{self.ddl()}; END $fencedlock$"
         )
+        if self._schema is None:
+            yield from self._warn_of_namesakes()
+
+    def _warn_of_namesakes(self) -> Steps:
+        """Log if another schema has a fence table too. That is correct if each has its own data."""
+        (has_namesake,) = yield Statement(
+            "SELECT pg_catalog.count(*) OPERATOR(pg_catalog.>) 1 FROM pg_catalog.pg_class "
+            f"WHERE relname {_EQUALS} '{self.table}'",
+            {},
+            Gives.ROW,
+        )
+        if has_namesake:
+            logger.warning(
+                "created the fence table %r, although another schema has a table of that name. "
+                "Writers of the same data must use the same fence table: include its schema in the "
+                "name, as in 'app.%s'",
+                self.table,
+                self.table,
+            )
 
     def check_steps(self, token: FencingToken, resource: str) -> Steps:
         """Upsert the token, and record the outcome for the triggers of :meth:`protect`.
@@ -249,19 +296,60 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
             The statements to run.
         """
         passed = yield Statement(
-            f"WITH raised AS ({self.upsert_sql()}) SELECT set_config('fencedlock.passed', "
-            "CAST(txid_current() AS text), true) FROM raised",
+            f"WITH raised AS ({self.upsert_sql()}) SELECT "
+            "pg_catalog.set_config('fencedlock.passed', "
+            "CAST(pg_catalog.txid_current() AS pg_catalog.text), true), "
+            "pg_catalog.set_config('fencedlock.tables', pg_catalog.concat("
+            "pg_catalog.current_setting('fencedlock.tables', true), "
+            f"',', {self._oid_sql()}), true) "
+            f"FROM raised WHERE {self._ambiguity_sql()} IS NULL",
             {"resource": resource, "token": int(token), "lock": token.lock},
             Gives.ROW,
         )
-        if passed is None:
-            found = yield Statement(
-                "SELECT token, lock_name, set_config('fencedlock.passed', '', true) FROM "
-                f"{self._table} WHERE resource = :resource",
-                {"resource": resource},
-                Gives.ROW,
+        if passed is not None:
+            return
+        found = yield Statement(
+            f"SELECT token, lock_name, {self._ambiguity_sql()}, "
+            f"pg_catalog.set_config('fencedlock.passed', '', true) FROM {self._table} "
+            f"WHERE resource {_EQUALS} :resource",
+            {"resource": resource},
+            Gives.ROW,
+        )
+        stored, lock_name, schemas = (found or (None, None, None))[:3]
+        if schemas is not None:
+            raise ConfigurationError(
+                f"the search path finds the fence table {self.table!r} in {schemas}, so other "
+                "sessions may store their tokens in a different table. Keep only one such table on "
+                "the search path, which must not be temporary, or include the schema in its name",
+                lock=token.lock,
             )
-            raise self.refused(token, resource, *(found or (None, None))[:2])
+        raise self.refused(token, resource, stored, lock_name)
+
+    @property
+    def _schema(self) -> str | None:
+        """The schema in the name of the table, or None if the search path decides."""
+        parts = parts_of(self.table)
+        return parts[-2] if len(parts) > 1 else None
+
+    def _oid_sql(self) -> str:
+        """Return an expression for the OID of the table, which is NULL if there is no table."""
+        return f"CAST(pg_catalog.to_regclass('{self._table}') AS pg_catalog.oid)"
+
+    def _ambiguity_sql(self) -> str:
+        """Return an expression that is NULL unless the table is temporary or hides another one.
+
+        Otherwise it lists the schemas of the search path that have a table of this name.
+        """
+        if self._schema is not None:
+            return "NULL"
+        return (
+            "(SELECT pg_catalog.string_agg(s, ', ') "
+            "FROM pg_catalog.unnest(pg_catalog.current_schemas(true)) AS s "
+            "WHERE pg_catalog.to_regclass("
+            f"pg_catalog.concat(pg_catalog.quote_ident(s), '.{self._table}')) IS NOT NULL "
+            "HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 1 "
+            "OR pg_catalog.bool_or(pg_catalog.starts_with(s, 'pg_temp')))"
+        )
 
     def early_read_steps(self) -> Generator[Statement, Any, str | None]:
         """Return the tables that the transaction has used, according to ``pg_locks``.
@@ -270,10 +358,13 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
             The statements to run.
         """
         tables, has_checked = yield Statement(
-            "SELECT string_agg(DISTINCT CAST(relname AS text), ', '), "
-            f"bool_or(relation = to_regclass('{self._table}') AND mode = 'RowExclusiveLock') "
-            "FROM pg_locks JOIN pg_class ON pg_class.oid = relation WHERE pid = pg_backend_pid() "
-            "AND relation >= 16384 AND relkind IN ('r', 'p', 'm', 'f')",  # no system tables
+            "SELECT pg_catalog.string_agg(DISTINCT CAST(relname AS pg_catalog.text), ', '), "
+            f"pg_catalog.bool_or(relation {_EQUALS} {self._oid_sql()} "
+            f"AND mode {_EQUALS} 'RowExclusiveLock') "
+            f"FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class AS c ON c.oid {_EQUALS} relation "
+            f"WHERE pid {_EQUALS} pg_catalog.pg_backend_pid() "
+            "AND relation OPERATOR(pg_catalog.>=) 16384 "  # no system tables
+            f"AND relkind {_EQUALS} ANY ('{{r,p,m,f}}')",
             {},
             Gives.ROW,
         )
@@ -290,8 +381,9 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
         """
         return _sqlstate_of(error)
 
-    def _trigger_function(self) -> str:
-        return f"{self.table}_fencedlock_check"
+    def _trigger_function(self) -> _TriggerFunction:
+        table = parts_of(self.table)[-1]
+        return _TriggerFunction(self._schema, f"{table}_fencedlock_check", table)
 
 
 class PostgreSQLLockFence(_OnPostgreSQL):
@@ -436,8 +528,8 @@ class PostgreSQLLockFence(_OnPostgreSQL):
         advice = _ADVICE_BY_SQLSTATE.get(sqlstate)
         return None if advice is None else ConfigurationError(advice, lock=values["lock"])
 
-    def _trigger_function(self) -> str:
-        return "fencedlock.require_check"
+    def _trigger_function(self) -> _TriggerFunction:
+        return _TriggerFunction("fencedlock", "require_check", fence_table="")
 
     def _execute(self, connection: Any, sql: str) -> Any:
         return self._apply(connection, lambda _driver: _statements(sql), is_check=False)
@@ -546,6 +638,10 @@ def _detail_of(error: Any) -> str:
         return str(error.diag.message_detail)
     # SQLAlchemy wraps the errors of asyncpg twice.
     return str(getattr(error, "detail", None) or error.__cause__.detail)
+
+
+def _render(file: str, **values: str) -> str:
+    return (resources.files(__package__) / file).read_text("utf-8").format(**values)
 
 
 def _quoted(name: str) -> str:

@@ -92,6 +92,8 @@ class SQLFence(StepRunner):
     """
 
     quote: ClassVar[str] = '"'
+    operator: ClassVar[str] = "{}"
+    """The syntax of a comparison operator, with a placeholder for its symbol."""
     mistakes: ClassVar[Mapping[Any, Mistake]] = {}
     """The mistake that each error code of the database reveals."""
 
@@ -309,11 +311,13 @@ class SQLFence(StepRunner):
         Returns:
             SQL with the parameters ``resource``, ``token`` and ``lock``.
         """
+        at_most = self.operator.format("<=")
+        equals = self.operator.format("=")
         return (
             f"INSERT INTO {self._table} AS f (resource, token, lock_name) VALUES (:resource, "
             ":token, :lock) ON CONFLICT (resource) DO UPDATE SET token = excluded.token, "
-            "lock_name = excluded.lock_name WHERE f.token <= excluded.token AND (f.lock_name IS "
-            "NULL OR f.lock_name = excluded.lock_name) RETURNING 1"
+            f"lock_name = excluded.lock_name WHERE f.token {at_most} excluded.token AND "
+            f"(f.lock_name IS NULL OR f.lock_name {equals} excluded.lock_name) RETURNING 1"
         )
 
     def _quoted(self, name: str) -> str:

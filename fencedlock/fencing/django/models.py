@@ -28,7 +28,7 @@ class ExactTextField(_CharField):
         """Return the column type of the dedicated fence, or else the type of a CharField."""
         known = {
             "mysql": f"varbinary({self.max_length})",
-            "postgresql": 'pg_catalog.text COLLATE "C"',
+            "postgresql": 'pg_catalog.text COLLATE pg_catalog."C"',
             "sqlite": "text",
         }
         # The type for PostgreSQL is not simply "text", because Django would then create a second
