@@ -132,7 +132,7 @@ class ThreadCalls:
     def __init__(self, backend: Backend, threads: Executor) -> None:
         self._backend = backend
         self._threads = threads
-        self._requests: dict[Claim, Future[ClaimResponse]] = {}
+        self._requests: dict[Claim, Future[Any]] = {}
         """The pending lock request of each claim."""
         self._contenders: weakref.WeakValueDictionary[str, _Contenders] = (
             weakref.WeakValueDictionary()
@@ -186,27 +186,39 @@ class ThreadCalls:
         lane = self._lane(claim.bound)
         contenders = self._contenders_for(claim)
 
-        def send() -> ClaimResponse:
-            lane.raise_if_unresponsive(asked_at)
+        def send(seconds: float) -> ClaimResponse:
             if contenders.may_give_up(claim, asked_at):
                 return Busy()
-            left = claim.give_up_at - now_seconds()
-            try:
-                response = claim.bound.acquire(
-                    claim, join, min(timeout_seconds, max(left, MIN_REQUEST_SECONDS))
-                )
-            except BackendUnavailableError as error:
-                if not error.is_final:  # Otherwise the other tasks would pause and retry.
-                    lane.record_failure()
-                raise
+            response = claim.bound.acquire(claim, join, seconds)
             lane.record_response()
             contenders.record(claim, response)
             return response
 
-        request = self._submit(send, threads=lane.request_threads)
+        return await self._in_lane(lane, claim, send, timeout_seconds)
+
+    async def _in_lane(
+        self, lane: _Lane, claim: Claim, send: Callable[[float], _T], timeout_seconds: float
+    ) -> _T:
+        """Send a request for a claim, unless the server fails while it waits for a thread.
+
+        ``send`` gets the timeout that is left by then, and must tell the lane about its response.
+        """
+        asked_at = now_seconds()
+
+        def send_in_time() -> _T:
+            lane.raise_if_unresponsive(asked_at)
+            left = claim.give_up_at - now_seconds()
+            try:
+                return send(min(timeout_seconds, max(left, MIN_REQUEST_SECONDS)))
+            except BackendUnavailableError as error:
+                if not error.is_final:  # Otherwise the other tasks would pause and retry.
+                    lane.record_failure()
+                raise
+
+        request = self._submit(send_in_time, threads=lane.request_threads)
         self._requests[claim] = request
         request.add_done_callback(lambda _: self._requests.pop(claim, None))
-        response: asyncio.Future[ClaimResponse] = asyncio.wrap_future(request)
+        response: asyncio.Future[_T] = asyncio.wrap_future(request)
         try:
             if claim.give_up_at != math.inf:
                 seconds = max(claim.give_up_at - asked_at, MIN_REQUEST_SECONDS)

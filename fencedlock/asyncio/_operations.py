@@ -65,7 +65,7 @@ from fencedlock._runtime.loss import report_safe
 from fencedlock._runtime.takeover import take_over
 from fencedlock._runtime.windows import Window
 from fencedlock._runtime.withdrawing import WITHDRAW_SECONDS, give_up, stop_waiting, withdraw_later
-from fencedlock.asyncio._session import Session, TaskWakeup, session_of
+from fencedlock.asyncio._session import Session, TaskWakeup, retrieve_exception, session_of
 
 _HELD = LeaseState.HELD  # looking up a member of an enum is slow, and every release needs this one
 
@@ -225,7 +225,7 @@ async def _send_request(
     try:
         if join and not session.listening:
             began_at = now_seconds()
-            await session.listen(min(timeout_seconds, LISTENING_SECONDS))
+            await session.listen(min(timeout_seconds, LISTENING_SECONDS), claim.give_up_at)
             timeout_seconds = state.seconds_for_claim(claim, began_at + timeout_seconds)
         before_request(state, claim)
         response = await session.calls.acquire(claim, join, timeout_seconds, sleep)
@@ -294,14 +294,8 @@ async def _take(
             await session.in_thread(claim.bound, nesting.raise_if_parents_wait, entry, claim)
     else:
         logging = session.start(session.in_thread(claim.bound, log_holder, state, claim))
-        logging.add_done_callback(_retrieve_exception)
+        logging.add_done_callback(retrieve_exception)
     return None
-
-
-def _retrieve_exception(done: asyncio.Future[None]) -> None:
-    """Keep asyncio from logging the exception of a task that nobody awaits."""
-    if not done.cancelled():
-        done.exception()
 
 
 def _give_up(session: Session, claim: Claim) -> asyncio.Future[None] | None:

@@ -262,27 +262,27 @@ class Session:
         """True once the subscription is set up, and all tasks that waited for it have gone on."""
         return self._has_subscribed and not self._subscribers
 
-    async def listen(self, timeout_seconds: float) -> None:
-        """Subscribe to notifications, and wait for that until the timeout.
+    async def listen(self, timeout_seconds: float, give_up_at: float) -> None:
+        """Subscribe to notifications, and wait for that until the timeout or ``give_up_at``.
 
         Tasks leave this method in the order in which they entered it. A failure is not an error,
         because waiters without notifications simply poll more often.
         """
+        seconds = min(timeout_seconds, give_up_at - now_seconds())
         self._subscribers += 1
         try:
-            async with asyncio.timeout(timeout_seconds), self._subscription_gate:
+            async with asyncio.timeout(seconds), self._subscription_gate:
                 if self._subscription is None:
                     self._subscription = self.start(self.calls.listen(self.state, timeout_seconds))
+                    self._subscription.add_done_callback(retrieve_exception)
                 if not self._has_subscribed:
                     await asyncio.wait((self._subscription,))
         except TimeoutError:
-            pass
+            if seconds < timeout_seconds:
+                return  # tasks with more time still wait for the subscription
         finally:
             self._subscribers -= 1
         self._has_subscribed = True
-        task = self._subscription
-        if task is not None and task.done() and not task.cancelled():
-            task.exception()  # keeps asyncio from logging it
 
     def reconnected(self) -> None:
         """Send a keepalive for every waiting claim of the loop now. Any thread may call it."""
@@ -415,3 +415,9 @@ def finish(future: asyncio.Future[None]) -> None:
     """Complete a future unless it is already done. Call it in the thread of the future's loop."""
     if not future.done() and not future.get_loop().is_closed():
         future.set_result(None)
+
+
+def retrieve_exception(done: asyncio.Future[None]) -> None:
+    """Keep asyncio from logging the exception of a task that nobody awaits."""
+    if not done.cancelled():
+        done.exception()

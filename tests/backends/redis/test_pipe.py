@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import queue
 import threading
 import time
@@ -224,7 +225,7 @@ def test_a_waiter_whose_loop_hears_nothing_asks_more_often(
         session = session_of(client._state)
         assert recheck_seconds(session.client_id) < 1
         assert recheck_seconds(client.id) > 20
-        await session.listen(30)
+        await session.listen(30, math.inf)
         assert recheck_seconds(session.client_id) > 20
 
     run(main)

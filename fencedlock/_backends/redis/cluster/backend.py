@@ -13,6 +13,7 @@ from fencedlock._backends.redis.cluster.lock import ClusterLock
 from fencedlock._backends.redis.cluster.redirects import redirect_of, with_asking
 from fencedlock._backends.redis.cluster.subscribers import Subscribers
 from fencedlock._backends.redis.cluster.topology import ClusterNodes, Topology
+from fencedlock._backends.redis.connections import MIN_WAIT_SECONDS
 from fencedlock._backends.redis.diagnose import ClusterDiagnosis
 from fencedlock._backends.redis.loop_calls import SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import scripts_of
@@ -24,6 +25,7 @@ from fencedlock._core.responses import (
     ReleaseResponse,
     RenewResponse,
 )
+from fencedlock._core.waiting import MIN_REQUEST_SECONDS
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers
@@ -68,22 +70,25 @@ class ClusterBackend(Backend):
     def _at_nodes(
         self,
         targets: Sequence[_Target],
-        ask: Callable[[RedisBackend, list[_Target]], list[_Result]],
+        ask: Callable[[RedisBackend, list[_Target], float], list[_Result]],
+        timeout_seconds: float,
     ) -> list[_Result | Exception]:
         """Send each master one batch with its targets, concurrently. Keep the targets' order."""
+        deadline = Deadline(timeout_seconds)
         groups: dict[RedisBackend, list[_Target]] = {}
         responses: dict[_Target, _Result | Exception] = {}
         for target in targets:
             bound = _bound(target)
             try:
-                node = self._topology.master_of(bound.slot)
+                node = self._topology.master_of(bound.slot, deadline)
             except BackendError as error:
                 responses[target] = error
                 continue
             bound.bind_to(node)
             groups.setdefault(node, []).append(target)
+        left = max(MIN_WAIT_SECONDS, deadline.left())
         calls: list[Callable[[], list[_Result]]] = [
-            partial(ask, node, group) for node, group in groups.items()
+            partial(ask, node, group, left) for node, group in groups.items()
         ]
         calls[1:] = [self._begin(call) for call in calls[1:]]
         for group, call in zip(groups.values(), calls, strict=True):
@@ -104,36 +109,40 @@ class ClusterBackend(Backend):
     def try_each(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        return self._at_nodes(claims, lambda node, some: node.try_each(some, timeout_seconds))
+        return self._at_nodes(claims, RedisBackend.try_each, timeout_seconds)
 
     def release_each(
         self, holds: Sequence[Hold], timeout_seconds: float
     ) -> list[ReleaseResponse | Exception]:
-        return self._at_nodes(holds, lambda node, some: node.release_each(some, timeout_seconds))
+        return self._at_nodes(holds, RedisBackend.release_each, timeout_seconds)
 
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        def ask(node: RedisBackend, some: list[Claim]) -> list[ClaimResponse | Exception]:
-            responses = node.keep_alive(some, timeout_seconds)
+        def ask(
+            node: RedisBackend, some: list[Claim], seconds: float
+        ) -> list[ClaimResponse | Exception]:
+            responses = node.keep_alive(some, seconds)
             for claim in some:
                 if claim.backend_state.node is not node:
                     self._subscribers.of(claim).request_poll(claim)
             return responses
 
-        return self._at_nodes(claims, ask)
+        return self._at_nodes(claims, ask, timeout_seconds)
 
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
     ) -> list[RenewResponse | Exception]:
-        def ask(node: RedisBackend, some: list[Hold]) -> list[RenewResponse | Exception]:
-            responses = node.renew(some, timeout_seconds, exact=exact)
+        def ask(
+            node: RedisBackend, some: list[Hold], seconds: float
+        ) -> list[RenewResponse | Exception]:
+            responses = node.renew(some, seconds, exact=exact)
             return [
-                self._renew_elsewhere(hold, response, timeout_seconds)
+                self._renew_elsewhere(hold, response, seconds)
                 for hold, response in zip(some, responses, strict=True)
             ]
 
-        return self._at_nodes(holds, ask)
+        return self._at_nodes(holds, ask, timeout_seconds)
 
     def _renew_elsewhere(
         self, hold: Hold, response: RenewResponse | Exception, timeout_seconds: float
@@ -232,8 +241,20 @@ class _ClusterCalls(SubscriberLoopCalls):
 
     async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         if self._backend.server_of(claim.bound) is None:
-            await self._in_thread(_bound(claim).find_master, Deadline(timeout_seconds))
+            deadline = Deadline(timeout_seconds)
+            await self._find_master(claim, timeout_seconds)
+            timeout_seconds = min(timeout_seconds, max(MIN_REQUEST_SECONDS, deadline.left()))
         return await super()._acquire(claim, join, timeout_seconds)
+
+    async def _find_master(self, claim: Claim, timeout_seconds: float) -> None:
+        """Request the slot map, in the lane of the locks whose master is not known."""
+        lane = self._lane(claim.bound)
+
+        def send(seconds: float) -> None:
+            _bound(claim).find_master(Deadline(seconds))
+            lane.record_response()
+
+        await self._in_lane(lane, claim, send, timeout_seconds)
 
 
 def _bound(target: Claim | Hold) -> ClusterLock:

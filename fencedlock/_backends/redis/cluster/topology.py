@@ -214,11 +214,11 @@ class Topology:
         each_seconds = min(MAP_SECONDS, max(0.01, deadline.left() / 3))
         try:
             if self._map:
-                self._ask_for_slots(endpoints, each_seconds, each_seconds)
+                self._ask_for_slots(endpoints, each_seconds, Deadline(each_seconds))
                 return
-            error = self._ask_for_slots(endpoints, each_seconds, deadline.left())
+            error = self._ask_for_slots(endpoints, each_seconds, deadline)
             if error is not None and deadline.left():  # The cluster may just be slow.
-                error = self._ask_for_slots(endpoints, deadline.left(), deadline.left())
+                error = self._ask_for_slots(endpoints, deadline.left(), deadline)
             if error is not None:
                 error.record_attempt(sent=False)  # Without a map, no request for a lock was sent.
                 raise error
@@ -226,23 +226,26 @@ class Topology:
             self._refresh_from = now_seconds() + REFRESH_SECONDS
 
     def _ask_for_slots(
-        self, endpoints: list[Endpoint], each_seconds: float, max_seconds: float
+        self, endpoints: list[Endpoint], each_seconds: float, deadline: Deadline
     ) -> BackendError | None:
         """Use the map of the first node that returns one. Return the last error if none does.
 
-        No further node is tried after ``max_seconds``. The next refresh tries those nodes first.
+        No node is tried after the deadline. The next refresh tries those nodes first.
         The error is final only if those of all nodes are.
         """
-        give_up_at = now_seconds() + max_seconds
+        if not deadline.left():
+            return BackendUnavailableError(
+                "no node of the cluster has returned the slot map in time"
+            )
         last_error = None
         for endpoint in endpoints:
             try:
-                found = self._ask_slots(endpoint, each_seconds)
+                found = self._ask_slots(endpoint, min(each_seconds, deadline.left()))
             except BackendError as error:
                 if last_error is None or not error.is_final:
                     last_error = error
                 self._doubted[endpoint] = now_seconds()
-                if now_seconds() >= give_up_at:
+                if not deadline.left():
                     break
             else:
                 is_whole = sum([each.last - each.first + 1 for each in found]) >= SLOTS

@@ -57,7 +57,7 @@ from fencedlock._core.responses import (
     Waiting,
 )
 from fencedlock._errors import BackendUnavailableError
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Mutex
 
 CLOCK_TIMEOUT_SECONDS = 0.5
@@ -141,16 +141,21 @@ class QuorumLock:
         If no server reports its time, use the clock of this host. The time determines the claim's
         position in the queues.
         """
-        times = self._times_us()
-        if not times:
-            ask_all(
-                self._nodes,
-                [partial(node.ask_time, CLOCK_TIMEOUT_SECONDS) for node in self._nodes],
-                CLOCK_TIMEOUT_SECONDS,
-                lambda _: bool(self._times_us()),
-            )
-            times = self._times_us()
-        return max(times, default=time.time_ns() // 1000)
+        return max(self._times_us(), default=time.time_ns() // 1000)
+
+    def _ask_for_time(self, timeout_seconds: float) -> float:
+        """Learn the time of at least one server. Return the timeout for the request of the lock.
+
+        Servers that stay silent must not get the whole timeout a second time.
+        """
+        deadline = Deadline(timeout_seconds)
+        ask_all(
+            self._nodes,
+            [partial(node.ask_time, CLOCK_TIMEOUT_SECONDS) for node in self._nodes],
+            min(timeout_seconds, CLOCK_TIMEOUT_SECONDS),
+            lambda _: bool(self._times_us()),
+        )
+        return timeout_seconds if self._times_us() else deadline.left()
 
     def _times_us(self) -> list[int]:
         """Return the current time of each server whose clock is known."""
@@ -226,6 +231,8 @@ class QuorumLock:
     # --- acquire
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
+        if not claim.backend_state.votes and not self._times_us():
+            timeout_seconds = self._ask_for_time(timeout_seconds)
         ballot = self.ensure_ballot(claim)
         asked_at = now_seconds()
         give_up_at = asked_at + timeout_seconds

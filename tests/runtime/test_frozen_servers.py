@@ -1,0 +1,165 @@
+"""The first call of a new client keeps its time limit while all servers are frozen."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from tests.support.any_server import any_kind_of
+from tests.support.etcd_servers import EtcdCluster
+
+pytestmark = pytest.mark.slow
+
+ATTEMPTS = 4
+"""A busy machine only makes a call slower, so one attempt within the limit is proof enough."""
+
+MARGIN_SECONDS = 0.45
+"""Less than the half second that one unnecessary request would add."""
+
+
+class Limit(NamedTuple):
+    """The arguments of a call and of its client, and the duration that the docs promise."""
+
+    timeout: float
+    socket_timeout: float
+    seconds: float
+
+
+LIMITS = [
+    Limit(timeout=0.01, socket_timeout=5, seconds=0.5),
+    Limit(timeout=1.2, socket_timeout=5, seconds=1.2),
+    Limit(timeout=0, socket_timeout=1, seconds=1),
+]
+
+Call = Callable[[ModuleType, fencedlock.Client, float], Any]
+"""Makes a call with this timeout, using ``fencedlock`` or ``fencedlock.asyncio``."""
+
+CALLS: dict[str, Call] = {
+    "RLock": lambda api, client, timeout: api.RLock("x", client=client).acquire(timeout=timeout),
+    "FairLock": lambda api, client, timeout: api.FairLock("x", client=client).acquire(
+        timeout=timeout
+    ),
+    "MultiLock": lambda api, client, timeout: api.MultiLock(
+        [api.FairLock(name, client=client) for name in "abcdef"]
+    ).acquire(timeout=timeout),
+    "Election": lambda api, client, timeout: api.Election("x", client=client).campaign(timeout),
+}
+
+SHARED_CALLS: dict[str, Call] = {
+    "Semaphore": lambda api, client, timeout: api.Semaphore("x", 2, client=client).acquire(
+        timeout=timeout
+    ),
+    "RWLock": lambda api, client, timeout: api.RWLock("x", client=client).read.acquire(
+        timeout=timeout
+    ),
+}
+
+WITH_SHARED_LOCKS = ["redis", "sentinel", "sentinel-master", "cluster", "etcd", "etcd-three"]
+DEPLOYMENTS = [*WITH_SHARED_LOCKS, "quorum", "postgresql", "postgresql-two", "pgbouncer"]
+
+
+@pytest.fixture
+def frozen_url(deployment: str, own_server: Callable[..., Any], tmp_path: Path) -> Iterator[str]:
+    """The URL of a deployment whose servers are frozen."""
+    with ExitStack() as stack:
+        if deployment == "etcd-three":
+            cluster = EtcdCluster(tmp_path, any_kind_of("etcd"))
+            stack.callback(cluster.kill)
+            url = cluster.start().url
+            servers = cluster.members
+        else:
+            url, servers = start(deployment, own_server)
+        for server in servers:
+            server.freeze()
+            stack.callback(server.thaw)
+        yield url
+
+
+def start(deployment: str, own_server: Callable[..., Any]) -> tuple[str, list[Any]]:
+    """Return the URL of a new deployment, and the servers to freeze."""
+    kind = deployment.partition("-")[0]
+    server = own_server(any_kind_of(kind) if kind in ("redis", "etcd", "postgresql") else kind)
+    match deployment:
+        case "sentinel":
+            return server.url, [*server.service.sentinels, *server.service.servers]
+        case "sentinel-master":  # and its replicas, so that the sentinels keep naming it
+            return server.url, server.service.servers
+        case "cluster":
+            return server.url, server.nodes
+        case "postgresql-two":
+            standby = server.standby()
+            return server.url.replace("@", f"@127.0.0.1:{standby.port},"), [server, standby]
+    return server.url, [server]
+
+
+def seconds_in_thread(call: Call, client: fencedlock.Client, timeout: float) -> float:
+    began_at = time.monotonic()
+    with pytest.raises(fencedlock.BackendUnavailableError):
+        call(fencedlock, client, timeout)
+    return time.monotonic() - began_at
+
+
+def seconds_in_tasks(call: Call, client: fencedlock.Client, timeout: float, tasks: int) -> float:
+    async def measure() -> float:
+        began_at = time.monotonic()
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            await call(fencedlock.asyncio, client, timeout)
+        return time.monotonic() - began_at
+
+    async def longest() -> float:
+        return max(await asyncio.gather(*(measure() for _ in range(tasks))))
+
+    return asyncio.run(longest())
+
+
+def overrun(
+    measure: Callable[[fencedlock.Client, float], float],
+    url: str,
+    limit: Limit,
+    margin_seconds: float,
+) -> str:
+    """Describe by how much a call exceeds its limit. Return an empty string if it does not."""
+    for _ in range(ATTEMPTS):
+        with fencedlock.connect(url, socket_timeout=limit.socket_timeout) as client:
+            seconds = measure(client, limit.timeout)
+        if seconds < limit.seconds + margin_seconds:
+            return ""
+    return f"{seconds:.2f} s with {limit}"
+
+
+@pytest.mark.parametrize("deployment", DEPLOYMENTS)
+def test_the_first_call_keeps_its_limit(deployment: str, frozen_url: str) -> None:
+    calls = CALLS | SHARED_CALLS if deployment in WITH_SHARED_LOCKS else CALLS
+    measures = {
+        **{name: partial(seconds_in_thread, call) for name, call in calls.items()},
+        **{
+            f"asyncio.{name}": partial(seconds_in_tasks, call, tasks=1)
+            for name, call in calls.items()
+        },
+    }
+    with ThreadPoolExecutor(len(measures)) as threads:
+        results = [
+            (name, threads.submit(overrun, measure, frozen_url, limit, MARGIN_SECONDS))
+            for name, measure in measures.items()
+            for limit in LIMITS
+        ]
+    assert not [f"{name}: {result.result()}" for name, result in results if result.result()]
+
+
+@pytest.mark.parametrize("deployment", ["redis", "cluster", "quorum", "etcd", "postgresql"])
+def test_a_crowd_of_tasks_keeps_its_limits(frozen_url: str) -> None:
+    """There are far more tasks than threads. The last request may begin just before the timeout."""
+    measure = partial(seconds_in_tasks, CALLS["FairLock"], tasks=500)
+    for limit in LIMITS:
+        assert not overrun(measure, frozen_url, limit, 0.5 + MARGIN_SECONDS)
