@@ -13,11 +13,13 @@ import grpc
 
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.connections import Method
+from fencedlock._backends.etcd.member_clock import ClockReading
 from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.etcd.settings import Settings
 from tests.simulation.etcd_comparison import EtcdComparison
 from tests.simulation.etcd_store import EtcdStore, RefusedError
 from tests.simulation.network import Link
-from tests.simulation.primitives import Waiters, here
+from tests.simulation.primitives import Waiters, here, now_seconds, wall_clock
 from tests.simulation.world import Process, World
 
 MEMBERS = 3
@@ -458,6 +460,11 @@ class Stream:
     def _deliver(self, body: bytes) -> None:
         self._responses.append(body)
         self._waiters.wake_all()
+
+
+def read_member_clock(_settings: Settings, _endpoint: str, _timeout_seconds: float) -> ClockReading:
+    """Return the time that all members agree on. The request takes no time, and cannot fail."""
+    return ClockReading(int(wall_clock()), now_seconds(), now_seconds())
 
 
 def grpc_of(process: Process, link: Link, cluster: Cluster) -> Any:

@@ -132,6 +132,7 @@ class EtcdSystem(System):
 
     def patch(self, patches: Patches) -> None:
         patches.set(self._connections, "core", self._grpc_process.Core())
+        patches.set(self._connections, "read_member_clock", self._network.read_member_clock)
 
 
 SYSTEMS: dict[str, type[RedisSystem | EtcdSystem]] = {

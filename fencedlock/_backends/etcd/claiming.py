@@ -14,10 +14,17 @@ from __future__ import annotations
 from typing import Final
 
 from fencedlock._backends.etcd.claim_state import EtcdClaimState, claim_state_of
-from fencedlock._backends.etcd.connections import TXN, Counted, LeaseGoneError
+from fencedlock._backends.etcd.connections import RANGE, TXN, Counted, LeaseGoneError
 from fencedlock._backends.etcd.keys import FloorHistory, LockKeys
 from fencedlock._backends.etcd.leases import Lease
-from fencedlock._backends.etcd.message_types import KeyValue, Operation, TxnRequest, TxnResponse
+from fencedlock._backends.etcd.message_types import (
+    KeyValue,
+    Message,
+    Operation,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+)
 from fencedlock._backends.etcd.messages import delete, messages, modified_at, put
 from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._core.claims import Claim
@@ -55,6 +62,15 @@ class Claiming:
         if lease is None or lease.gone:
             state.use_lease(leases.obtain(claim.lease_seconds, give_up_at - now_seconds()))
         return state
+
+    def read(self, request: Message, give_up_at: float) -> RangeResponse:
+        """Read a range of the lock's keys that includes the holder. An overdue hold ends first."""
+        connections = self.session.connections
+        response: RangeResponse = connections.call(RANGE, request, give_up_at - now_seconds())
+        holder = next((kv for kv in response.kvs if kv.key == self.keys.holder), None)
+        if self.session.expiries.end_if_overdue(holder, response.header, give_up_at):
+            response = connections.call(RANGE, request, give_up_at - now_seconds())
+        return response
 
     def send(self, claim: Claim, request: TxnRequest, give_up_at: float) -> TxnResponse:
         """Send a transaction that may grant the claim, and record whether a response is missing.

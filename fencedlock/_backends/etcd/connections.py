@@ -26,6 +26,7 @@ from fencedlock._backends.etcd.grpc_process import (
     load_grpc,
     make_interruptible,
 )
+from fencedlock._backends.etcd.member_clock import ClockReading, read_member_clock
 from fencedlock._backends.etcd.message_types import (
     Message,
     RangeResponse,
@@ -293,6 +294,10 @@ class Connections:
             return self._call_endpoint(index, method, request, seconds)
 
         return self._try_all(attempt, timeout_seconds, attempts)
+
+    def read_clock(self, timeout_seconds: float) -> ClockReading | None:
+        """Read the clock of the member that responded last. Return None if that is not possible."""
+        return read_member_clock(self._settings, self.endpoints[self._index], timeout_seconds)
 
     def keep_alive(self, lease_id: int, read_key: bytes, timeout_seconds: float) -> Renewal:
         """Renew a lease.
@@ -833,6 +838,11 @@ class ReadyConnections(Connections):
         self._client = client
         self._pid = pid
         self._known_channel: _Channel = None
+
+    def read_clock(self, timeout_seconds: float) -> ClockReading | None:
+        if getattr(self._client, "uses_secure_channel", True):
+            return None  # the client does not reveal its certificates
+        return super().read_clock(timeout_seconds)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         return tuple(self._client.metadata or ())

@@ -12,7 +12,7 @@ from fencedlock._errors import BackendError
 
 
 class EtcdDiagnosis(Diagnosis):
-    """Checks that every member responds, and that none runs a version with a known bug.
+    """Checks that every member responds, shows its clock, and runs a version without known bugs.
 
     It reports no failover time, because a new etcd leader restarts every lease.
     """
@@ -39,6 +39,12 @@ class EtcdDiagnosis(Diagnosis):
                         f"{error}"
                     )
                     continue
+                if member.read_clock(self._timeout_seconds / len(endpoints)) is None:
+                    risks.append(
+                        f"can't read the clock of etcd at {endpoint}, so kept and detached locks "
+                        "last too long after etcd restarts or elects a leader: let clients reach "
+                        "the HTTP path /version at that address"
+                    )
             risks += _known_bugs(version, member_count)
         return list(dict.fromkeys(risks))
 

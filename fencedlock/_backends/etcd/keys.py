@@ -9,6 +9,7 @@ separated by spaces. The whole backend uses these names for the keys:
 - A *mark* is written by a grant and deleted by its release. It outlives the holder's lease, so a
   mark that is still there shows that a hold was abandoned.
 - A *tombstone* records that a claim has ended, so that a delayed request cannot grant it.
+- An *expiry* ends the value of a holder that is kept or detached. See ``expiries.py``.
 - The *floor* records what is added to revisions to get tokens, after a user has required that
   tokens be above some number.
 
@@ -30,6 +31,7 @@ from fencedlock._core.checks import checked_name, encoded
 from fencedlock._errors import BackendError
 
 _NEEDS_ENCODING = re.compile(r"[%/\x00-\x1f\x7f-\x9f]")
+_EXPIRY = re.compile(rb" term=(\d+) ends=(\d+)\Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,10 +154,35 @@ def holder_value(operation: int, owner: str, depth: int, holder: str, since_ms: 
     return f"{operation:010d} {owner} {depth} {holder} {since_ms}".encode()
 
 
+class Expiry(NamedTuple):
+    """When a kept or detached hold ends, even if etcd has restarted its lease."""
+
+    term: int
+    """The Raft term in which the hold's lease runs as it was granted."""
+    ends_ms: int
+    """The time at which the hold ends, in ms since 1970, by etcd's clock."""
+
+
+def with_expiry(value: bytes, expiry: Expiry | None) -> bytes:
+    """Return the value of the holder's key with this expiry appended, if there is one."""
+    return value if expiry is None else value + b" term=%d ends=%d" % expiry
+
+
+def without_expiry(value: bytes) -> bytes:
+    """Return the value of the holder's key as it was before :func:`with_expiry`."""
+    return _EXPIRY.sub(b"", value)
+
+
+def expiry_of(value: bytes) -> Expiry | None:
+    """Return the expiry in the value of the holder's key, or None if there is none."""
+    found = _EXPIRY.search(value)
+    return None if found is None else Expiry(int(found[1]), int(found[2]))
+
+
 def read_holder(value: bytes) -> HolderValue:
     """Parse the value of a holder's key. Raises BackendError if the value is malformed."""
     try:
-        operation, owner, depth, rest = value.decode().split(" ", 3)
+        operation, owner, depth, rest = without_expiry(value).decode().split(" ", 3)
         holder, _, since_ms = rest.rpartition(" ")
         return HolderValue(int(operation), owner, int(depth), holder, int(since_ms))
     except ValueError as error:

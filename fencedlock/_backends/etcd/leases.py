@@ -258,12 +258,12 @@ class Leases:
         """
         return self._grant(self.length(seconds), timeout_seconds)
 
-    def exact_id(self, seconds: float, timeout_seconds: float) -> int:
-        """Return the id of a new lease that lasts this long on the server, rounded up to seconds.
+    def create_exact(self, seconds: float, timeout_seconds: float) -> LeaseGrantResponse:
+        """Return a new lease that lasts this long on the server, rounded up to seconds.
 
         The lease is meant for a key that nobody holds any more. Raises BackendError.
         """
-        return int(self._grant_exactly(self.length(seconds), timeout_seconds).ID)
+        return self._grant_exactly(self.length(seconds), timeout_seconds)
 
     def end(self, lease_id: int, timeout_seconds: float) -> None:
         """Revoke a lease that has no keys. If the server does not respond, the lease expires."""

@@ -19,6 +19,7 @@ from typing import Final
 from fencedlock._backends.etcd.claim_state import EtcdClaimState, claim_state_of
 from fencedlock._backends.etcd.claiming import ClaimClosedError, Claiming
 from fencedlock._backends.etcd.connections import RANGE, TXN, Counted, LeaseGoneError
+from fencedlock._backends.etcd.expiries import is_lease_restarted
 from fencedlock._backends.etcd.keys import (
     FloorHistory,
     LockKeys,
@@ -29,10 +30,13 @@ from fencedlock._backends.etcd.keys import (
     place_value,
     read_holder,
     read_place,
+    with_expiry,
+    without_expiry,
 )
 from fencedlock._backends.etcd.leases import MARK_SECONDS, TOMBSTONE_SECONDS, Lease
 from fencedlock._backends.etcd.message_types import (
     Compare,
+    KeyValue,
     Operation,
     RangeResponse,
     TxnRequest,
@@ -58,7 +62,7 @@ from fencedlock._backends.etcd.shared_lock import EtcdSharedLock, mark_deletions
 from fencedlock._backends.etcd.transactions import LockTransactions
 from fencedlock._backends.etcd.turns import GRACE_SECONDS
 from fencedlock._backends.etcd.view import View
-from fencedlock._core.claims import KEPT, Claim, Hold
+from fencedlock._core.claims import KEPT, LOST, Claim, Hold
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (
     RELEASED,
@@ -83,6 +87,9 @@ The interval is long, because events bring everything that the waiter needs to k
 
 BLIND_RECHECK_SECONDS = 1.0
 """The interval at which a waiter polls while the watcher cannot follow its queue."""
+
+EXPIRED_RECHECK_SECONDS = 0.5
+"""The interval at which a waiter polls while a hold is past its expiry, but is not overdue."""
 
 FREE_LOCK_POLL_SECONDS = 0.02
 """The interval at which a non-blocking claim checks whether the waiters of a free lock take it."""
@@ -166,16 +173,19 @@ class EtcdLock:
                 claim, holder.create_revision, found.floors, abandoned=found.follows_abandoned_hold
             )
         claim.saw_holder("" if holder is None else claim_of_holder(holder.value))
-        if not join:
-            return Busy(claim.holder_id)
-        held_since = 0 if holder is None else holder.create_revision
-        return self._wait_in_queue(claim, response, held_since, shared_id, give_up_at)
+        outcome: ClaimResponse = Busy(claim.holder_id)
+        if join:
+            outcome = self._wait_in_queue(claim, response, holder, shared_id, give_up_at)
+        # This comes last, because the next request has to know the place that this one has taken.
+        if self.session.expiries.end_if_overdue(holder, response.header, give_up_at):
+            return self._acquire(claim, join=join, give_up_at=give_up_at)
+        return outcome
 
     def _wait_in_queue(
         self,
         claim: Claim,
         response: TxnResponse,
-        held_since: int,
+        holder: KeyValue | None,
         shared_id: int,
         give_up_at: float,
     ) -> ClaimResponse:
@@ -205,14 +215,16 @@ class EtcdLock:
             response.header.revision,
             queue.kvs,
             are_all=not queue.more,
-            held_since=held_since,
+            held_since=0 if holder is None else holder.create_revision,
         )
         if not (joined.succeeded or watcher.follows(self.keys)):
             # No events show whose turn it is, so the claim polls as a non-blocking claim does.
             response = self._try_again_if_free(claim, shared_id, response)
         if response.succeeded:
             return self.granted_by(response, claim)
-        return self.waiting(now_seconds() + RECHECK_SECONDS)
+        # No event reports that a hold has become overdue, so the claim polls at the hold's expiry.
+        seconds = self.session.expiries.seconds_left(holder, give_up_at) or EXPIRED_RECHECK_SECONDS
+        return self.waiting(now_seconds() + min(seconds, RECHECK_SECONDS))
 
     def _request_in_turn(self, claim: Claim, shared_id: int, *, join: bool) -> TxnRequest:
         """Return the claim's transaction, which also deals with claims that have missed a turn.
@@ -319,13 +331,13 @@ class EtcdLock:
                 request = self._acquire_request(claim, shared_id, join=False, pass_over=True)
                 return self._claiming.send(claim, request, give_up_at)
             time.sleep(FREE_LOCK_POLL_SECONDS)
-            found = self._read_state(give_up_at - now_seconds())
+            found = LockState(self._read_state(give_up_at).kvs, self.keys)
         return response
 
-    def _read_state(self, timeout_seconds: float) -> LockState:
+    def _read_state(self, give_up_at: float) -> RangeResponse:
+        """Read the keys of a :class:`LockState`."""
         request = messages().RangeRequest(key=self.keys.floor, range_end=self.keys.holder_end)
-        response = self.session.connections.call(RANGE, request, timeout_seconds)
-        return LockState(response.kvs, self.keys)
+        return self._claiming.read(request, give_up_at)
 
     # --- operations on a hold
 
@@ -412,9 +424,14 @@ class EtcdLock:
         state = claim_state_of(hold)
         give_up_at = now_seconds() + timeout_seconds
         seconds = hold.succession_seconds(now_seconds())
-        lease_id = self.session.leases.exact_id(seconds, timeout_seconds)
+        lease = self.session.leases.create_exact(seconds, timeout_seconds)
+        expiry = None
+        if hold.successor != LOST:  # a lock delay must not depend on any wall clock
+            expiry = self.session.expiries.after(seconds, lease.header, give_up_at)
         # The operation number is higher than that of any delayed write of the hold.
         value = _value_of(hold, hold.operation + 1, hold.successor, hold.depth)
+        # The conditions ignore the expiry, because each attempt of the request computes its own.
+        put_hold = put(self.hold_key(state), with_expiry(value, expiry), lease.ID)
         # If the mark of the grant stays, the next holder learns that the hold was abandoned.
         delete_mark = [delete(keys.grant)] if hold.successor == KEPT else []
 
@@ -424,7 +441,7 @@ class EtcdLock:
                 cleanup = [*self._claiming.place_deletion(hold.claim, state.place_number), *notices]
             request: TxnRequest = messages().TxnRequest(
                 compare=self._may_write(state, value),
-                success=[put(self.hold_key(state), value, lease_id), *delete_mark, *cleanup],
+                success=[put_hold, *delete_mark, *cleanup],
                 failure=[get(keys.grant, keys.holder_end), *cleanup],
             )
             return request
@@ -435,9 +452,10 @@ class EtcdLock:
         if response.succeeded:
             return RELEASED
         found = LockState(response.responses[0].response_range.kvs, keys)
-        if state.permit_key or (found.holder is not None and found.holder.value == value):
+        holder = found.holder
+        if state.permit_key or (holder is not None and without_expiry(holder.value) == value):
             return RELEASED  # by an earlier attempt of this request
-        self.session.leases.end(lease_id, timeout_seconds)
+        self.session.leases.end(lease.ID, timeout_seconds)
         is_marked = found.grant is not None and found.grant.mod_revision == state.revision
         return NotOurs(ended=0 if is_marked else hold.token, replayed=sent > 1)
 
@@ -450,7 +468,7 @@ class EtcdLock:
         """
         state = claim_state_of(claim)
         leases = self.session.leases
-        found = self._read_state(give_up_at - now_seconds())
+        found = LockState(self._read_state(give_up_at).kvs, self.keys)
         holder = found.holder
         if holder is None:
             return Gone()
@@ -480,13 +498,17 @@ class EtcdLock:
     def _detach_again(self, claim: Claim, timeout_seconds: float) -> None:
         """If the claim has attached the hold, detach the hold again. The hold keeps its lease."""
         give_up_at = now_seconds() + timeout_seconds
-        holder = self._read_state(timeout_seconds).holder
+        response = self._read_state(give_up_at)
+        holder = LockState(response.kvs, self.keys).holder
         if holder is not None and claim_of_holder(holder.value) == claim.id:
             stored = read_holder(holder.value)
             value = holder_value(
                 stored.operation + 1, claim.detached, stored.depth, stored.holder, stored.since_ms
             )
-            self._claiming.overwrite_hold(holder, value, claim_state_of(claim).lease, give_up_at)
+            lease = claim_state_of(claim).lease
+            seconds = lease.seconds + self.session.leases.delay_seconds
+            expiry = self.session.expiries.after(seconds, response.header, give_up_at)
+            self._claiming.overwrite_hold(holder, with_expiry(value, expiry), lease, give_up_at)
 
     # --- ending a claim
 
@@ -586,6 +608,7 @@ class EtcdLock:
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         keys = self.keys
+        give_up_at = now_seconds() + timeout_seconds
         end = keys.holder_end if detail is Detail.LOCK_HOLDER else keys.queue_end
         request = messages().RangeRequest(key=keys.floor, range_end=end, **OLDEST_FIRST)
 
@@ -601,6 +624,9 @@ class EtcdLock:
             response = connections.call(RANGE, request, timeout_seconds)
             remaining = dict.fromkeys(leases_of(response), 0.0)
         view = View(keys, response.kvs, response.header.revision, remaining)
+        expiries = self.session.expiries
+        if expiries.end_if_overdue(view.state.holder, response.header, give_up_at):
+            return self.inspect(give_up_at - now_seconds(), detail)
         if view.kind not in (None, "lock"):
             return view.info(self.name)
         places = [kv for kv in response.kvs if kv.key.startswith(keys.queue)]
@@ -621,6 +647,9 @@ class EtcdLock:
             )
         stored = read_holder(found.holder.value)
         token = found.floors.token_of(found.holder.create_revision)
+        seconds_left = remaining[found.holder.lease]
+        if is_lease_restarted(found.holder, response.header):
+            seconds_left = min(seconds_left, expiries.seconds_left(found.holder, give_up_at))
         return LockInfo(
             name=self.name,
             locked=True,
@@ -628,7 +657,7 @@ class EtcdLock:
             holder=stored.holder,
             token=token,
             count=stored.depth,
-            remaining=remaining[found.holder.lease],
+            remaining=seconds_left,
             issued=token,
             waiters=waiters,
             held_since=stored.since_ms / 1000,
@@ -669,7 +698,7 @@ class EtcdLock:
     def holders(self, timeout_seconds: float) -> View:
         """Read the holder of an exclusive lock, or the holders of a shared lock, but no waiters."""
         request = messages().RangeRequest(key=self.keys.floor, range_end=self.keys.queue)
-        response = self.session.connections.call(RANGE, request, timeout_seconds)
+        response = self._claiming.read(request, now_seconds() + timeout_seconds)
         return View(self.keys, response.kvs, response.header.revision)
 
 

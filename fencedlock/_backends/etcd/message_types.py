@@ -81,6 +81,7 @@ class TimeToLiveResponse(Protocol):
 class LeaseGrantResponse(Protocol):
     """A new lease."""
 
+    header: ResponseHeader
     ID: int
     TTL: int
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from fencedlock._backends.etcd.claim_state import Places
 from fencedlock._backends.etcd.connections import Connections
+from fencedlock._backends.etcd.expiries import Expiries
 from fencedlock._backends.etcd.leases import Leases
 from fencedlock._backends.etcd.message_types import TxnResponse
 from fencedlock._backends.etcd.watcher import Watcher
@@ -33,6 +34,7 @@ class EtcdSession:
         self.request_timeout_seconds: Final[float] = request_timeout_seconds
         self.connections: Final[Connections] = connections
         self.leases: Final[Leases] = Leases(connections, namespace, lock_delay_seconds)
+        self.expiries: Final[Expiries] = Expiries(connections)
         self.places: Final[Places] = Places()
         self.watcher: Final[Watcher] = Watcher(connections, request_timeout_seconds)
         self.disconnected_at: float = 0.0

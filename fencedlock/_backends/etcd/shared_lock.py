@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.claiming import Claiming
-from fencedlock._backends.etcd.connections import RANGE, TXN, call_under
+from fencedlock._backends.etcd.connections import TXN, call_under
 from fencedlock._backends.etcd.keys import (
     LockKeys,
     after,
@@ -128,7 +128,7 @@ class EtcdSharedLock:
         """Read the current holders and waiters."""
         keys = self._keys
         request = messages().RangeRequest(key=keys.floor, range_end=keys.queue_end)
-        response = self._session.connections.call(RANGE, request, give_up_at - now_seconds())
+        response = self._claiming.read(request, give_up_at)
         return View(keys, response.kvs, response.header.revision)
 
     def _take_or_join(self, claim: Claim, *, join: bool, give_up_at: float) -> ClaimResponse | View:
@@ -208,7 +208,12 @@ class EtcdSharedLock:
         response = self._claiming.send(claim, request, give_up_at)
         if response.responses[-2].response_range.kvs:
             return None
-        return View(keys, response.responses[-1].response_range.kvs, response.header.revision)
+        after_plan = View(keys, response.responses[-1].response_range.kvs, response.header.revision)
+        if self._session.expiries.end_if_overdue(
+            after_plan.state.holder, response.header, give_up_at
+        ):
+            return self.read(give_up_at)
+        return after_plan
 
     def _pass_over_dead_clients(self, waiter: Waiter, view: View, give_up_at: float) -> None:
         """Mark the places of dead clients, so that clients further back do not wait for them."""

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from queue import SimpleQueue
 
 from fencedlock._backends.etcd.connections import RANGE, WATCH, Connections, ResponseStream
-from fencedlock._backends.etcd.keys import LockKeys, claim_of_holder, read_place
+from fencedlock._backends.etcd.keys import LockKeys, claim_of_holder, expiry_of, read_place
 from fencedlock._backends.etcd.message_types import (
     KeyValue,
     Message,
@@ -85,6 +85,7 @@ class _Watch:
     """
 
     __slots__ = (
+        "expiry_revision",
         "id",
         "idle_events",
         "is_served",
@@ -111,6 +112,8 @@ class _Watch:
         self.poll_seconds: float = 0.0
         self.poller: str = ""
         """The claim that was woken to poll the holders, and has not begun to poll yet."""
+        self.expiry_revision: int = 0
+        """The latest revision at which a hold is known to have been kept or detached."""
         self.idle_events: int = 0
         """How many events have arrived since the last claim of this client stopped waiting."""
 
@@ -236,7 +239,10 @@ class Watcher:
             watch.queue.were_passed_over(_passed_over(places), now_seconds())
             self._forget_places(watch, places)
             step = self._schedule_next(watch)
+            has_missed_expiry = revision < watch.expiry_revision
         self._notify(step)
+        if has_missed_expiry:
+            self._notify(NextStep(claim_id, None))
 
     def wait_for_shared_lock(self, keys: LockKeys, claim_id: str, view: View) -> None:
         """Follow all keys of a shared lock for a claim that has its place in this view."""
@@ -595,6 +601,7 @@ class Watcher:
             watch.queue.were_passed_over(_passed_over(places), now_seconds())
             step = self._schedule_next(watch)
         self._notify(step)
+        self._announce_expiry(watch, found.kvs)
 
     def _follow(self, watch: _Watch, response: WatchResponse) -> None:
         queue = watch.queue
@@ -626,6 +633,18 @@ class Watcher:
             self._end_if_idle(watch, len(response.events))
             step = self._schedule_next(watch)
         self._notify(step)
+        self._announce_expiry(watch, [event.kv for event in response.events])
+
+    def _announce_expiry(self, watch: _Watch, kvs: Iterable[KeyValue]) -> None:
+        """If these keys show a new expiry, wake our claims, so that they learn when to poll."""
+        holders = [kv for kv in kvs if kv.key == watch.keys.holder]
+        if not holders or expiry_of(holders[-1].value) is None:
+            return
+        with self._mutex:
+            watch.expiry_revision = holders[-1].mod_revision
+            claim_ids = sorted(watch.queue.ours)
+        for claim_id in claim_ids:
+            self._notify(NextStep(claim_id, None))
 
     def _living_ahead(self, watch: _Watch) -> list[KeyValue]:
         """Return the places ahead of our first place whose claims have not missed a turn."""

@@ -188,6 +188,8 @@ def test_tls_and_mutual_tls(
     server = start(cert_file=cert, key_file=key, trusted_ca_file=ca, client_cert_auth="true")
     ours = {"cert": str(tmp_path / "client.pem"), "key": str(tmp_path / "client.key")}
     assert status(open_connection(server.endpoint, tls=True, ca=ca, **ours))
+    assert open_connection(server.endpoint, tls=True, ca=ca, **ours).read_clock(60) is not None
+    assert open_connection(server.endpoint, tls=True, **ours).read_clock(60) is None
     with pytest.raises(BackendUnavailableError):
         status(open_connection(server.endpoint, tls=True, ca=ca), 1)
     with pytest.raises(BackendUnavailableError):

@@ -53,17 +53,17 @@ def test_a_copy_of_the_request_changes_nothing(client: fencedlock.Client, name: 
 def test_a_lock_that_was_taken_leaves_no_lease(
     client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make, made = Leases.exact_id, []
+    make, made = Leases.create_exact, []
 
-    def exact_id(*arguments: Any) -> int:
+    def create_exact(*arguments: Any) -> Any:
         made.append(make(*arguments))
         return made[-1]
 
-    monkeypatch.setattr(Leases, "exact_id", exact_id)
+    monkeypatch.setattr(Leases, "create_exact", create_exact)
     lock = client.RLock(name)
     lock.acquire()
     client.force_release(name)
     with pytest.raises(fencedlock.LockLostError):
         lock.release(keep=600)
     assert made
-    assert not any(lives(client, lease_id) for lease_id in made)
+    assert not any(lives(client, lease.ID) for lease in made)

@@ -1,0 +1,298 @@
+"""Kept and detached locks end at about their time, although each new leader restarts all leases."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock import Client, FencingToken
+from fencedlock._api.handle import handle_of
+from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.keys import lock_keys
+from fencedlock._backends.etcd.messages import messages
+from fencedlock._cli import main
+from fencedlock.fencing.etcd import EtcdFence
+from tests.support.etcd_servers import EtcdCluster, EtcdServer
+from tests.support.fixture_types import Connect, NewEtcd
+from tests.support.waiting import eventually, reaches
+
+SECONDS = 10
+"""For how long locks are kept or detached."""
+
+LATE_SECONDS = 2.5
+"""By how much they may outlast that time, because etcd's clock is read twice in whole seconds."""
+
+
+def sleep_until(moment: float) -> None:
+    time.sleep(max(0.0, moment - time.monotonic()))
+
+
+def stop(server: EtcdServer) -> None:
+    """Stop the server without killing it, because etcd 3.5.1 might lose data."""
+    if sys.platform == "win32":
+        pytest.skip("Windows can only kill a server")
+    assert isinstance(server.process, subprocess.Popen)
+    server.process.terminate()
+    server.process.wait()
+
+
+def move_leadership(cluster: EtcdCluster) -> None:
+    """Elect another leader without breaking any connection."""
+    leader = cluster.leader()
+    other = next(member for member in cluster.members if member is not leader)
+    with closing(other.connections()) as connections:
+        status = connections.call(calls.STATUS, messages().StatusRequest(), 60)
+    leader.ctl("move-leader", f"{status.header.member_id:x}")
+
+
+def keep(client: Client, name: str, seconds: float = SECONDS) -> FencingToken:
+    lock = client.Lock(name)
+    lock.acquire()
+    token = lock.token
+    lock.release(keep=seconds)
+    return token
+
+
+def detach(client: Client, name: str, seconds: float = SECONDS) -> str:
+    lock = client.Lock(name)
+    lock.acquire()
+    return lock.detach(ttl=seconds)
+
+
+def can_acquire(lock: Any, **options: Any) -> bool:
+    is_acquired = bool(lock.acquire(**options))
+    if is_acquired:
+        lock.release()
+    return is_acquired
+
+
+def acquire_in_task(client: Client, name: str, **options: Any) -> bool:
+    async def acquire() -> bool:
+        lock = fencedlock.asyncio.Lock(name, client=client)
+        is_acquired = await lock.acquire(**options)
+        if is_acquired:
+            await lock.release()
+        return is_acquired
+
+    return asyncio.run(acquire())
+
+
+def acquire_with_others(client: Client, name: str) -> bool:
+    locks = [client.RLock(each) for each in (f"a/{name}", name, f"z/{name}")]
+    return can_acquire(fencedlock.MultiLock(locks), blocking=False)
+
+
+FINDS_IT_FREE: dict[str, Callable[[Client, str], bool]] = {
+    "non-blocking": lambda client, name: can_acquire(client.Lock(name), blocking=False),
+    "short timeout": lambda client, name: can_acquire(client.FairLock(name), timeout=0.001),
+    "task": lambda client, name: acquire_in_task(client, name, blocking=False),
+    "multi-lock": acquire_with_others,
+    "semaphore": lambda client, name: can_acquire(client.Semaphore(name, 2), blocking=False),
+    "locked": lambda client, name: not client.Lock(name).locked(),
+    "inspect": lambda client, name: not client.inspect(name).locked,
+    "list": lambda client, name: not list(client.locks(name)),
+}
+
+
+@pytest.mark.slow
+def test_everybody_finds_the_locks_free_after_restarts(start: NewEtcd, connect: Connect) -> None:
+    server = start()
+    with connect(server.url) as keeper:
+        for way in FINDS_IT_FREE:
+            keep(keeper, f"kept/{way}")
+            detach(keeper, f"detached/{way}")
+        token = keep(keeper, "fenced")
+        secret = detach(keeper, "attached late")
+        keep(keeper, "released")
+        detach(keeper, "abandoned")
+    kept_at = time.monotonic()
+    stop(server)
+    server.start()
+    stop(server)
+    sleep_until(kept_at + SECONDS + LATE_SECONDS)
+    server.start()
+
+    client = connect(server.url)
+    eventually(lambda: reaches(client))
+    names = {f"{kind}/{way}": way for way in FINDS_IT_FREE for kind in ("kept", "detached")}
+    assert [name for name, way in names.items() if not FINDS_IT_FREE[way](client, name)] == []
+    with pytest.raises(fencedlock.StaleTokenError):
+        EtcdFence(client).transaction(token, put={"key": "value"})
+    with pytest.raises(fencedlock.NotOwnedError):
+        client.Lock("attached late").attach(secret)
+    for name in ("released", "abandoned"):
+        lock = client.Lock(name)
+        assert lock.acquire(blocking=False)
+        assert lock.abandoned == (name == "abandoned")
+        lock.release()
+
+
+@pytest.mark.slow
+def test_waiters_get_the_locks_on_time_after_an_election(
+    cluster: EtcdCluster, connect: Connect
+) -> None:
+    keeper, client = connect(cluster.url), connect(cluster.url)
+
+    def wait_for(name: str) -> float:
+        if name == "task":
+            assert acquire_in_task(client, name, timeout=100)
+        else:
+            assert can_acquire(client.Lock(name), timeout=100)
+        return time.monotonic()
+
+    with ThreadPoolExecutor(4) as threads:
+        held = keeper.Lock("before the release")
+        held.acquire()
+        waits = [threads.submit(wait_for, held.name)]
+        eventually(lambda: held.info().waiters)
+        began_at = time.monotonic()
+        held.release(keep=SECONDS)
+        detach(keeper, "before the election")
+        keep(keeper, "task")
+        keep(keeper, "after the election")
+        keeper.close()
+        waits += [threads.submit(wait_for, name) for name in ("before the election", "task")]
+        sleep_until(began_at + SECONDS - 1)
+        elected_at = time.monotonic()
+        move_leadership(cluster)
+        waits.append(threads.submit(wait_for, "after the election"))
+        for wait in waits:
+            assert began_at + SECONDS <= wait.result() < elected_at + SECONDS
+
+
+def set_wall_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Show this time to the library, but not to gRPC, which computes its deadlines from it."""
+    wrong = {"time": lambda: seconds, "time_ns": lambda: int(seconds * 1e9)}
+    clock = SimpleNamespace(**vars(time) | wrong)
+    for name, module in sys.modules.copy().items():
+        if name.startswith("fencedlock.") and "time" in vars(module):
+            monkeypatch.setattr(module, "time", clock)
+
+
+@pytest.mark.slow
+def test_the_wall_clocks_of_clients_do_not_end_a_lock(
+    start: NewEtcd, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = start()
+    keeper, client = connect(server.url), connect(server.url)
+    now = time.time()
+    set_wall_clock(monkeypatch, now - 3600)
+    secret = detach(keeper, "order", 600)
+    stop(server)
+    server.start()
+    set_wall_clock(monkeypatch, now + 3600)
+    eventually(lambda: reaches(client))
+    assert not client.Lock("order").acquire(blocking=False)
+    assert client.inspect("order").remaining > 400
+    with client.Lock("order").attaching(secret):
+        pass
+
+
+def falsify(server: EtcdServer, name: str, *, has_lease: bool = True, **fields: int) -> None:
+    """Replace fields in the expiry of a hold, as if time had passed or a leader was elected."""
+    key = lock_keys("fencedlock", name).holder
+    with closing(server.connections()) as connections:
+        (holder,) = connections.call(calls.RANGE, messages().RangeRequest(key=key), 60).kvs
+        value = holder.value.decode()
+        for field, number in fields.items():
+            value, count = re.subn(rf" {field}=\d+", f" {field}={number}", value)
+            assert count == 1, value
+        lease_id = holder.lease if has_lease else 0
+        request = messages().PutRequest(key=key, value=value.encode(), lease=lease_id)
+        connections.call(calls.PUT, request, 60)
+
+
+def test_the_clock_of_etcd_counts_only_after_an_election(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
+    client = connect(backend.url)
+    keep(client, name, 600)
+    falsify(backend, name, ends=int(time.time() + 100) * 1000)
+    assert client.inspect(name).remaining > 400
+    falsify(backend, name, term=0)
+    assert 0 < client.inspect(name).remaining < 100 + LATE_SECONDS
+    falsify(backend, name, ends=1)
+    assert can_acquire(client.Lock(name), blocking=False)
+
+    keep(client, f"{name}/2", 600)
+    falsify(backend, f"{name}/2", ends=1)
+    assert not client.Lock(f"{name}/2").acquire(blocking=False)
+
+
+def test_a_semaphore_that_expects_no_holders_ends_an_overdue_lock(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
+    semaphore = connect(backend.url).Semaphore(name, 2)
+    assert can_acquire(semaphore)
+    keep(connect(backend.url), name, 600)
+    falsify(backend, name, term=0, ends=1)
+    assert can_acquire(semaphore, blocking=False)
+
+
+def test_a_key_without_its_lease_is_not_revoked_forever(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
+    client = connect(backend.url)
+    keep(client, name, 600)
+    falsify(backend, name, has_lease=False, term=0, ends=1)
+    assert not client.Lock(name).acquire(blocking=False)
+    assert client.force_release(name)
+
+
+@pytest.mark.slow
+def test_a_user_who_may_only_read_can_inspect_an_overdue_lock(
+    start: NewEtcd, connect: Connect
+) -> None:
+    server = start()
+    keep(connect(server.url), "report", 600)
+    falsify(server, "report", term=0, ends=1)
+    server.ctl("user", "add", "root:sesame")
+    server.ctl("user", "grant-role", "root", "root")
+    server.ctl("role", "add", "reader")
+    server.ctl("role", "grant-permission", "reader", "--prefix=true", "read", "fencedlock/")
+    server.ctl("user", "add", "joe:secret")
+    server.ctl("user", "grant-role", "joe", "reader")
+    server.ctl("auth", "enable")
+    assert connect(f"etcd://joe:secret@{server.endpoint}").inspect("report").remaining == 0
+
+
+def test_an_attach_that_is_undone_leaves_an_expiry(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
+    client = connect(backend.url, ttl=300)
+    lock = client.RLock(name)
+    lock.attach(detach(client, name, 600))
+    (hold,) = handle_of(lock).settings.entry.holds.values()
+    hold.bound.withdraw(hold.claim, 60)  # as after an attach whose response was lost
+    falsify(backend, name, term=0)
+    info = client.inspect(name)
+    assert info.detached
+    assert 100 < info.remaining <= 300
+    falsify(backend, name, ends=1)
+    assert not client.inspect(name).locked
+    with pytest.raises(fencedlock.LockLostError):
+        lock.release()
+
+
+def test_without_the_clock_only_the_lease_counts(
+    backend: EtcdServer, connect: Connect, name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with closing(backend.proxy()) as proxy, connect(proxy.url) as client:
+        keep(client, name, 600)
+        assert client.inspect(name).remaining > 400
+        main(["doctor", "--url", proxy.url])
+        assert "can't read the clock" in capsys.readouterr().out
+    main(["doctor", "--url", backend.url])
+    assert "can't read the clock" not in capsys.readouterr().out
