@@ -36,6 +36,12 @@ _LIBPQ_HOST = re.compile(
     re.IGNORECASE,
 )
 
+_SECRET_OPTION = re.compile(r".*(password|secret)|scram_.*_key|listen_url")
+"""Matches the options whose values are never shown. ``listen_url`` is parsed as a URL itself."""
+
+_CREDENTIALS = re.compile(r"(pass[a-z]*|pwd)\s*=|://.*@", re.IGNORECASE | re.DOTALL)
+"""Finds the beginning of a password in a decoded part of a URL."""
+
 _PLACE_OPTIONS = ("db", "host", "hostaddr", "port", "dbname", "service")
 """The options that say where the locks are stored."""
 
@@ -102,6 +108,8 @@ class Address:
     """The options in the query."""
     alias: str = ""
     """The scheme as it was written, if that is an alias of ``scheme``."""
+    has_secret_query: bool = False
+    """True if the query may contain a password, whose unencoded end would look like an option."""
 
     @property
     def shown(self) -> str:
@@ -134,8 +142,9 @@ class Address:
         """
         for name in self.options:
             if name not in known:
-                # A name with other characters may be the end of an unencoded password, so hide it.
-                shown = f" {name}=" if re.fullmatch("[a-z_]+", name) else ""
+                # Any other name may be the end of an unencoded password, so hide it.
+                is_harmless = re.fullmatch("[a-z_]+", name) and not self.has_secret_query
+                shown = f" {name}=" if is_harmless else ""
                 raise self.error(
                     f"has the unknown option{shown} in its query: {takes} the settings of "
                     "fencedlock.connect(), such as ttl="
@@ -158,6 +167,12 @@ def parsed(url: str) -> Address:
     if is_libpq:
         query = query.replace("+", "%2B")  # For libpq, a plus sign is not a space.
     user, _, password = login.partition(":")
+    if _has_misplaced_password(login, hosts, path, query, is_libpq=is_libpq):
+        raise ConfigurationError(
+            "the URL of the lock server seems to have a wrong separator: write the login as "
+            "user:password@, and the options as ?name=value&name=value. Percent-encode special "
+            "characters within each part with urllib.parse.quote(text, safe='')"
+        )
     return Address(
         _ALIASES.get(scheme, scheme),
         tuple([_host(host, is_libpq=is_libpq) for host in hosts.split(",")]),
@@ -166,6 +181,34 @@ def parsed(url: str) -> Address:
         unquote(password),
         dict(parse_qsl(query, keep_blank_values=True)),
         alias=scheme if scheme in _ALIASES else "",
+        has_secret_query=re.search("password|secret|@", query) is not None,
+    )
+
+
+def _has_misplaced_password(
+    login: str, hosts: str, path: str, query: str, *, is_libpq: bool
+) -> bool:
+    """Return True if a typo may have put a password into a part of the URL that can be shown.
+
+    Our messages, the drivers and the servers quote all parts that are not meant to be secret. A
+    password only gets into such a part together with the separator that precedes it. So a part must
+    contain no separator, unless it is percent-encoded, and even then nothing like a password.
+    """
+    user, has_password, _ = login.partition(":")
+    parts = [(hosts, "="), (path, "[=&;:]" if is_libpq else "[=&;]")]
+    if is_libpq:  # Only PostgreSQL quotes a user that it does not know.
+        parts.append((user, "=" if has_password else r"[=;,@\s]|%3[Aa]"))
+    for option in query.split("&"):
+        name, _, value = option.partition("=")
+        if name in ("user", "dbname"):
+            parts.append((value, "[=:]"))
+        elif not _SECRET_OPTION.fullmatch(name):
+            parts.append((value, ":.*@" if name == "options" else "=|:.*@"))
+    if re.search(":.*@", unquote(hosts + path)):  # The whole login was percent-encoded.
+        return True
+    return any(
+        re.search(separator, text) or _CREDENTIALS.search(unquote(text))
+        for text, separator in parts
     )
 
 

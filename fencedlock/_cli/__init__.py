@@ -6,11 +6,12 @@ import argparse
 import io
 import logging
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from fencedlock import FencedLockError, __version__
 from fencedlock._platform.process import CAN_FORK, SHUTDOWN_SIGNALS
@@ -121,8 +122,15 @@ COMMANDS = {
 """The subcommands. Only the module of the chosen one is imported, so that it starts quickly."""
 
 
+class _Parser(argparse.ArgumentParser):
+    """A parser whose errors do not quote a misplaced URL, which may contain a password."""
+
+    def error(self, message: str) -> NoReturn:
+        super().error(re.sub(r"\S*(://|@|password=)\S*", "<URL>", message))
+
+
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = _Parser(
         prog="fencedlock",
         description="Reentrant, fair, fenced distributed locks.",
         epilog=EXAMPLES,

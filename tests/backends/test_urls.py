@@ -29,6 +29,7 @@ from fencedlock._backends.etcd.connect import settings_of
 from fencedlock._backends.redis.clients import client_of
 from fencedlock._backends.redis.scripts import scripts_of
 from fencedlock._backends.urls import Host, parsed, without_password
+from fencedlock._cli import main
 from tests.support.fixture_types import Connect, NewRedis
 from tests.support.servers import free_port
 
@@ -36,6 +37,7 @@ SECRET = "S3cret"
 
 SHOWN = {
     "redis://:S3cret@h:1/0": "redis://h:1/0",
+    "redis://onepassword:1?namespace=password:reset": "redis://onepassword:1",
     "redis://joe:S3cret@h/3": "redis://h/3",
     "redis://joe:S3cret%40%3A%2F%3F%23@[::1]:1/0": "redis://[::1]:1/0",
     "redis://joe:S3cret:@more%@h:1/0": "redis://h:1/0",
@@ -145,6 +147,72 @@ def test_no_spelling_of_a_password_shows_it(scheme: str, before: str, after: str
     except fencedlock.ConfigurationError as error:
         told = everything_told(error)
     assert SECRET not in told
+
+
+SEPARATORS = ["&", "?", ";", ",", " ", "#", "/", ":", "", "&amp;", "%3F", "%26", "\n"]
+
+BEGINNINGS = [
+    *("redis://h/0", "redis://h/0?ttl=10", "redis://h?namespace=a", "redis://h?db=1"),
+    *("unix:///run/p.sock", "redis+sentinel://h/service", "redis+cluster://h?min_replicas=1"),
+    *("redis+quorum://a,b,c?quarantine=1", "etcd://h?ttl=1", "embedded:///tmp/x", "memory://a/b"),
+    *("postgresql://h/db", "postgresql://%2Ftmp", "postgresql://h/db?sslmode=require"),
+    *("postgresql://h?user=joe", "postgresql://h?options=-ca=b", "postgresql:///db?host=h"),
+]
+
+
+def assert_hides_secret(url: str) -> None:
+    """Check that the URL is refused without the secret, or that it is only in a password."""
+    try:
+        with fencedlock.connect(url) as client:
+            address = parsed(url)
+            others = [value for name, value in address.options.items() if name != "password"]
+            told = repr((client, client.realm, address.user, others))
+    except fencedlock.ConfigurationError as error:
+        told = everything_told(error)
+    assert SECRET not in told, url
+
+
+@pytest.mark.parametrize("beginning", BEGINNINGS)
+def test_a_wrong_separator_does_not_show_the_password(beginning: str) -> None:
+    for separator in SEPARATORS:
+        for option in ("password=", "passwort=", "PWD=", "password%3D"):
+            assert_hides_secret(f"{beginning}{separator}{option}{SECRET}")
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql://joe%3Asecret@h/db",
+        "postgresql://joe;secret@h/db",
+        "postgresql://joe secret@h/db",
+        "postgresql://joe@secret@h/db",
+        "postgresql://user=joe&password=secret@h/db",
+        "postgresql://joe%3Asecret%40h/db",
+        "postgresql:///joe:secret%40h/db",
+        "postgresql://h/joe:secret",
+        "postgresql://h/db?user=joe:secret",
+        "postgresql:///db?host=joe:secret@h",
+        "postgresql://h/?dbname=postgresql%3A%2F%2Fjoe%3Asecret%40h",
+        "postgresql://h/db?listen_url=postgresql://h/db%26password=secret",
+        "postgresql://h/db?password=my&secret",
+        "redis://h?password=my&secret=1",
+        "redis://h?passwordsecret",
+        "redis+sentinel://h/service?sentinel_password=my&secret",
+    ],
+)
+def test_a_misplaced_password_is_refused_and_not_shown(url: str) -> None:
+    with pytest.raises(fencedlock.ConfigurationError) as caught:
+        fencedlock.connect(url)
+    assert "secret" not in everything_told(caught.value)
+
+
+@pytest.mark.parametrize("words", [["doctor", "{}"], ["--url", "{}", "ls"], ["ls", "--uri={}"]])
+def test_a_misplaced_url_on_the_command_line_is_not_shown(
+    words: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main([word.format(f"redis://:{SECRET}@h") for word in words])
+    assert SECRET not in capsys.readouterr().err
 
 
 def test_the_parts_of_a_url_show_no_login() -> None:

@@ -130,8 +130,14 @@ def master_of(address: Address, timeout_seconds: float) -> RedisClient:
     manager = sentinel.Sentinel([])
     for host in address.hosts:
         hosts = (host._replace(port=host.port or SENTINEL_PORT),)
-        sentinel_address = Address(
-            scheme, hosts, path="", user="", password="", options=sentinel_options
+        sentinel_address = replace(
+            address,
+            scheme=scheme,
+            hosts=hosts,
+            path="",
+            user="",
+            password="",
+            options=sentinel_options,
         )
         manager.sentinels.append(client_of(sentinel_address, timeout_seconds))
     return client_of(

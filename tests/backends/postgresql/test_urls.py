@@ -101,7 +101,7 @@ def test_different_databases_have_different_realms(connect: Connect) -> None:
         *("h/a?port=1", "h/a?hostaddr=::1", "h/a?dbname=c", "?service=a", "?service=b"),
         # Without the name of a database, libpq uses the name of the user.
         *("joe@h", "ann@h", "h?user=bob", "joe@h/?user=eve", "joe@h/a?dbname="),
-        *("h/a%3Fhost=g", "h/?dbname=a&service=b", "h/?dbname=a%26service%3Db"),
+        *("h/a%3Fhost%3Dg", "h/?dbname=a&service=b", "h/?dbname=a%26service%3Db"),
         *("h/a%20b?namespace=c", "h/a?namespace=b%20c"),
     ]
     seen: dict[str, str] = {}
