@@ -172,6 +172,22 @@ def test_a_token_from_a_clock_that_was_far_ahead_is_kept_until_the_clock_has_pas
     assert kept >= min(2, len(servers))
 
 
+@pytest.mark.parametrize("kind", ["RLock", "Semaphore"])
+def test_a_new_name_keeps_a_token_that_its_client_has_put_ahead_of_the_clock(
+    kind: str, clocked: _Clocked, connect: Connect
+) -> None:
+    client = connect(clocked.server.url)
+    clocked.step(YEAR_SECONDS)
+    with client.RLock("earlier"):
+        pass
+    clocked.step(0)
+    with clocked.server.client() as raw:
+        raw.flushall()
+        with getattr(client, kind)("x"):
+            pass
+        assert raw.ttl("fencedlock:{x}") > YEAR_SECONDS
+
+
 @pytest.mark.parametrize("late", range(2))
 def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     late: int,

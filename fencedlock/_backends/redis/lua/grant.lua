@@ -123,7 +123,8 @@ local function settle(was)
   end
   if more and more ~= was.more then
     call('HSET', lock, 'more', more)
-    if not was.token then -- the hash may be new
+    -- The hash may be new. If it has just got a token that is ahead of the clock, its TTL is longer.
+    if not was.token and call('PTTL', lock) < tonumber(MEMORY_MS) then
       call('PEXPIRE', lock, MEMORY_MS)
     end
   elseif was.more and not more then
