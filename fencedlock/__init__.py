@@ -18,7 +18,7 @@ from fencedlock._api.locks import FairLock, Lock, RLock
 from fencedlock._api.multi import MultiLock
 from fencedlock._api.rwlock import ReadLock, RWLock, WriteLock
 from fencedlock._api.semaphore import BoundedSemaphore, Permit, Semaphore
-from fencedlock._core.info import Holder, LockInfo, Waiter
+from fencedlock._core.info import Blocker, Holder, LockInfo, Waiter
 from fencedlock._decorators import assert_held, exclusive, limited, requires
 from fencedlock._exports import claim_names as _claim_names
 from fencedlock._runtime.cancellation import Cancellation
@@ -46,6 +46,7 @@ __all__ = [
     "BackendMisconfiguredError",
     "BackendUnavailableError",
     "BaseClient",
+    "Blocker",
     "BoundedSemaphore",
     "Cancellation",
     "Client",

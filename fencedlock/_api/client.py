@@ -26,7 +26,7 @@ from fencedlock._backends.urls import parsed, without_password
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.checks import checked_name
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import BlockableLock, Hold
 from fencedlock._core.info import LockInfo, Waiter
 from fencedlock._core.wording import who
 from fencedlock._errors import BackendError, ConfigurationError
@@ -351,7 +351,7 @@ class Client(BaseClient):
         return now_seconds() - asked_at
 
     def locks(self, prefix: str = "") -> Iterator[LockInfo]:
-        """Iterate over the locks in this namespace that any process holds or waits for.
+        """Iterate over the locks in this namespace that any process holds, blocks or waits for.
 
         Args:
             prefix: Include only locks whose names start with this string. Defaults to all locks.
@@ -386,7 +386,7 @@ class Client(BaseClient):
                         "ignored a key in the namespace that is not a valid lock: %s", error
                     )
                     continue
-                if info.locked or info.waiters:
+                if info.locked or info.waiters or info.blockers:
                     yield info
                 reset_if_forked()
                 if backend is not self._state.backend:
@@ -444,6 +444,9 @@ class Client(BaseClient):
         :term:`fence` protects your data, the old holder and the next holder can both write during
         that time. The next holder sees ``abandoned`` set to True.
 
+        On PostgreSQL, this also terminates the sessions in :attr:`LockInfo.blockers`, which rolls
+        back their transactions. That happens even if the lease has already ended.
+
         Args:
             name: The name of the lock.
             token: Release the lock only if its holder has this token number, as reported by
@@ -458,7 +461,8 @@ class Client(BaseClient):
             several holders were removed, the token of the oldest one.
 
         Raises:
-            BackendError: The server returned an error or did not respond.
+            BackendError: The server returned an error or did not respond, or the client's role may
+                not terminate a session that blocks the lock.
             ConfigurationError: The client is closed.
         """
         reset_if_forked()
@@ -467,6 +471,8 @@ class Client(BaseClient):
         bound = backend.bind_lock(name)
         seconds = backend.request_timeout_seconds
         info = bound.inspect(seconds)
+        if isinstance(bound, BlockableLock):
+            return _unblock(bound, info, token, seconds)
         taken = None
         has_batches = Feature.BATCHES in backend.capabilities
         batch = BATCH_TOKENS if has_batches and info.kind == "lock" else 1
@@ -571,3 +577,19 @@ class Client(BaseClient):
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def _unblock(
+    bound: BlockableLock, info: LockInfo, token: int | None, timeout_seconds: float
+) -> FencingToken | None:
+    """Do the work of ``force_release`` for a lock whose blockers can outlast its holder."""
+    last = info.issued
+    is_meant = token is None or int(token) == last
+    if last is None or not is_meant or not (info.locked or info.blockers):
+        return None
+    if not bound.unblock(last, timeout_seconds):
+        return None
+    victims = [who(each.holder) for each in info.holders] + list(map(str, info.blockers))
+    text = "lock %r was taken from %s by force_release() (token %d)"
+    logger.warning(text, info.name, " and ".join(victims), last)
+    return FencingToken(info.name, last)

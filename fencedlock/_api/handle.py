@@ -27,7 +27,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import PermitRequest
-from fencedlock._core.wording import counted, who
+from fencedlock._core.wording import blocked_by, counted, who
 from fencedlock._errors import (
     AcquireTimeoutError,
     ConfigurationError,
@@ -348,10 +348,15 @@ class Handle:
             words += f" (its limit is {request.limit.value})"
             return AcquireTimeoutError(words, lock=self.name)
         info = self.settings.entry.recent_info(INSPECT_SECONDS)
-        if info is None or info.held_since is None:
+        if info is None:
             return AcquireTimeoutError(words, lock=self.name)
+        blocked = blocked_by(info)
+        if info.held_since is None:
+            return AcquireTimeoutError(f"{words}: {blocked}" if blocked else words, lock=self.name)
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(info.held_since))
         words += f": {held} by {who(info.holder or 'an unknown process')} since {since}"
+        if blocked:
+            words += f"; {blocked}"
         if info.waiters:
             words += f"; {counted(len(info.waiters), 'other waiter')}"
         error = AcquireTimeoutError(words, lock=self.name)

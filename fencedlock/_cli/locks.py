@@ -42,7 +42,7 @@ def show(options: argparse.Namespace) -> int:
     with connect(options.url) as client:
         info = client.inspect(options.name)
     print(json.dumps(_plain(info)) if options.json else _details(info))
-    return int(not info.locked)
+    return int(not _is_taken(info))
 
 
 def top(options: argparse.Namespace) -> int:
@@ -124,7 +124,7 @@ def break_(options: argparse.Namespace) -> int:
     """End the holds that the user has been shown, but not a hold that has begun since."""
     with connect(options.url) as client:
         info = client.inspect(options.name)
-        if info.locked and not options.yes:
+        if _is_taken(info) and not options.yes:
             if not (sys.stdin and sys.stdin.isatty()):
                 raise ConfigurationError(
                     "can't ask for confirmation without a terminal: pass --yes"
@@ -139,7 +139,7 @@ def break_(options: argparse.Namespace) -> int:
             )
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 return 1
-        meant = [each.token for each in info.holders] if options.token is None else [options.token]
+        meant = _tokens_in_use(info) if options.token is None else [options.token]
         broken = [
             token for token in dict.fromkeys(meant) if client.force_release(options.name, token)
         ]
@@ -148,6 +148,8 @@ def break_(options: argparse.Namespace) -> int:
     elif broken:
         for token in broken:
             print(f"released lock {options.name!r} from the holder with token {token}")
+        for blocker in info.blockers:
+            print(printable(f"ended the transaction of {blocker}"))
         print("If that holder is still running, it keeps working until its next lease renewal.")
         print("A fence rejects its writes once the fence has seen the next holder's token.")
     elif meant:
@@ -166,12 +168,23 @@ def wait(options: argparse.Namespace) -> int:
             began_at = now_seconds()
             take_over(state_of(client), state_of(client).backend.bind_lock(options.name))
             info = client.inspect(options.name)
-            if not (info.locked and deadline.left()):
+            if not (_is_taken(info) and deadline.left()):
                 break
             time.sleep(min(_pause_after(began_at, POLL_SECONDS), 1.0, deadline.left()))
-    if options.json or info.locked:
+    if options.json or _is_taken(info):
         print(json.dumps(_plain(info)) if options.json else _details(info))
-    return 75 if info.locked else 0
+    return 75 if _is_taken(info) else 0
+
+
+def _is_taken(info: LockInfo) -> bool:
+    return info.locked or bool(info.blockers)
+
+
+def _tokens_in_use(info: LockInfo) -> list[int]:
+    """Return the tokens of the holders. A transaction that outlasts its hold has the last token."""
+    if info.blockers and info.issued is not None:
+        return [info.issued]
+    return [each.token for each in info.holders]
 
 
 def _plain(info: LockInfo) -> dict[str, Any]:
@@ -188,7 +201,7 @@ def _table(found: Sequence[LockInfo]) -> list[str]:
     lines = [f"{'NAME':{width}}  {'STATE':10} {'AGE':>6} WAITERS  HOLDER"]
     for info in found:
         name = printable(info.name)
-        holder = printable(info.holder or "-")
+        holder = printable(info.holder or ", ".join(map(str, info.blockers)) or "-")
         room = columns - width - 29
         if len(name) > width:
             lines.append(name)
@@ -212,6 +225,10 @@ def _details(info: LockInfo) -> str:
         times = f"held for {_age(each)}, lease expires in {each.remaining:.0f}s"
         lines.append(f"{'':11}token {each.token}{more}")
         lines.append(f"{'':11}{times}")
+    for blocker in info.blockers:
+        age = "" if blocker.since is None else f" for {_time_since(blocker.since)}"
+        lines.append(f"  blocker  {blocker}")
+        lines.append(f"{'':11}its transaction has been open{age}; the next holder waits for it")
     lines += [f"  waiter {place} {each.holder}" for place, each in enumerate(info.waiters, 1)]
     return "\n".join(map(printable, lines))
 
@@ -220,7 +237,7 @@ def _state(info: LockInfo) -> str:  # noqa: PLR0911 - one return for each state
     if info.limit is not None:
         return f"{sum(len(each.slots) for each in info.holders)} of {info.limit}"
     if not info.locked:
-        return "free"
+        return "blocked" if info.blockers else "free"
     if info.holders[0].permits == READ:
         return f"{len(info.holders)} reading"
     if info.detached:
@@ -233,9 +250,11 @@ def _state(info: LockInfo) -> str:  # noqa: PLR0911 - one return for each state
 
 
 def _age(held: LockInfo | Holder) -> str:
-    if held.held_since is None:
-        return "-"
-    seconds = max(0.0, time.time() - held.held_since)
+    return "-" if held.held_since is None else _time_since(held.held_since)
+
+
+def _time_since(timestamp: float) -> str:
+    seconds = max(0.0, time.time() - timestamp)
     for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
         if seconds >= 2 * length:
             return f"{seconds / length:.0f}{unit}"

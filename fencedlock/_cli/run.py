@@ -36,7 +36,7 @@ from fencedlock._cli.watchdog import PASSED_SIGNALS, POLL_SECONDS, News, Order, 
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep
 from fencedlock._core.leases import NOT_OURS_REASON
-from fencedlock._core.wording import who
+from fencedlock._core.wording import blocked_by, who
 from fencedlock._errors import (
     AcquireTimeoutError,
     ConfigurationError,
@@ -221,6 +221,8 @@ def _announce(client: Client, names: list[str]) -> None:
         for info in map(client.inspect, names):
             if info.locked and not (info.owner or "").startswith(client.id):
                 say(f"waiting for lock {info.name!r}, held by {printable(who(info.holder or ''))}")
+            elif info.blockers:
+                say(f"waiting for lock {info.name!r}, {printable(blocked_by(info))}")
     except FencedLockError as error:
         say(f"waiting for the lock server: {error}")
 

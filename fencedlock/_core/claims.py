@@ -111,6 +111,17 @@ class ExpiringLock(BoundLock, Protocol):
         """
 
 
+@runtime_checkable
+class BlockableLock(BoundLock, Protocol):
+    """A lock that a transaction of another program can block. Only PostgreSQL has such locks."""
+
+    def unblock(self, token: int, timeout_seconds: float) -> bool:
+        """End the hold that has this token, and the transactions that block the lock after it.
+
+        Return False if there was nothing to end, or if a later token has been issued.
+        """
+
+
 class BackendState(Protocol):
     """What a backend remembers about one claim and its hold. The core only stores it."""
 

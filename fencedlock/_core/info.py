@@ -56,6 +56,39 @@ class Holder:
 
 
 @dataclass(frozen=True, slots=True)
+class Blocker:
+    """An open PostgreSQL transaction that keeps a lock from being granted to the next holder.
+
+    The fields come from ``pg_stat_activity``. PostgreSQL shows the address, the state and the time
+    only to the same role, and to members of ``pg_read_all_stats``. They are None for other roles.
+    """
+
+    pid: int | None
+    """The process ID of the backend on the server, or None for a prepared transaction."""
+    role: str | None
+    """The role that the session has logged in as."""
+    application: str | None
+    """The session's ``application_name``."""
+    address: str | None
+    """The IP address of the session's client or pooler. None for a Unix socket."""
+    state: str | None
+    """What the session is doing, for example ``"active"`` or ``"idle in transaction"``."""
+    since: float | None
+    """When the transaction began, as a Unix timestamp in seconds."""
+
+    def __str__(self) -> str:
+        if self.pid is None:
+            return "a prepared transaction"
+        details = [
+            self.role and f"role {self.role}",
+            self.application and f"application {self.application}",
+            self.address and f"from {self.address}",
+            self.state,
+        ]
+        return f"PostgreSQL backend {self.pid} ({', '.join(filter(None, details))})"
+
+
+@dataclass(frozen=True, slots=True)
 class LockInfo:
     """A snapshot of one lock's state, as returned by :meth:`Client.inspect`.
 
@@ -99,6 +132,11 @@ class LockInfo:
     """``"lock"``, ``"semaphore"`` or ``"rwlock"``. An unused name is reported as ``"lock"``."""
     limit: int | None = None
     """The largest limit among a semaphore's holders and waiters. None for other kinds of lock."""
+    blockers: tuple[Blocker, ...] = ()
+    """On PostgreSQL, the open transactions that have checked a token or locked the lock's row.
+
+    Nobody gets the lock until they have ended, even if :attr:`locked` is False.
+    """
     _holders: tuple[Holder, ...] = field(default=(), repr=False)
 
     @property
@@ -129,4 +167,4 @@ class Detail(Enum):
     NO_LEASES = auto()
     """The remaining times may be 0. This saves one request for each lease on etcd."""
     LOCK_HOLDER = auto()
-    """Like ``NO_LEASES``, and the waiters and the holders of a shared lock may also be missing."""
+    """Like ``NO_LEASES``. Waiters, blockers and a shared lock's holders may also be missing."""

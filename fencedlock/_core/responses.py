@@ -39,7 +39,7 @@ class Waiting:
     asked_at: float
     """When the request was sent. The waiter's TTL is counted from this time."""
     issued: int
-    """The highest token that the server had issued when it responded."""
+    """The highest token that the server had issued, or 0 if its notifications never grant."""
     recheck_at: float
     """When to poll: at the end of the holder's lease, or sooner if no notification can arrive."""
     owner: str = ""

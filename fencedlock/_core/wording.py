@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import sys
 
+from fencedlock._core.info import LockInfo
+
 _HOLDER = re.compile(r"([^/ ]+)/([0-9]+)/([0-9]+)(?:/([^ ]*))?(?: (.+))?")
 """Matches ``Owner.holder``: the host, the process, the thread, and perhaps a task and a label."""
 
@@ -25,6 +27,13 @@ def who(holder: str) -> str:
     details = [f"thread {thread}" if thread != pid else "", f"task {task}" if task else "", label]
     shown = ", ".join(each for each in details if each)
     return f"pid {pid} on {host} ({shown})" if shown else f"pid {pid} on {host}"
+
+
+def blocked_by(info: LockInfo) -> str:
+    """Name the transactions that block a lock. Empty if there are none."""
+    if not info.blockers:
+        return ""
+    return f"blocked by the open transaction of {' and '.join(map(str, info.blockers))}"
 
 
 def counted(count: int, noun: str) -> str:

@@ -13,7 +13,7 @@ from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 from fencedlock._platform.clock import Deadline
-from fencedlock._platform.interrupts import Event
+from fencedlock._platform.interrupts import Event, raise_if_handlers
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -168,6 +168,17 @@ class Worker:
         finally:
             self._run = _do_nothing  # Let the owner be freed without the garbage collector.
             self.ended.set()
+
+
+def run_in_background(run: Callable[[], object], name: str) -> Worker:
+    """Call a function in a new thread, or in the calling thread if none can be started."""
+    worker = Worker(run, name)
+    try:
+        worker.start()
+    except RuntimeError as error:
+        raise_if_handlers(error)
+        run()  # The interpreter is exiting, or there are too many threads.
+    return worker
 
 
 class ThreadPool:

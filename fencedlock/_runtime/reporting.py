@@ -10,7 +10,7 @@ from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.info import LockInfo
 from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.waiting import SLOW_SECONDS
-from fencedlock._core.wording import counted, who
+from fencedlock._core.wording import blocked_by, counted, who
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 
@@ -69,6 +69,8 @@ def log_long_wait(claim: Claim, info: LockInfo | FencedLockError) -> None:
         held = f"the holder is unknown ({info})"
     else:
         held = f"held by {who(info.holder)} with token {info.token}" if info.holder else "no holder"
+        if info.blockers:
+            held += f"; {blocked_by(info)}"
         held += f"; {counted(len(info.waiters), 'waiter')}"
     text = "%s is still waiting for lock %r after %.0f s: %s"
     logger.warning(text, who(claim.owner.holder), claim.bound.name, SLOW_SECONDS, held)

@@ -56,6 +56,7 @@ def test_each_word_is_a_name_in_the_code() -> None:
 
 def test_each_thing_of_the_core_is_a_word() -> None:
     plain = {
+        "blockable",
         "bound",
         "bulk",
         "detail",

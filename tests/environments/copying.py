@@ -500,7 +500,7 @@ def waiting(url: str, name: str) -> None:
     assert owners[0] == client.id != owners[1], (
         "the copy has a place of its own, behind its original's"
     )
-    with _notifications(client) as heard:
+    with _notifications(client, url) as heard:
         blocker.release()
         eventually(lambda: entered)
     assert heard, "the lock came by a message, and not because the waiter looked"
@@ -522,22 +522,23 @@ def _subscription(client: fencedlock.Client, url: str) -> object:
 class _notifications:  # noqa: N801 - a context manager
     """Records the notifications of this client."""
 
-    def __init__(self, client: fencedlock.Client) -> None:
+    def __init__(self, client: fencedlock.Client, url: str) -> None:
         self._state: Any = client._state
+        self._method = "request_poll" if _is_postgresql(url) else "notify"
         self.heard: list[str] = []
 
     def __enter__(self) -> list[str]:
-        notification = self._state.notify
+        notification = getattr(self._state, self._method)
 
         def hear(claim_id: str, *grant: object) -> None:
             self.heard.append(claim_id)
             notification(claim_id, *grant)
 
-        self._state.notify = hear
+        setattr(self._state, self._method, hear)
         return self.heard
 
     def __exit__(self, *_: object) -> None:
-        del self._state.notify
+        delattr(self._state, self._method)
 
 
 # --- a copy that is made in a signal handler, in the middle of acquire

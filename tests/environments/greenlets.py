@@ -284,12 +284,12 @@ class _Cuts(logging.Handler):
 
 
 @contextmanager
-def _events_of(client: fencedlock.Client) -> Iterator[list[str]]:
+def _events_of(client: fencedlock.Client, callback: str) -> Iterator[list[str]]:
     """Record the notifications of this client's waiters, and their requests, in order."""
     table: Any = client._state
     bound_class: Any = type(table.backend.bind_lock("x"))
     events: list[str] = []
-    notification, acquire = table.notify, bound_class.acquire
+    notification, acquire = getattr(table, callback), bound_class.acquire
 
     def hear(*arguments: Any) -> None:
         events.append("notification")
@@ -300,11 +300,12 @@ def _events_of(client: fencedlock.Client) -> Iterator[list[str]]:
             events.append("asked")
         return acquire(bound, claim, *arguments)
 
-    table.notify, bound_class.acquire = hear, ask
+    setattr(table, callback, hear)
+    bound_class.acquire = ask
     try:
         yield events
     finally:
-        del table.notify
+        delattr(table, callback)
         bound_class.acquire = acquire
 
 
@@ -320,7 +321,10 @@ def handed_over(url: str, name: str) -> None:
         with waiting:
             events.append("got")
 
-    with _events_of(second) as events:
+    callback, expected = "notify", ["notification", "got"]
+    if url.startswith("postgresql"):  # There, the message only tells the waiter to ask.
+        callback, expected = "request_poll", ["notification", "asked", "got"]
+    with _events_of(second, callback) as events:
         for _ in range(10):
             holding.acquire()
             visitor = green.spawn(visit)
@@ -328,7 +332,7 @@ def handed_over(url: str, name: str) -> None:
             del events[:]
             holding.release()
             green.join(visitor)
-            assert events == ["notification", "got"]
+            assert events == expected
     assert cuts.messages == []
     first.close()
     second.close()

@@ -255,9 +255,9 @@ PLANTS: dict[str, Plant] = {
         ("step-client-clock",),
         ("fairness",),
     ),
-    "short lease after a hand-off": in_sql(
-        "w.until_us + w.delay_us",
-        "(w.until_us + fencedlock.now_v1()) / 2",
+    "short first lease": in_sql(
+        "l.until_us := p_now_us + p_lease_us;",
+        "l.until_us := p_now_us + p_lease_us / 20;",
         ("step-client-clock",),
         ("deadlines",),
     ),

@@ -18,6 +18,11 @@ SECONDS = 5.0
 SHORTER_SECONDS = 3.0
 LONGER_SECONDS = 20.0
 """The length of a run on several servers, which need some time until they grant anything."""
+SECONDS_BY_KIND = {
+    "quorum": LONGER_SECONDS,
+    "postgresql": SHORTER_SECONDS,
+    "postgresql-sync": SHORTER_SECONDS,
+}
 NOT_SIMULATED = sorted(set(PLANTS) - set(OF_ONE_SERVER) | {"check after the read"})
 """The planted bugs in stores, in quorums and in PostgreSQL, which are not simulated."""
 
@@ -28,7 +33,7 @@ NOT_SIMULATED = sorted(set(PLANTS) - set(OF_ONE_SERVER) | {"check after the read
 def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
     """Try several times, because random choices and the machine make each run different."""
     plant = PLANTS[name]
-    seconds = {"quorum": LONGER_SECONDS, "postgresql": SHORTER_SECONDS}.get(plant.kind, SECONDS)
+    seconds = SECONDS_BY_KIND.get(plant.kind, SECONDS)
     found: set[str] = set()
     for seed in range(MAX_TRIES):
         report = run(plant.kind or any_redis_server(), plant.nemeses, seed, seconds, plant=name)

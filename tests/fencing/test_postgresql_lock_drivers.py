@@ -288,7 +288,7 @@ def test_a_loss_after_the_check_is_not_raised(
 ) -> None:
     with backend.connect() as db, client.RLock(name) as token, db.transaction():
         fence.check(db, token)
-        client.force_release(name)
+        backend.sql("UPDATE fencedlock.locks SET claim = NULL WHERE token = %s", [int(token)])
     assert "a fence accepted are valid" in caplog.text
 
 

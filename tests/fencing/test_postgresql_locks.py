@@ -144,7 +144,7 @@ def shop(backend: PostgreSQLLockServer, level: str) -> Iterator[Shop]:
 # --- the promise
 
 
-@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("ending", ["expired", "released"])
 def test_the_next_holder_waits_for_the_commit_and_reads_the_write(shop: Shop, ending: str) -> None:
     db = shop.checked()
     shop.write(db)
@@ -202,7 +202,7 @@ def test_a_check_waits_for_an_uncommitted_grant_and_is_refused(shop: Shop, endin
     granter.execute("BEGIN")
     grant = (
         f"SELECT fencedlock.acquire_v1('{shop.key}', NULL, 'next', 'somebody', 'try', NULL, "
-        "60000000, 0, 0, false, 60000000, NULL, 0, fencedlock.now_v1() + 60000000)"
+        "60000000, 0, false, 60000000, NULL, 0, fencedlock.now_v1() + 60000000)"
     )
     assert value(granter, grant).startswith("granted")
     waits, check = shop.waits_for(granter, lambda: shop.fence.check(db, shop.token))
@@ -217,41 +217,45 @@ def test_renewals_and_a_second_check_do_not_wait(shop: Shop) -> None:
         waits, future = shop.waits_for(db, call)
         assert not waits
         future.result()
-    shop.end_hold("expired")  # The row lock has moved to the new versions of the row.
+    shop.end_hold("expired")
     assert not shop.next.acquire(blocking=False)
 
 
 @only_directly
-@pytest.mark.parametrize("ending", ["expired", "released"])
-def test_a_check_in_the_middle_of_an_update_still_delays_the_next_holder(
-    backend: PostgreSQLLockServer, level: str, ending: str
+@pytest.mark.parametrize("command", ["VACUUM FULL", "CLUSTER"])
+def test_a_checked_transaction_does_not_hold_up_a_rewrite_of_the_table(
+    backend: PostgreSQLLockServer, level: str, command: str
+) -> None:
+    """All renewals would queue up behind the rewrite."""
+    with closing(Shop(backend.new_database(), level)) as shop:
+        db = shop.checked()
+        waits, rewrite = shop.waits_for(db, lambda: rewrite_table(shop, command))
+        assert not waits
+        rewrite.result()
+        shop.end_hold("expired")
+        assert not shop.next.acquire(blocking=False)
+
+
+@only_directly
+@pytest.mark.parametrize("command", ["VACUUM FULL", "CLUSTER"])
+def test_a_rewrite_of_the_table_does_not_hide_a_grant_from_an_old_snapshot(
+    backend: PostgreSQLLockServer, level: str, command: str
 ) -> None:
     with closing(Shop(backend.new_database(), level)) as shop:
-        check_in_the_middle_of_an_update(shop, ending)
+        check_after_a_grant_and_a_rewrite(shop, command)
 
 
-def check_in_the_middle_of_an_update(shop: Shop, ending: str) -> None:
-    """PostgreSQL loses a FOR KEY SHARE lock that is taken while an UPDATE looks for free space.
+def check_after_a_grant_and_a_rewrite(shop: Shop, command: str = "VACUUM FULL") -> None:
+    db = shop.begin()
+    shop.end_hold("expired")
+    assert shop.next.acquire(timeout=60)
+    rewrite_table(shop, command)
+    shop.assert_refused_with_old_snapshot(lambda: shop.fence.check(db, shop.token))
 
-    That takes microseconds in a renewal. Here the UPDATE has to wait for the row's TOAST table.
-    """
-    shop.admin.execute("ALTER TABLE fencedlock.locks ALTER holder SET STORAGE EXTERNAL")
-    toast = value(
-        shop.admin,
-        "SELECT reltoastrelid::regclass::text FROM pg_class"
-        " WHERE oid = 'fencedlock.locks'::regclass",
-    )
-    blocker, updater = shop.connect(), shop.connect()
-    blocker.execute(f"BEGIN; REINDEX TABLE {toast}")
-    update = "UPDATE fencedlock.locks SET holder = repeat('x', 10000)"
-    waits, future = shop.waits_for(blocker, lambda: updater.execute(update))
-    if not waits:
-        raise RuntimeError(f"the UPDATE did not pause: {future.result()}")
-    shop.checked()
-    blocker.execute("COMMIT")
-    future.result()
-    shop.end_hold(ending)
-    assert not shop.next.acquire(blocking=False)
+
+def rewrite_table(shop: Shop, command: str) -> None:
+    using = "USING locks_pkey" if command == "CLUSTER" else ""
+    shop.connect().execute(f"{command} fencedlock.locks {using}")
 
 
 @pytest.mark.slow
@@ -445,13 +449,9 @@ class Fault(NamedTuple):
     scenario: Callable[[Shop], None]
 
 
-_ROW_LOCK = "FOR UPDATE SKIP LOCKED"
+_ROW_LOCK = "FOR UPDATE (NOWAIT|SKIP LOCKED)"
 _GATE = r"pg_try_advisory_xact_lock\(fencedlock\.gate_v1\([\w.]+\)\)"
 _UPDATE = r"UPDATE fencedlock\.locks SET(.*?)WHERE[^;]*;"
-_TRIGGER = (
-    " CREATE TRIGGER planted BEFORE UPDATE ON fencedlock.locks FOR EACH ROW"
-    " EXECUTE FUNCTION suppress_redundant_updates_trigger();"
-)
 
 FAULTS = {
     "a grant without FOR UPDATE": Fault(
@@ -470,51 +470,33 @@ FAULTS = {
             Edit(
                 "save_v1",
                 _UPDATE,
-                rf"\g<0> PERFORM FROM fencedlock.locks WHERE key = l.key {_ROW_LOCK};",
+                r"\g<0> PERFORM FROM fencedlock.locks WHERE key = l.key FOR UPDATE;",
             ),
         ],
         REPEATABLE_READ,
         lambda shop: test_a_check_waits_for_an_uncommitted_grant_and_is_refused(shop, "expired"),
     ),
-    "a grant that relies on the row lock alone": Fault(
+    "a grant that ignores checked transactions": Fault(
         [Edit("grant_v1", _GATE, "true")],
         READ_COMMITTED,
-        lambda shop: check_in_the_middle_of_an_update(shop, "expired"),
+        lambda shop: test_the_next_holder_waits_for_the_commit_and_reads_the_write(shop, "expired"),
     ),
-    "a fast grant that relies on the row lock alone": Fault(
+    "a fast grant that ignores checked transactions": Fault(
         [Edit("acquire_v1", _GATE, "true")],
         READ_COMMITTED,
-        lambda shop: check_in_the_middle_of_an_update(shop, "released"),
+        lambda shop: test_the_next_holder_waits_for_the_commit_and_reads_the_write(
+            shop, "released"
+        ),
     ),
-    "FOR SHARE in the check": Fault(
-        [Edit("check_v1", "FOR KEY SHARE;", "FOR SHARE;")],
-        READ_COMMITTED,
-        test_renewals_and_a_second_check_do_not_wait,
+    "a check that trusts a rewritten table": Fault(
+        [Edit("load_for_check_v1", "IF NOT FOUND", "IF false")],
+        REPEATABLE_READ,
+        check_after_a_grant_and_a_rewrite,
     ),
     "a check without the end of the lease": Fault(
         [Edit("check_v1", r"l\.until_us > seen_us", "l.claim IS NOT NULL")],
         READ_COMMITTED,
         lambda shop: test_a_hold_that_has_ended_is_refused_without_a_next_holder(shop, "expired"),
-    ),
-    "a renewal that names a key column in an upsert": Fault(
-        [
-            Edit(
-                "save_v1",
-                _UPDATE,
-                "INSERT INTO fencedlock.locks SELECT l.* "
-                r"ON CONFLICT (key, era) DO UPDATE SET key = l.key, \1;",
-            )
-        ],
-        READ_COMMITTED,
-        test_renewals_and_a_second_check_do_not_wait,
-    ),
-    "a renewal that names a key column, with a trigger": Fault(
-        [
-            Edit("save_v1", r"UPDATE fencedlock\.locks SET", r"\g<0> key = l.key,"),
-            Edit("save_v1", r"\$\$;", r"\g<0>" + _TRIGGER),
-        ],
-        READ_COMMITTED,
-        test_renewals_and_a_second_check_do_not_wait,
     ),
 }
 

@@ -1,8 +1,8 @@
-"""A model of what PostgreSQL adds to the protocol: checked transactions, and waiters that poll.
+"""A model of what PostgreSQL adds to the protocol: checked transactions, turns and standbys.
 
-Delayed requests and notifications are handled as in ``redis_lock.py``, so here they arrive at once.
-The model takes PostgreSQL's row locks for granted: ``FOR KEY SHARE`` conflicts only with
-``FOR UPDATE``, and fails if the row was locked that way and then updated since the snapshot.
+Delayed requests are handled as in ``redis_lock.py``, so here they arrive at once. The model takes
+PostgreSQL's locks for granted. In particular, ``FOR KEY SHARE`` fails if the row was locked with
+``FOR UPDATE`` and then updated since the snapshot.
 """
 
 from __future__ import annotations
@@ -14,21 +14,22 @@ from typing import Any, NamedTuple
 from tests.models.search import run
 
 RULES = {
-    "key-share": "a check locks the row until the end of its transaction",
-    "weak-lock": "a check takes FOR KEY SHARE, which does not block a release",
+    "gate": "a check holds an advisory lock until the end of its transaction, which a grant needs",
+    "weak-lock": "a check keeps no lock that blocks a release",
     "lock-first": "a grant takes FOR UPDATE before it writes the token",
-    "skip-locked": "a grant does not wait for a checked transaction",
-    "idle-limit": "the server ends a checked transaction that stays idle",
+    "no-wait": "a grant does not wait for a checked transaction",
+    "idle-limit": "the transaction of a frozen holder is ended",
     "mutex": "the operations on a name run one at a time",
-    "alert": "a listening waiter is told to poll if a free lock is not handed off",
-    "bell": "the lock is handed only to a waiter whose session still listens",
-    "no-hand-off": "the lock is not handed to a waiter that polls",
-    "turn": "a free lock is reserved for the first waiter that polls",
+    "ask": "a notification only makes a waiter ask for the lock",
+    "wake": "a release notifies the first waiter",
+    "bell": "a free lock is not reserved for a waiter whose session has stopped listening",
+    "turn": "a free lock is reserved for the first waiter that listens or polls",
     "turn-end": "a turn ends if its waiter does not poll",
     "durable": "a grant is on disk before its client learns of it",
+    "confirmed": "a grant does not count if its wait for the standby was cancelled",
 }
 
-FAULTS = ("crash", "slow", "leave", "freeze", "restart")
+FAULTS = ("crash", "slow", "leave", "freeze", "restart", "forge", "cancel")
 
 NAMES = "abcdefgh"
 NOBODY = -1
@@ -61,6 +62,8 @@ class World(NamedTuple):
     """Who has a lease that has not ended."""
     token: int = 0
     queue: tuple[int, ...] = ()
+    is_unconfirmed: bool = False
+    """The standby lacks the grant to the owner."""
     is_blocked: bool = False
     """An operation holds the mutex of the name, and waits for a checked transaction."""
     damage: str = ""
@@ -87,6 +90,11 @@ class Model:
             return world.damage
         if sum(each.is_valid for each in world.contenders) > 1:
             return "two hold the lock"
+        first = self._first_waiter(world, NOBODY)
+        if world.owner == NOBODY and first != NOBODY:
+            waiter = world.contenders[first]
+            if waiter.state == "dead" and waiter.listens:
+                return "the lock is reserved for a process that is known to be dead"
         is_awaited = any(each.state in ("waits", "releases") for each in world.contenders)
         if is_awaited and all(after == world for _, after in self._progress(world)):
             return "a contender is stuck"
@@ -116,6 +124,8 @@ class Model:
         me = world.contenders[who]
         if world.owner == who:
             yield f"the lease of {NAMES[who]} ends", _expire(world)
+        if who in world.queue and me.listens:
+            yield f"the place of {NAMES[who]} expires", _unqueue(world, who)
         if me.has_turn and self.without != "turn-end":
             yield f"the turn of {NAMES[who]} ends", _change(world, who, has_turn=False)
         if me.transaction == "checked" and self.without != "idle-limit":
@@ -140,6 +150,8 @@ class Model:
                 yield f"{name} passes the check", _change(world, who, transaction="checked")
 
     def _faults(self, world: World) -> Steps:
+        # Each cancelled grant uses up a token, so without a limit the search would not end.
+        may_cancel = "cancel" in self.faults and world.token < len(world.contenders)
         for who, me in enumerate(world.contenders):
             name = NAMES[who]
             if me.state in ("waits", "holds") and "crash" in self.faults:
@@ -148,13 +160,34 @@ class Model:
             if me.state in ("waits", "holds") and "freeze" in self.faults:
                 yield f"{name} freezes", _change(world, who, state="frozen")
             if me.state == "waits" and "leave" in self.faults and not world.is_blocked:
-                yield f"{name} gives up", self._offer(_done(_unqueue(world, who), who), who)
+                yield f"{name} gives up", self._withdraw(world, who)
+            if me.state == "waits" and me.listens and "forge" in self.faults:
+                yield f"somebody else notifies {name}", self._forge(world, who)
+            if me.state == "waits" and may_cancel and not world.is_blocked:
+                yield f"{name} polls, and the commit is cancelled", self._cancel(world, who)
             if me.state == "waits" and me.has_turn and "slow" in self.faults:
                 yield f"{name} misses its turn", _change(world, who, has_turn=False)
             if me.state == "holds" and world.owner == who and "slow" in self.faults:
                 yield f"the lease of {name} ends", _expire(world)
         if "restart" in self.faults:
             yield "the server crashes and restarts", self._restart(world)
+        if world.is_unconfirmed:
+            forgotten = world._replace(owner=NOBODY, is_unconfirmed=False)
+            yield "the standby takes over", self._restart(forgotten)
+
+    def _forge(self, world: World, who: int) -> World:
+        if self.without == "ask":
+            return _change(world, who, is_valid=True)
+        return _change(world, who, polls=True)
+
+    def _cancel(self, world: World, who: int) -> World:
+        after = self._acquire(world, who)
+        if after.owner != who:
+            return after
+        after = after._replace(is_unconfirmed=True)
+        if self.without == "confirmed":
+            return after
+        return _with(after, who, world.contenders[who]._replace(polls=True, has_turn=False))
 
     def _restart(self, world: World) -> World:
         for who, me in enumerate(world.contenders):
@@ -167,13 +200,15 @@ class Model:
     # --- the functions of schema.sql
 
     def _acquire(self, world: World, who: int) -> World:
+        if world.owner == who:  # A repeated request writes again, and so waits for the standby.
+            holder = Contender("holds", world.token, is_valid=True)
+            return _with(world, who, holder)._replace(is_unconfirmed=False)
         if who not in world.queue:
             world = world._replace(queue=(*world.queue, who))
         listens = world.contenders[who].listens
         world = _change(world, who, state="waits", has_turn=not listens)
-        if world.owner == NOBODY:
-            first = self._first_waiter(world, who)
-            world = self._grant(world, who) if first == who else self._hand_off(world, first)
+        if world.owner == NOBODY and self._first_waiter(world, who) == who:
+            world = self._grant(world, who)
         if world.owner == who:
             return world
         return _change(world, who, polls=not listens or world.owner == NOBODY)
@@ -186,47 +221,39 @@ class Model:
             return in_call._replace(is_blocked=True)
         if self.without == "mutex" and not world.queue:
             return in_call  # It has seen an empty queue, and has not committed yet.
-        after = self._offer(in_call._replace(owner=NOBODY), who)
-        return after if after.is_blocked else _done(after, who)
+        return _done(self._offer(in_call._replace(owner=NOBODY, is_unconfirmed=False)), who)
 
-    def _offer(self, world: World, caller: int) -> World:
-        first = self._first_waiter(world, caller)
-        if world.owner != NOBODY or first == NOBODY:
-            return world
-        world = self._hand_off(world, first)
+    def _withdraw(self, world: World, who: int) -> World:
+        if world.owner == who:
+            world = world._replace(owner=NOBODY, is_unconfirmed=False)
+        return self._offer(_done(_unqueue(world, who), who))
+
+    def _offer(self, world: World) -> World:
+        """Notify the first waiter that listens. It is next, or it has to watch another's turn."""
         listeners = [who for who in world.queue if self._is_listening(world.contenders[who])]
-        if world.owner == NOBODY and listeners and self.without != "alert":
+        if world.owner == NOBODY and listeners and self.without != "wake":
             return _change(world, listeners[0], polls=True)
         return world
 
     def _first_waiter(self, world: World, caller: int) -> int:
         for who in world.queue:
             waiter = world.contenders[who]
-            has_turn = waiter.has_turn and self.without != "turn"
-            if who == caller or has_turn or self._is_listening(waiter):
+            has_turn = waiter.has_turn or self._is_listening(waiter)
+            if who == caller or (has_turn and self.without != "turn"):
                 return who
         return NOBODY
 
     def _is_listening(self, waiter: Contender) -> bool:
         return waiter.listens and (waiter.state != "dead" or self.without == "bell")
 
-    def _hand_off(self, world: World, who: int) -> World:
-        if world.contenders[who].listens or self.without == "no-hand-off":
-            return self._grant(world, who)
-        return world
-
     def _grant(self, world: World, who: int) -> World:
-        if _is_checked(world) and self.without != "key-share":
-            return world._replace(is_blocked=self.without == "skip-locked")
-        state = world.contenders[who].state
+        if _is_checked(world) and self.without != "gate":
+            return world._replace(is_blocked=self.without == "no-wait")
         ahead = [world.contenders[each] for each in world.queue[: world.queue.index(who)]]
-        if state == "dead":
-            return world._replace(damage="the lock is granted to a dead process")
         if any(each.state == "waits" and (each.listens or each.has_turn) for each in ahead):
             return world._replace(damage="a waiter is overtaken")
         world = _unqueue(world, who)._replace(owner=who, token=world.token + 1)
-        holder = Contender("frozen" if state == "frozen" else "holds", world.token, is_valid=True)
-        return _with(world, who, holder)
+        return _with(world, who, Contender("holds", world.token, is_valid=True))
 
     def _commit(self, world: World, who: int) -> World:
         if world.contenders[who].token != world.token:
@@ -243,7 +270,7 @@ def _expire(world: World) -> World:
     for who in world.queue:
         if world.contenders[who].state == "waits":
             world = _change(world, who, polls=True)
-    return _change(world, world.owner, is_valid=False)._replace(owner=NOBODY)
+    return _change(world, world.owner, is_valid=False)._replace(owner=NOBODY, is_unconfirmed=False)
 
 
 def _unqueue(world: World, who: int) -> World:

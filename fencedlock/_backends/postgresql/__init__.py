@@ -6,6 +6,7 @@ Read it in this order:
 - ``lock.py`` and ``backend.py`` call those functions, for one lock and for many.
 - ``server.py`` sends a call, retries it, and creates the schema at first use.
 - ``pool.py`` and ``connection.py`` provide the connections, and ``refusals.py`` explains errors.
+- ``hosts.py`` finds the primary if the URL has several hosts.
 - ``listener.py`` receives the notifications that wake waiters.
 
 The fence imports ``keys.py``, ``schema.py`` and ``open_checks.py``, so they must not need psycopg.

@@ -16,7 +16,8 @@ from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.diagnose import PostgreSQLDiagnosis
 from fencedlock._backends.postgresql.keys import full_name
 from fencedlock._backends.postgresql.lock import Pollers, PostgreSQLLock
-from fencedlock._backends.postgresql.server import Reply, Server
+from fencedlock._backends.postgresql.refusals import BlockedError, blocked
+from fencedlock._backends.postgresql.server import BLOCKED, Reply, Server
 from fencedlock._backends.postgresql.settings import Settings
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
@@ -62,14 +63,18 @@ class PostgreSQLBackend(Backend):
         def read(claim: Claim, value: str, reply: Reply) -> ClaimResponse:
             return _bound(claim).read_claim_response(claim, value, reply)
 
-        return self._ask(claims, make, read, timeout_seconds, is_urgent=True)
+        try:
+            self._server.check_primary(timeout_seconds)
+        except BackendError as error:
+            return [error for _ in claims]
+        return _for_heartbeat(self._ask(claims, make, read, timeout_seconds, is_urgent=True))
 
     def renew(
         self,
         holds: Sequence[Hold],
         timeout_seconds: float,
         *,
-        exact: bool = False,  # noqa: ARG002 - every renewal restarts the lease
+        exact: bool = False,
     ) -> list[RenewResponse | Exception]:
         def make(hold: Hold, deadline_us: int) -> str:
             return _bound(hold).renew_sql(hold, deadline_us)
@@ -77,7 +82,8 @@ class PostgreSQLBackend(Backend):
         def read(hold: Hold, value: str, reply: Reply) -> RenewResponse:
             return _bound(hold).read_renew_response(value, reply)
 
-        return self._ask(holds, make, read, timeout_seconds, is_urgent=True)
+        responses = self._ask(holds, make, read, timeout_seconds, is_urgent=True)
+        return responses if exact else _for_heartbeat(responses)
 
     def try_each(
         self, claims: Sequence[Claim], timeout_seconds: float
@@ -120,23 +126,22 @@ class PostgreSQLBackend(Backend):
         is_urgent: bool = False,
     ) -> list[_Response | Exception]:
         """Run one statement for each target, and return the response or the error for each."""
-
-        def statements(chunk: Sequence[_Target], deadline_us: int) -> str:
-            return "; ".join([make(target, deadline_us) for target in chunk])
-
         # All clients take the mutexes of the names in the same order, so they cannot deadlock.
         ordered = sorted(targets, key=lambda target: _bound(target).key)
-        responses: dict[_Target, _Response] = {}
+        responses: dict[_Target, _Response | Exception] = {}
         for first in range(0, len(ordered), CHUNK):
             chunk = ordered[first : first + CHUNK]
-            request = partial(statements, chunk)
+            calls = [partial(make, target) for target in chunk]
             try:
-                reply = self._server.ask(request, timeout_seconds, is_urgent=is_urgent)
+                reply = self._server.ask_each(calls, timeout_seconds, is_urgent=is_urgent)
             except BackendError as error:
                 # The remaining targets get the same error, as each would wait just as long.
                 return [responses.get(target, error) for target in targets]
             for target, value in zip(chunk, reply.values, strict=True):
-                responses[target] = read(target, value, reply)
+                if value == BLOCKED:
+                    responses[target] = blocked(self._server.settings.target)
+                else:
+                    responses[target] = read(target, value, reply)
         return [responses[target] for target in targets]
 
     def lock_names(self, prefix: str) -> Iterator[str]:
@@ -152,9 +157,6 @@ class PostgreSQLBackend(Backend):
         return PostgreSQLDiagnosis(self._server, timeout_seconds)
 
     # --- the life cycle
-
-    def saw(self, name: str, token: int, now: float) -> None:
-        self._server.floors.saw(name, token, self._server.time.server_us(now), int(now * 1e6))
 
     def inherit(self, parent: Backend) -> None:
         assert isinstance(parent, PostgreSQLBackend)
@@ -178,12 +180,16 @@ class PostgreSQLBackend(Backend):
         return self._server.pool.trim(now)
 
     def close(self, timeout_seconds: float) -> None:
-        self._server.pool.close()
+        self._server.pool.close(timeout_seconds)
         self._server.listening.close(timeout_seconds)
 
     def forget_connections(self) -> None:
         self._server.pool.forget()
         self._server.listening.forget()
+
+
+def _for_heartbeat(responses: list[_Response | Exception]) -> list[_Response | Exception]:
+    return [each.as_refusal() if isinstance(each, BlockedError) else each for each in responses]
 
 
 def _bound(target: Claim | Hold) -> PostgreSQLLock:

@@ -10,7 +10,7 @@ import _socket
 import os
 import selectors
 import socket
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from traceback import clear_frames
 from typing import Any, NamedTuple
@@ -21,7 +21,7 @@ from psycopg import pq
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.settings import Target
-from fencedlock._errors import BackendUnavailableError
+from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import call_without_blocking_eventlet
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
@@ -31,10 +31,22 @@ from fencedlock._platform.sockets import make_poll
 _TUPLES_OK = pq.ExecStatus.TUPLES_OK
 _FATAL_ERROR = pq.ExecStatus.FATAL_ERROR
 
+OWN_PATH = "SET LOCAL search_path = pg_catalog, pg_temp; "
+"""Precedes a query that uses more than our own functions, so that it gets the built-in ones."""
+
 _HELLO = (
+    f"{OWN_PATH}"
     "SELECT concat_ws(' ', CAST(date_part('epoch', clock_timestamp()) * 1000000 AS bigint), "
     "pg_backend_pid(), current_setting('transaction_read_only'), current_user)"
 )
+
+_LACKS_STANDBY = (
+    f"{OWN_PATH}SELECT names <> '' AND NOT EXISTS ("
+    "SELECT FROM pg_stat_replication "
+    "WHERE strpos(names, '*') > 0 OR strpos(names, lower(application_name)) > 0"
+    ") FROM lower(current_setting('synchronous_standby_names')) AS names"
+)
+"""The standbys are recognized by their names, because few roles may see their ``sync_state``."""
 
 
 class BrokenConnectionError(BackendUnavailableError):
@@ -56,11 +68,23 @@ class _PsycopgConnection(psycopg.Connection[Any]):
         """Do not warn. A forked child must drop the connections of its parent unclosed."""
 
 
+class _Warnings:
+    """Receives the warnings of a connection."""
+
+    is_unconfirmed = False
+    """True if a commit has stopped waiting for the synchronous standby. It reports success."""
+
+    def receive(self, warning: psycopg.errors.Diagnostic) -> None:
+        # The text depends on lc_messages, and the SQLSTATE is that of any warning.
+        if warning.source_function == "SyncRepWaitForLSN":
+            self.is_unconfirmed = True
+
+
 class Connection:
     """An open connection. One thread at a time uses it.
 
-    Any thread may call :meth:`interrupt`. ``_mutex`` keeps that method from using the number of a
-    socket that :meth:`close` has already given back to the system.
+    Any thread may call :meth:`cancel` and :meth:`interrupt`. ``_mutex`` keeps the latter from using
+    the number of a socket that :meth:`close` has already given back to the system.
     """
 
     hello: Hello
@@ -68,10 +92,18 @@ class Connection:
     def __init__(self, opened: psycopg.Connection[Any], target: Target) -> None:
         self._opened = opened
         self._pgconn = opened.pgconn
-        self._target = target
+        self.target: Target = target
         self._socket = self._pgconn.socket
         self._poll = make_poll(self._socket)
         self._mutex = make_mutex()
+        self._warnings = _Warnings()
+        opened.add_notice_handler(self._warnings.receive)
+        self._process_id = self._pgconn.backend_pid
+        # libpq can't make this once the connection has broken.
+        can_cancel = psycopg.capabilities.has_cancel_safe()
+        self._cancellation = self._pgconn.cancel_conn() if can_cancel else None
+        self.is_running: bool = False
+        """True if the server may be working on a query. :meth:`cancel` clears it."""
         self.is_usable: bool = True
         """False during a query, and for ever if a query was cut short."""
 
@@ -109,21 +141,28 @@ class Connection:
     def _greet(self, timeout_seconds: float, *, was_reached: bool) -> None:
         major = self._pgconn.server_version // 10000
         if major < refusals.MIN_VERSION:
-            raise refusals.of_version(self._target, major)
+            raise refusals.of_version(self.target, major)
         asked_at = now_seconds()
         try:
             (reply,) = self.query(_HELLO, asked_at + timeout_seconds)
         except StatementError as error:
-            raise refusals.of_statement(error, self._target, "") from None
+            raise refusals.of_statement(error, self.target, "") from None
         except BackendUnavailableError as error:
             error.record_attempt(sent=False)
             raise
         server_us, process_id, read_only, role = reply.split(" ", 3)
         if read_only == "on":
-            raise refusals.of_standby(self._target, was_reached=was_reached)
+            raise refusals.of_standby(self.target, was_reached=was_reached)
         # A pooler makes up the process id that it sends in the handshake.
-        is_direct = int(process_id) == self._pgconn.backend_pid
+        is_direct = int(process_id) == self._process_id
         self.hello = Hello(asked_at, int(server_us), role, is_direct)
+
+    def lacks_standby(self, timeout_seconds: float) -> bool:
+        """Return True if commits wait for a synchronous standby, and none is connected."""
+        try:
+            return self.query(_LACKS_STANDBY, now_seconds() + timeout_seconds) == ["t"]
+        except StatementError:
+            return False  # The role may not read the view.
 
     def query(self, sql: str, until: float) -> list[str]:
         """Run statements in one transaction. Return the single value that each SELECT gives.
@@ -141,6 +180,8 @@ class Connection:
         if not initialized[0]:
             raise CopiedProcessError
         self.is_usable = False
+        self.is_running = True
+        self._warnings.is_unconfirmed = False
         try:
             pgconn.send_query(request)
             if self._flush():
@@ -152,7 +193,10 @@ class Connection:
                     refusal = self._refusal(result)
         except psycopg.OperationalError as error:
             raise self._broken(refusals.words_of(error)) from None
+        self.is_running = False
         self.is_usable = True
+        if self._warnings.is_unconfirmed:
+            raise refusals.unconfirmed(self.target)
         if refusal is not None:
             try:
                 raise refusal
@@ -163,7 +207,7 @@ class Connection:
     def _next_result(self, until: float) -> pq.abc.PGresult | None:
         while self._pgconn.is_busy():
             if not self._receive(until):
-                raise refusals.no_response(self._target)
+                raise refusals.no_response(self.target)
         return self._pgconn.get_result()
 
     def _refusal(self, result: pq.abc.PGresult) -> StatementError:
@@ -177,7 +221,7 @@ class Connection:
         return StatementError(sqlstate, words)
 
     def _broken(self, words: str) -> BrokenConnectionError:
-        return BrokenConnectionError(*refusals.unavailable(self._target, words, sent=True).args)
+        return BrokenConnectionError(*refusals.unavailable(self.target, words, sent=True).args)
 
     def _receive(self, until: float) -> bool:
         """Wait for data, and let libpq read it. Return False if there is none by this time."""
@@ -199,7 +243,7 @@ class Connection:
             selector.register(self._socket, selectors.EVENT_READ | selectors.EVENT_WRITE)
             while self._flush():
                 if not selector.select(until - now_seconds()):
-                    raise refusals.no_response(self._target)
+                    raise refusals.no_response(self.target)
                 self._receive(0.0)  # The server may be unable to read until we do.
 
     def notifications(self, until: float) -> list[str]:
@@ -227,10 +271,37 @@ class Connection:
                 self.notifications(0.0)
         return self.is_usable
 
+    def cancel(self, timeout_seconds: float) -> None:
+        """Try to end the query that is running. The connection must not be used for another one.
+
+        Closing the connection is not enough. A commit that waits for a standby does not notice, and
+        keeps its server process until the standby is back. A pooler forwards the cancellation only
+        while the connection is still open.
+        """
+        with self._mutex:
+            was_running = self.is_running
+            self.is_running = False
+        if not was_running:
+            return
+        with suppress(psycopg.Error, OSError, BackendError, StatementError):
+            if self._cancellation is not None:
+                _send_cancellation(self._cancellation, now_seconds() + timeout_seconds)
+            elif self.hello.is_direct:
+                self._cancel_by_query(timeout_seconds)
+
+    def _cancel_by_query(self, timeout_seconds: float) -> None:
+        """Cancel with a libpq older than 17, whose own function blocks all threads in psycopg."""
+        sql = (
+            f"{OWN_PATH}SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity "
+            f"WHERE pid = {self._process_id} AND query LIKE '%fencedlock.%'"
+        )
+        with closing(Connection.open(self.target, timeout_seconds, was_reached=True)) as other:
+            other.query(sql, now_seconds() + timeout_seconds)
+
     def interrupt(self) -> None:
         """Make the current and every later use of the connection fail, from any thread."""
         with self._mutex:
-            if self._pgconn.status != pq.ConnStatus.OK:
+            if self.is_closed:
                 return
             try:
                 borrowed = _socket.socket(fileno=self._socket)
@@ -240,6 +311,11 @@ class Connection:
                     borrowed.detach()
             except OSError as error:
                 raise_if_handlers(error)  # Otherwise the server has closed it first.
+
+    @property
+    def is_closed(self) -> bool:
+        """True once the connection has been closed, or has broken."""
+        return self._pgconn.status != pq.ConnStatus.OK
 
     def close(self) -> None:
         """Close the connection, without waiting for the server."""
@@ -255,7 +331,26 @@ class Connection:
         """
         self.is_usable = False
         self._mutex = make_mutex()
-        if self._pgconn.status == pq.ConnStatus.OK:
+        if not self.is_closed:
             nothing = os.open(os.devnull, os.O_RDWR)
             os.dup2(nothing, self._socket, inheritable=False)
             os.close(nothing)
+
+
+def _send_cancellation(cancellation: pq.abc.PGcancelConn, until: float) -> None:
+    """Send a cancel request on a connection of its own, and wait until the server has taken it."""
+    events = {
+        pq.PollingStatus.READING: selectors.EVENT_READ,
+        pq.PollingStatus.WRITING: selectors.EVENT_WRITE,
+    }
+    try:
+        cancellation.start()
+        event: int | None = selectors.EVENT_WRITE
+        while event is not None:
+            with selectors.DefaultSelector() as selector:
+                selector.register(cancellation.socket, event)
+                if not selector.select(until - now_seconds()):
+                    return
+            event = events.get(pq.PollingStatus(cancellation.poll()))
+    finally:
+        cancellation.finish()

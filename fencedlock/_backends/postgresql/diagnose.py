@@ -5,6 +5,22 @@ from __future__ import annotations
 from fencedlock._backends.postgresql.server import Server
 from fencedlock._core.diagnosis import Diagnosis
 
+_MAINTENANCE = (
+    "VACUUM FULL, CLUSTER and LOCK TABLE stop all renewals while they wait for the tables in the "
+    "schema fencedlock, for example behind pg_dump: run them with a lock_timeout of 1 s"
+)
+_OWN_POOL = (
+    "give the locks a role of their own, so that the pooler keeps a separate pool for them. "
+    "Otherwise long transactions can occupy all sessions, and leases expire"
+)
+_SHARES_ROLE = (
+    "SELECT count(*) > 0 FROM pg_stat_activity AS own JOIN pg_stat_activity AS other "
+    "USING (datid, usesysid, backend_type) WHERE own.pid = pg_backend_pid() "
+    "AND other.client_addr IS NOT DISTINCT FROM own.client_addr "
+    "AND other.application_name <> own.application_name AND other.query NOT LIKE '%fencedlock%'"
+)
+"""Whether another program has sessions that come from the same pooler, with the same role."""
+
 
 class PostgreSQLDiagnosis(Diagnosis):
     """Checks what a crash or a failover would lose, and whether notifications arrive."""
@@ -21,7 +37,10 @@ class PostgreSQLDiagnosis(Diagnosis):
             crash = "with durable=false, a crash of the server can lose the latest grants"
         problem = self._server.listening.problem()
         waking = f"waiters poll. {problem}" if problem else "waiters are woken by notifications"
-        return [f"PostgreSQL {version}: {crash}", waking]
+        lines = [f"PostgreSQL {version}: {crash}", waking, _MAINTENANCE]
+        if self._server.is_behind_proxy:
+            lines.append(f"if a pooler serves your application too, {_OWN_POOL}")
+        return lines
 
     def risks(self) -> list[str]:
         risks = []
@@ -33,7 +52,15 @@ class PostgreSQLDiagnosis(Diagnosis):
                 "autovacuum = on"
             )
         has_standbys = self._value("SELECT count(*) > 0 FROM pg_stat_replication") == "t"
-        if has_standbys and not self._setting("synchronous_standby_names"):
+        is_synchronous = bool(self._setting("synchronous_standby_names"))
+        if is_synchronous and self._setting("synchronous_commit") == "local":
+            risks.append(
+                "synchronous_commit is local, so a failover can lose grants: set it to on for the "
+                "role that uses the locks"
+            )
+        if self._server.is_behind_proxy and self._value(_SHARES_ROLE) == "t":
+            risks.append(f"another program uses the same role through the pooler: {_OWN_POOL}")
+        if has_standbys and not is_synchronous:
             risks.append(
                 "replication is asynchronous, so a failover can lose grants: set "
                 "synchronous_standby_names, or check tokens in the transactions that write"

@@ -4,6 +4,8 @@ The connection picks a random number, its *bell*. It listens on the channel ``fe
 and holds the advisory lock with that number as a sign of life. Both are session state, so the
 client first finds out whether it has a session of its own. If not, it has no bell, and the server
 tells its waiters when to poll.
+
+Any role can send a notification on any channel, so a notification only makes a waiter poll.
 """
 
 from __future__ import annotations
@@ -13,7 +15,8 @@ import secrets
 from collections.abc import Callable
 from contextlib import closing
 
-from fencedlock._backends.postgresql.connection import Connection
+from fencedlock._backends.postgresql.connection import OWN_PATH, Connection
+from fencedlock._backends.postgresql.hosts import Hosts
 from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.settings import Settings
 from fencedlock._core.backend import Listener
@@ -47,17 +50,25 @@ class Listening:
 
     Args:
         settings: Where to listen.
+        hosts: Opens the connections for requests.
         timeout_seconds: The timeout of each request.
         ask: Runs a SELECT on a connection for requests, with a timeout, and returns its value.
     """
 
     def __init__(
-        self, settings: Settings, timeout_seconds: float, ask: Callable[[str, float], str]
+        self,
+        settings: Settings,
+        hosts: Hosts,
+        timeout_seconds: float,
+        ask: Callable[[str, float], str],
     ) -> None:
         self.bell: int | None = None
         """The number by which the server knows the connection, or None if waiters must poll."""
         self._settings = settings
         self._is_chosen = settings.listen_target is not settings.target
+        self._hosts = hosts
+        if self._is_chosen:
+            self._hosts = Hosts(settings.listen_target, timeout_seconds, lambda _host: None)
         self._has_logged = False
         self._timeout_seconds = timeout_seconds
         self._ask = ask
@@ -82,6 +93,14 @@ class Listening:
         listener = self._listener
         if listener is not None:
             listener.request_poll(claim_id)
+
+    def leave_host(self) -> None:
+        """Connect again, because the client's requests now go to another host."""
+        connection = self._connection
+        if connection is not None:
+            if self._is_chosen:
+                self._hosts.demote(connection.target)
+            connection.interrupt()
 
     def problem(self) -> str:
         """Test on a separate connection whether notifications arrive. Return why not, or ""."""
@@ -139,7 +158,7 @@ class Listening:
             while True:
                 payloads = connection.notifications(now_seconds() + PING_SECONDS)
                 for payload in payloads:
-                    self._deliver(payload)
+                    self.wake(payload)
                 if not payloads:
                     self._query(connection, "SELECT 1")
 
@@ -151,22 +170,11 @@ class Listening:
         if has_changed and listener is not None and not self._closed.is_set():
             listener.reconnected()  # The keepalives tell the server about the change.
 
-    def _deliver(self, payload: str) -> None:
-        listener = self._listener
-        if listener is None:
-            return
-        match payload.split():
-            case [claim_id, token, abandoned] if token.isdecimal():
-                listener.notify(claim_id, int(token), abandoned == "1")
-            case [claim_id]:
-                listener.request_poll(claim_id)
-
     def _connect(self) -> Connection:
-        target = self._settings.listen_target
-        return Connection.open(target, self._timeout_seconds, was_reached=True)
+        return self._hosts.connect(was_reached=True)
 
     def _query(self, connection: Connection, sql: str) -> list[str]:
-        return connection.query(sql, now_seconds() + self._timeout_seconds)
+        return connection.query(OWN_PATH + sql, now_seconds() + self._timeout_seconds)
 
     def _subscribe(self, connection: Connection) -> int:
         """Start listening, and return the bell.

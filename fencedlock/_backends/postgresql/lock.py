@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import json
 import math
+import time
 import weakref
+from contextlib import suppress
 from functools import partial
 from typing import Literal
 from urllib.parse import unquote
 
+from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.keys import escaped, full_name, key_of
 from fencedlock._backends.postgresql.open_checks import checked_in
+from fencedlock._backends.postgresql.refusals import BlockedError
 from fencedlock._backends.postgresql.server import Reply, Server
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.info import Detail, LockInfo, Waiter
+from fencedlock._core.info import Blocker, Detail, LockInfo, Waiter
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._core.responses import (
     RELEASED,
@@ -26,11 +30,18 @@ from fencedlock._core.responses import (
     RenewResponse,
     Waiting,
 )
+from fencedlock._core.wording import blocked_by
 from fencedlock._errors import BackendError, WouldDeadlockError
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.clock import Deadline, now_seconds
 
 MIN_RECHECK_SECONDS = 0.01
 """The shortest delay before a waiter polls a lock whose lease is about to expire."""
+
+BLOCKED_RECHECK_SECONDS = 0.25
+"""The delay before a waiter tries again if another session has locked the row of its lock."""
+
+TERMINATION_POLL_SECONDS = 0.01
+"""The interval at which a client checks whether the sessions that it has terminated are gone."""
 
 POLL_US_PER_LOCK = 2000
 """Each lock that a client polls lengthens all its intervals, which limits the total rate."""
@@ -70,7 +81,7 @@ Pollers = weakref.WeakValueDictionary[str, ClaimState]
 
 
 class PostgreSQLLock:
-    """One lock. Implements :class:`~fencedlock._core.claims.ExpiringLock`, and is immutable."""
+    """One lock. Implements ``ExpiringLock`` and ``BlockableLock``, and is immutable."""
 
     def __init__(self, server: Server, name: str, pollers: Pollers) -> None:
         self.name: str = name
@@ -97,10 +108,14 @@ class PostgreSQLLock:
         except BackendError as error:
             if not error.sent:
                 state.settled(earlier_us)
+            if isinstance(error, BlockedError) and not claim.detached:
+                return self._blocked_response(claim, error, timeout_seconds)
             raise
         if not reply.is_replayed:
             state.settled(earlier_us)
         response = self.read_claim_response(claim, reply.values[0], reply)
+        if claim.detached and isinstance(response, Gone):
+            self._server.check_primary(timeout_seconds)  # An old primary may not know the secret.
         if state.checked_in and isinstance(response, Waiting) and not response.owner:
             self._raise_if_own_transaction_is_open(claim, timeout_seconds)
         return response
@@ -115,12 +130,12 @@ class PostgreSQLLock:
             if claim.closed:
                 mode = "stay"
         floor = server.floors.of(self.name, _us(now_seconds()))
-        delay_us = _us(server.lock_delay_seconds)
+        lease_us = _us(claim.lease_seconds) + _us(server.lock_delay_seconds)
         bell = server.listening.bell
         return (
             f"SELECT fencedlock.acquire_v1({self._key_and_name}, '{claim.id}', "
             f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
-            f"{_us(claim.lease_seconds) + delay_us}, {delay_us}, {floor}, {self._is_durable}, "
+            f"{lease_us}, {floor}, {self._is_durable}, "
             f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
             f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us})"
         )
@@ -133,21 +148,36 @@ class PostgreSQLLock:
         server.time.learn_time(int(now_us), asked_at)
         if kind == "granted":
             token, lease_us, abandoned = map(int, words)
-            server.floors.saw(self.name, token, int(now_us), _us(asked_at))
+            server.floors.saw(self.name, token, int(now_us), _us(now_seconds()))
             return token, self._ends_at(asked_at, lease_us), bool(abandoned), False
         if kind == "busy":
             return Busy("".join(words))
         if kind == "gone":
             return Gone()
-        issued, left_us, poll_us = map(int, words[:3])
-        owner = "".join(words[3:])
+        left_us, poll_us = map(int, words[:2])
+        owner = "".join(words[2:])
         now = now_seconds()
         held_until = now + max(left_us / 1e6, MIN_RECHECK_SECONDS) if owner else 0.0
         recheck_at = held_until or math.inf
         if poll_us:
             self._pollers[self.key] = claim.backend_state
             recheck_at = min(recheck_at, now + poll_us / 1e6)
-        return Waiting(asked_at, issued, recheck_at, owner, held_until=held_until)
+        return Waiting(asked_at, 0, recheck_at, owner, held_until=held_until)
+
+    def _blocked_response(
+        self, claim: Claim, error: BlockedError, timeout_seconds: float
+    ) -> Busy | Waiting:
+        """Return the response for a claim whose request was blocked by another session.
+
+        The error would count as an outage of the whole server, and affect other locks' waiters.
+        """
+        why = str(error)
+        with suppress(BackendError):
+            why = blocked_by(self.inspect(min(timeout_seconds, BLOCKED_RECHECK_SECONDS))) or why
+        if not claim.blocking:
+            return Busy(no_service=why)
+        now = now_seconds()
+        return Waiting(now, 0, now + BLOCKED_RECHECK_SECONDS, no_service=why)
 
     def _raise_if_own_transaction_is_open(self, claim: Claim, timeout_seconds: float) -> None:
         transaction_id = claim.backend_state.checked_in
@@ -194,7 +224,12 @@ class PostgreSQLLock:
     # --- releasing
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
-        reply = self._server.ask(partial(self.release_sql, hold), timeout_seconds, attempts)
+        try:
+            reply = self._server.ask(partial(self.release_sql, hold), timeout_seconds, attempts)
+        except BlockedError as error:
+            if hold.is_detached:  # Only detach() passes its error on to the caller.
+                raise
+            raise error.as_refusal() from None
         return self.read_release_response(reply.values[0], reply)
 
     def release_sql(self, hold: Hold, deadline_us: int) -> str:
@@ -211,8 +246,6 @@ class PostgreSQLLock:
         kind, _, detail = value.partition(" ")
         if kind == "lost":
             return NotOurs(ended=int(detail), replayed=reply.is_replayed)
-        if detail:
-            self._server.listening.wake(detail)
         return RELEASED
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
@@ -220,7 +253,10 @@ class PostgreSQLLock:
             f"{self._key_and_name}, '{claim.id}', {claim.backend_state.deadline_us}, "
             f"{_text(claim.detached)}, {self._is_durable}"
         )
-        self._call("withdraw_v1", arguments, timeout_seconds)
+        try:
+            self._call("withdraw_v1", arguments, timeout_seconds)
+        except BlockedError as error:
+            raise error.as_refusal() from None
 
     # --- administration
 
@@ -228,6 +264,26 @@ class PostgreSQLLock:
         arguments = f"'{self.key}', {token:d}, {self._is_durable}"
         reply = self._call("force_release_v1", arguments, timeout_seconds)
         return reply.values == ["done"] or reply.is_replayed
+
+    def unblock(self, token: int, timeout_seconds: float) -> bool:
+        try:
+            was_held = self.force_release(token, timeout_seconds)  # No more checks pass after this.
+        except BlockedError:
+            self._terminate_blockers(token, timeout_seconds)
+            was_held = self.force_release(token, timeout_seconds)
+        return self._terminate_blockers(token, timeout_seconds) or was_held
+
+    def _terminate_blockers(self, token: int, timeout_seconds: float) -> bool:
+        """End the transactions that block the lock, and wait for that. False if there are none."""
+        sql = f"SELECT fencedlock.terminate_blockers_v1('{self.key}', {token:d})"
+        deadline = Deadline(timeout_seconds)
+        has_signalled = False
+        while (reply := self._server.value(sql, timeout_seconds)) != "none":
+            if reply != "signalled" or not deadline.left():
+                raise refusals.of_termination(reply, self.name)
+            has_signalled = True
+            time.sleep(TERMINATION_POLL_SECONDS)
+        return has_signalled
 
     def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
         arguments = f"'{self.key}', {token:d}, {_us(seconds)}, {self._is_durable}"
@@ -239,13 +295,13 @@ class PostgreSQLLock:
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         sql = f"SELECT fencedlock.inspect_v1('{self.key}', {detail is not Detail.LOCK_HOLDER})"
-        found = json.loads(self._server.value(sql, timeout_seconds) or "{}")
-        row = found.get("lock", {})
-        now_us = found.get("now_us", 0)
+        found = json.loads(self._server.value(sql, timeout_seconds))
+        row = found["lock"] or {}
+        now_us = found["now_us"]
         is_held = row.get("claim") is not None and row["until_us"] > now_us
         waiters = [
             Waiter(claim_id, unquote(holder or ""), (until_us - now_us) / 1e6)
-            for claim_id, holder, until_us in found.get("waiters") or ()
+            for claim_id, holder, until_us in found["waiters"] or ()
             if until_us > now_us
         ]
         return LockInfo(
@@ -259,6 +315,7 @@ class PostgreSQLLock:
             issued=row.get("token") or None,
             waiters=tuple(waiters),
             held_since=row["since_us"] / 1e6 if is_held else None,
+            blockers=tuple([Blocker(*fields) for fields in found["blockers"] or ()]),
         )
 
     def _call(
@@ -277,8 +334,7 @@ def _mode_of(claim: Claim, join: bool) -> Mode:
         return "attach"
     if not join:
         return "try"
-    # A claim that has lost its place must not take another. A notification of a grant that has
-    # ended may still be on its way.
+    # A claim that has lost its place is replaced by a new claim, as on the other backends.
     return "join" if claim.issued is None else "stay"
 
 

@@ -9,15 +9,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.settings import Target
 from fencedlock._errors import BackendError
-from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import Event, make_mutex, raise_if_handlers
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.interrupts import Event, make_mutex
 from fencedlock._platform.process import CopiedProcessError, initialized
-from fencedlock._platform.threads import Worker
+from fencedlock._platform.threads import Worker, interpreter_ends, run_in_background
 from fencedlock._platform.wakeup import Wakeup
 
 MAX_CONNECTIONS = 4
@@ -31,6 +32,12 @@ FULL_SECONDS = 5.0
 
 CHECK_SECONDS = 1.0
 """How often a queued caller looks for a slot that an interrupted thread has not given back."""
+
+CANCEL_SECONDS = 5.0
+"""How long the server may take to accept the cancellation of a request."""
+
+LAST_CANCEL_SECONDS = 0.5
+"""The same for a client that is being closed, and for a process that is exiting."""
 
 
 class _Opening:
@@ -47,11 +54,7 @@ class _Opening:
         self._open_connection = open_connection
 
     def start(self) -> None:
-        try:
-            Worker(self._run, "fencedlock-connect").start()
-        except RuntimeError as error:
-            raise_if_handlers(error)
-            self._run()  # The interpreter is exiting, or there are too many threads.
+        run_in_background(self._run, "fencedlock-connect")
 
     def _run(self) -> None:
         try:
@@ -74,13 +77,12 @@ class _Slot:
     def is_free(self) -> bool:
         return self.user is None or self.user.is_over
 
-    def discard(self) -> None:
-        """Close the connection, and drop one that is being opened."""
+    def empty(self) -> Connection | None:
+        """Give up the connection and return it. Drop a connection that is being opened."""
         connection = self.connection
         self.connection = None
         self.opening = None
-        if connection is not None:
-            connection.close()
+        return connection
 
 
 class Loan:
@@ -107,8 +109,8 @@ class Loan:
 class Pool:
     """Lends connections in the order in which callers ask for them.
 
-    ``_mutex`` guards the queue and the users of the slots, and is never held during I/O. The other
-    fields are hints, which any thread assigns.
+    ``_mutex`` guards the queue, the users of the slots and changes of ``_abandoned``, and is never
+    held during I/O. The other fields are hints, which any thread assigns.
 
     Args:
         target: The database, for messages.
@@ -122,6 +124,8 @@ class Pool:
         self._slots = [_Slot() for _ in range(MAX_CONNECTIONS)]
         self._ordinary_slots = self._slots[:-1]
         self._queue: deque[Loan] = deque()
+        self._abandoned: dict[Connection, Worker] = {}
+        """The connections that have left their slots, until their requests are cancelled."""
         self._responded_at = 0.0
         self._full_until = 0.0
         self._has_lost_one = False
@@ -253,7 +257,29 @@ class Pool:
 
     def _lose(self, slot: _Slot) -> None:
         self._has_lost_one = True
-        slot.discard()
+        self._discard(slot)
+
+    def _discard(self, slot: _Slot) -> None:
+        """Close the connection of a slot. If a request is running on it, cancel that first."""
+        connection = slot.empty()
+        if connection is None:
+            return
+        if not connection.is_running:
+            connection.close()
+            return
+        end = partial(self._cancel_and_close, connection)
+        worker = run_in_background(end, "fencedlock-cancel")
+        with self._mutex:
+            if not connection.is_closed:
+                self._abandoned[connection] = worker
+
+    def _cancel_and_close(self, connection: Connection) -> None:
+        try:
+            connection.cancel(LAST_CANCEL_SECONDS if interpreter_ends() else CANCEL_SECONDS)
+        finally:
+            connection.close()
+            with self._mutex:
+                self._abandoned.pop(connection, None)
 
     def _for_each_idle(self, action: Callable[[_Slot], object]) -> None:
         """Call the function with each free slot, while no other thread can take that slot."""
@@ -276,9 +302,15 @@ class Pool:
         def discard(slot: _Slot) -> None:
             # A handshake can't be stopped, so its slot must not start another one.
             if slot.opening is None or slot.opening.ended.is_set():
-                slot.discard()
+                self._discard(slot)
 
         self._for_each_idle(discard)
+
+    def leave_hosts_except(self, host: Target) -> None:
+        """Break the connections to all other hosts, so that their requests are sent again."""
+        for connection in self._connections():
+            if connection.target is not host:
+                connection.interrupt()
 
     def was_disconnected(self) -> bool:
         """Return True if a connection has broken since the last call."""
@@ -301,20 +333,25 @@ class Pool:
         def trim(slot: _Slot) -> None:
             if slot.opening is None or slot.opening.ended.is_set():  # noqa: SIM102
                 if count() > 1 and now - slot.used_at >= IDLE_SECONDS:
-                    slot.discard()
+                    self._discard(slot)
 
         if count() > 1:
             self._for_each_idle(trim)
         return now + IDLE_SECONDS if count() > 1 else None
 
-    def close(self) -> None:
-        """Close all connections, and make the requests that are in progress fail."""
+    def close(self, timeout_seconds: float) -> None:
+        """Close all connections, and cancel the requests that are in progress."""
         with self._mutex:
             self._is_closed = True
             for loan in self._queue:
                 assert loan.wakeup is not None
                 loan.wakeup.wake()
-        self._for_each_idle(_Slot.discard)
+        self._for_each_idle(self._discard)
+        deadline = Deadline(min(timeout_seconds, LAST_CANCEL_SECONDS))
+        for connection in self._connections():
+            connection.cancel(deadline.left())
+        for worker in list(self._abandoned.values()):
+            worker.wait(deadline.left())
         for connection in self._connections():
             connection.interrupt()
 
@@ -322,7 +359,7 @@ class Pool:
         """In a forked child, drop the parent's connections."""
         self._mutex = make_mutex()
         self._is_closed = True
-        for connection in self._connections():
+        for connection in [*self._connections(), *self._abandoned]:
             connection.forget()
 
     def _connections(self) -> list[Connection]:

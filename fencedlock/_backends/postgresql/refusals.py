@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._backends.postgresql.settings import Target
-from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
+from fencedlock._errors import (
+    BackendError,
+    BackendMisconfiguredError,
+    BackendUnavailableError,
+    is_final,
+)
 
 MIN_VERSION = 13
 
@@ -12,12 +17,14 @@ NOT_INSTALLED = ("3F000", "42883", "42P01")
 """The SQLSTATEs for a missing schema, function and table."""
 WRONG_ISOLATION = "FL002"
 READ_ONLY = "25006"
+LOCK_NOT_AVAILABLE = "55P03"
 _NO_PRIVILEGE = "42501"
 _TEMPORARY = ("40", "53", "55", "57", "58")
 """The classes of SQLSTATEs for conflicts, exhausted resources, timeouts and I/O errors."""
 
 # libpq reports no SQLSTATE for a failed connection, so its English messages are matched.
 _NOT_NOW = ("the database system is", "too many", "connection slots", "no more connections")
+_READ_ONLY = ("session is read-only", "hot standby mode")
 _LOGIN = "check the user and the password"
 _ADVICE_BY_REFUSAL = {
     "authentication failed": _LOGIN,
@@ -50,6 +57,29 @@ class StatementError(Exception):
         self.sqlstate: str = sqlstate
 
 
+class BlockedError(BackendUnavailableError):
+    """Another session has locked something that the request needs. The server itself works."""
+
+    def as_refusal(self) -> BackendError:
+        """Return the same error for the heartbeat, which must not conclude that the server is down.
+
+        It would then hold back the renewals and releases of other locks.
+        """
+        refusal = BackendError(*self.args)
+        refusal.record_attempt(sent=self.sent)
+        return refusal
+
+
+def blocked(target: Target) -> BlockedError:
+    """Return the error for a request that was rolled back because it could not get a lock."""
+    error = BlockedError(
+        f"another session at {target.where} has locked the row or the table of the lock, or its "
+        "commit is slow: look for that session with `fencedlock show` or in pg_stat_activity"
+    )
+    error.record_attempt(sent=False)
+    return error
+
+
 def unavailable(target: Target, why: str, *, sent: bool) -> BackendUnavailableError:
     """Return the error for a server that does not serve requests now."""
     error = BackendUnavailableError(f"the lock server at {target.where} is unavailable: {why}")
@@ -74,6 +104,12 @@ def no_response(target: Target) -> BackendUnavailableError:
     return unavailable(target, "it did not respond in time", sent=True)
 
 
+def unconfirmed(target: Target) -> BackendUnavailableError:
+    """Return the error for a commit that has taken effect, but that a failover could undo."""
+    why = "its synchronous standby has not confirmed a commit, and the wait was cancelled"
+    return unavailable(target, why, sent=True)
+
+
 def misconfigured(target: Target, why: str) -> BackendMisconfiguredError:
     """Return the error for a server that can't be used until somebody changes something."""
     error = BackendMisconfiguredError(f"can't use the lock server at {target.where}: {why}")
@@ -93,7 +129,7 @@ def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendEr
     """Explain a connection that has failed other than by a timeout. See decision 32."""
     if [sign for sign in _NOT_NOW if sign in words]:
         return _not_connected(target, words)
-    if "session is read-only" in words or "hot standby mode" in words:
+    if [sign for sign in _READ_ONLY if sign in words]:
         # The other hosts of the URL are down, so a failover may be in progress.
         return _not_connected(target, f"no host is a primary: {words}")
     for sign, advice in _ADVICE_BY_REFUSAL.items():
@@ -103,6 +139,34 @@ def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendEr
         return _not_connected(target, words)
     why = f"{words}; check the address, and that PostgreSQL is running"
     return _not_connected(target, why).as_final()
+
+
+def of_hosts(errors: list[Exception]) -> Exception:
+    """Return the error that says most about a URL whose hosts have all failed."""
+
+    def rank(error: Exception) -> tuple[bool, bool, bool]:
+        may_pass = any(sign in str(error) for sign in (*_NOT_NOW, *_READ_ONLY))
+        return may_pass, isinstance(error, BackendMisconfiguredError), not is_final(error)
+
+    return max(errors, key=rank)
+
+
+def of_termination(reply: str, name: str) -> BackendError:
+    """Explain why a transaction that blocks a lock was not ended. See ``terminate_blockers_v1``."""
+    kind, _, details = reply.partition(" ")
+    why = "a transaction that was told to end is still open: try again"
+    if kind == "prepared":
+        why = (
+            "a prepared transaction has checked its token: find it in pg_prepared_xacts, and end "
+            "it with COMMIT PREPARED or ROLLBACK PREPARED"
+        )
+    elif kind == "refused":
+        pid, _, role = details.partition(" ")
+        why = (
+            f"this role may not terminate backend {pid} of role {role!r}: connect as that role, or "
+            "as a member of pg_signal_backend. Only a superuser can terminate a superuser's backend"
+        )
+    return BackendError(f"lock {name!r} is still blocked, because {why}", lock=name)
 
 
 def of_version(target: Target, major: int) -> BackendError:
@@ -123,6 +187,8 @@ def of_statement(error: StatementError, target: Target, role: str) -> BackendErr
     if error.sqlstate == _NO_PRIVILEGE:
         grants = _grants(role)
         return misconfigured(target, f"{error}. Let the owner of the schema run: {grants}")
+    if error.sqlstate == LOCK_NOT_AVAILABLE:
+        return blocked(target)
     if error.sqlstate.startswith(_TEMPORARY):
         return unavailable(target, str(error), sent=False)
     refusal = BackendError(f"the lock server at {target.where} refused the request: {error}")

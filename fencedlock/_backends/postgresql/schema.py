@@ -13,7 +13,17 @@ GRANTS = (
 
 _SCRIPT = (resources.files(__package__) / "schema.sql").read_text("ascii")
 
-DDL: str = f"DO $fencedlock$ BEGIN\n\n{_SCRIPT}\nEND $fencedlock$;\n"
+DDL: str = f"""\
+DO $fencedlock$
+DECLARE
+    own_path pg_catalog.text := pg_catalog.current_setting('search_path');
+BEGIN
+SET LOCAL search_path = pg_catalog, pg_temp;
+
+{_SCRIPT}
+PERFORM set_config('search_path', own_path, true);  -- for the rest of a migration
+END $fencedlock$;
+"""
 """``schema.sql`` as one statement, which is safe to run repeatedly.
 
 One statement is atomic in psql too, and is all that SQLAlchemy's driver for asyncpg can send.

@@ -2,24 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.floors import Floors
 from fencedlock._backends.postgresql import refusals
-from fencedlock._backends.postgresql.connection import BrokenConnectionError, Connection
+from fencedlock._backends.postgresql.connection import OWN_PATH, BrokenConnectionError, Connection
+from fencedlock._backends.postgresql.hosts import Hosts
+from fencedlock._backends.postgresql.keys import escaped
 from fencedlock._backends.postgresql.listener import Listening
 from fencedlock._backends.postgresql.pool import Loan, Pool
-from fencedlock._backends.postgresql.refusals import StatementError
+from fencedlock._backends.postgresql.refusals import BlockedError, StatementError
 from fencedlock._backends.postgresql.schema import DDL
-from fencedlock._backends.postgresql.settings import Settings
+from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
 from fencedlock._core.backend import BackendSettings
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 
 _READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
+
+_CONFIRM = "SELECT fencedlock.confirm_v1()"
+
+CONFIRM_DELAY_SECONDS = 0.001
+"""The pause before a release is confirmed, which lets the waiter that it has woken commit first.
+
+The server flushes its log for one commit at a time, so the waiter would otherwise wait for two.
+"""
+
+BLOCKED = "blocked"
+"""The value of an operation that was rolled back, because another session had locked its name."""
 
 Statements = Callable[[int], str]
 """Returns the SQL of a request, given its deadline in µs of server time."""
@@ -29,7 +44,7 @@ class Reply(NamedTuple):
     """The server's reply to a request."""
 
     values: list[str]
-    """The value of each SELECT."""
+    """The value of each SELECT, without its follow-ups."""
     asked_at: float
     """The local time just before the request was sent."""
     is_replayed: bool = False
@@ -39,8 +54,9 @@ class Reply(NamedTuple):
 class Server:
     """The connections, the clock estimate and the floors of one client.
 
-    Any thread may call the methods. ``floors`` is replaced only before the first request, and
-    ``_prefix`` only ever changes to one value, so there is no mutex.
+    Any thread may call the methods. ``floors`` is replaced only before the first request,
+    ``_prefix`` only ever changes to one value and ``is_behind_proxy`` is a hint, so there is no
+    mutex.
     """
 
     def __init__(self, own: Settings, settings: BackendSettings, contact: Contact) -> None:
@@ -50,8 +66,11 @@ class Server:
         self.time: ServerTime = ServerTime()
         self.floors: Floors = Floors()
         self.pool: Pool = Pool(own.target, self._open)
-        self.listening: Listening = Listening(own, settings.socket_timeout_seconds, self.value)
         self._timeout_seconds = settings.socket_timeout_seconds
+        self._hosts = Hosts(own.target, self._timeout_seconds, self._switch_to)
+        self.listening: Listening = Listening(own, self._hosts, self._timeout_seconds, self.value)
+        self.is_behind_proxy: bool = False
+        """True if a pooler or a proxy has answered the latest new connection."""
         self._contact = contact
         self._prefix = ""
         """What precedes each request if the database's default isolation level is a higher one."""
@@ -61,19 +80,56 @@ class Server:
         self.floors = parent.floors.inherited()
 
     def _open(self) -> Connection:
-        connection = Connection.open(
-            self.settings.target, self._timeout_seconds, was_reached=self._contact.is_made
-        )
+        connection = self._hosts.connect(was_reached=self._contact.is_made)
         self._contact.made()
+        self.is_behind_proxy = not connection.hello.is_direct
         # This may be another server, whose clock is behind. Its tokens must exceed all that the
         # previous server may have issued, even to other clients.
         self.floors.lift_all(self.time.earliest_us())
         self.time.learn_time(connection.hello.server_us, connection.hello.asked_at)
         return connection
 
+    def _switch_to(self, host: Target) -> None:
+        self.pool.leave_hosts_except(host)
+        self.listening.leave_host()
+
     def value(self, sql: str, timeout_seconds: float) -> str:
         """Run one SELECT that needs no deadline, and return its value."""
-        return self.ask(lambda _deadline_us: sql, timeout_seconds).values[0]
+        return self.ask(lambda _deadline_us: OWN_PATH + sql, timeout_seconds).values[0]
+
+    def check_primary(self, timeout_seconds: float) -> None:
+        """Leave the current host if it can't commit and the URL has others.
+
+        A request that is not durable, such as that of a waiter, succeeds on an old primary too.
+
+        Raises:
+            BackendError: The host has not confirmed a commit in time.
+        """
+        if self._hosts.are_several and self.settings.is_durable:
+            self.ask(lambda _deadline_us: _CONFIRM, timeout_seconds, is_urgent=True)
+
+    def ask_each(
+        self, calls: Sequence[Statements], timeout_seconds: float, *, is_urgent: bool
+    ) -> Reply:
+        """Like :meth:`ask`, for several operations. One that is blocked gets the value BLOCKED."""
+
+        def together(deadline_us: int) -> str:
+            return "; ".join([call(deadline_us) for call in calls])
+
+        def isolated(deadline_us: int) -> str:
+            quoted = [call(deadline_us).replace("'", "''") for call in calls]
+            return "; ".join([f"SELECT fencedlock.isolate_v1('{each}')" for each in quoted])
+
+        try:
+            return self.ask(together, timeout_seconds, is_urgent=is_urgent)
+        except BlockedError as error:  # Isolation costs a subtransaction for each operation.
+            was_sent = error.sent
+        try:
+            reply = self.ask(isolated, timeout_seconds, is_urgent=is_urgent)
+        except BackendError as error:
+            error.record_attempt(sent=was_sent or error.sent)
+            raise
+        return reply._replace(is_replayed=was_sent or reply.is_replayed)
 
     def ask(
         self,
@@ -100,12 +156,16 @@ class Server:
         may_reconnect = True
         while True:
             loan = Loan(timeout_seconds, is_urgent=is_urgent)
+            connection = None
             try:
-                reply = self._converse(self.pool.take(loan), statements, loan)
+                connection = self.pool.take(loan)
+                reply = self._converse(connection, statements, loan)
                 return reply._replace(is_replayed=True) if is_replayed else reply
             except BackendUnavailableError as error:
                 is_replayed = is_replayed or error.sent
-                if error.sent:
+                if connection is not None and error.sent:
+                    if not isinstance(error, BrokenConnectionError):
+                        self._hosts.demote(connection.target)
                     self.pool.discard_idle()
                 if isinstance(error, BrokenConnectionError) and may_reconnect and not loan.is_new:
                     may_reconnect = False
@@ -132,11 +192,12 @@ class Server:
         installation_error = None
         while True:
             asked_at = now_seconds()
-            sql = self._prefix + statements(self.time.server_us(until))
+            prefix = self._prefix
+            sql = prefix + statements(self.time.server_us(until))
             try:
                 values = connection.query(sql, until)
             except StatementError as error:
-                if error.sqlstate == refusals.WRONG_ISOLATION and not sql.startswith("SET"):
+                if error.sqlstate == refusals.WRONG_ISOLATION and not prefix:
                     self._prefix = _READ_COMMITTED
                 elif error.sqlstate in refusals.NOT_INSTALLED and not has_installed:
                     # Even if this fails, another role may have succeeded in the meantime.
@@ -148,16 +209,52 @@ class Server:
                 else:
                     raise self._refused(error, connection) from None
                 continue
-            # The statements run in order, so the last one is late if any is.
-            if not values[-1].startswith("late "):
-                return Reply(values, asked_at)
-            self.time.learn_time(int(values[-1].split()[1]), asked_at)
+            too_late = [value for value in values if value.startswith("late ")]
+            if not too_late:
+                return Reply(self._follow_up(connection, values, until), asked_at)
+            self.time.learn_time(int(too_late[-1].split()[1]), asked_at)
             late += 1
             if late == MAX_LATE:
                 raise clock_jump_error()
             if now_seconds() >= until:
                 # Earlier statements of the request may have had their effect.
                 raise refusals.no_response(self.settings.target)
+
+    def _follow_up(self, connection: Connection, values: list[str], until: float) -> list[str]:
+        """Do what the operations have left to the client. Return their values without that part.
+
+        The top of ``schema.sql`` describes the follow-ups.
+        """
+        replies = []
+        to_notify = []
+        must_confirm = False
+        for value in values:
+            reply, *follow_ups = value.split("\t")
+            replies.append(reply)
+            for follow_up in follow_ups:
+                match follow_up.split():
+                    case ["poll", claim_id]:
+                        self.listening.wake(claim_id)
+                    case ["notify", claim_id]:
+                        to_notify.append(claim_id)
+                    case ["confirm"]:
+                        must_confirm = True
+        if must_confirm:
+            time.sleep(CONFIRM_DELAY_SECONDS)
+            try:
+                connection.query(_CONFIRM, until)
+            except StatementError as error:
+                raise refusals.unavailable(self.settings.target, str(error), sent=True) from None
+        if to_notify:
+            claims = ", ".join([f"'{escaped(claim_id)}'" for claim_id in to_notify])
+            sql = (
+                f"{OWN_PATH}SELECT count(fencedlock.notify_v1(w)) "
+                f"FROM fencedlock.waiters AS w WHERE claim IN ({claims})"
+            )
+            # The operation is complete. Without this, a waiter wakes at its next keepalive.
+            with suppress(BackendUnavailableError, StatementError):
+                connection.query(sql, until)
+        return replies
 
     def _install(self, connection: Connection) -> BackendError | None:
         """Create the tables and functions. Return the error if the server refuses."""

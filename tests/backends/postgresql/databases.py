@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     import psycopg
@@ -51,6 +52,14 @@ class Database:
         """Change a default of the sessions that begin from now on."""
         self.server.sql(f"ALTER DATABASE {self.name} SET {setting}")
 
+    def set_clock(self, seconds: float) -> None:
+        """Put the clock that the locks use this far ahead. The schema must exist."""
+        now = f"date_part('epoch', clock_timestamp()) + {seconds}"
+        self.sql(
+            "CREATE OR REPLACE FUNCTION fencedlock.now_v1() RETURNS bigint LANGUAGE sql AS "
+            f"$$ SELECT CAST(({now}) * 1e6 AS bigint) $$"
+        )
+
     def new_role(self, options: str = "") -> str:
         """Make a role that may log in, and return its name."""
         role = f"role{next(_numbers)}"
@@ -80,3 +89,23 @@ class Database:
 
 
 NewDatabase = Callable[..., Database]
+
+
+def url_of(*servers: PostgreSQLLockServer) -> str:
+    """Return a URL that lists all these servers."""
+    hosts = ",".join(f"127.0.0.1:{server.port}" for server in servers)
+    return f"postgresql://postgres@{hosts}/postgres"
+
+
+def require_standby(server: Server, name: str = "standby") -> None:
+    """Make the commits of new sessions wait for the standby with this name, or for none."""
+    server.sql(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+    server.sql("SELECT pg_reload_conf()")
+    eventually(lambda: server.sql("SHOW synchronous_standby_names") == [(name,)])
+    server.sql("CHECKPOINT")  # The checkpointer is the process that puts the setting into effect.
+
+
+def waiting_commits(server: Server) -> list[int]:
+    """Return the process ids of the sessions whose commits wait for a standby."""
+    rows = server.sql("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+    return [pid for (pid,) in rows]

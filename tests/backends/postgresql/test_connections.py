@@ -22,6 +22,7 @@ from tests.support.waiting import eventually, is_free, queue_up, reaches
 
 MAX_CONNECTIONS = 5
 CROWD = 1000
+BELLS = "SELECT bell FROM fencedlock.waiters WHERE bell IS NOT NULL"
 
 
 def in_threads(client: fencedlock.Client, names: list[str]) -> list[fencedlock.FencingToken]:
@@ -134,7 +135,7 @@ def state_of_sessions(database: Database) -> list[Any]:
         " UNION ALL SELECT name FROM pg_settings WHERE source = 'session'"
         "   AND name NOT IN ('application_name', 'client_encoding') AND name !~ '^transaction_'"
         " UNION ALL SELECT name FROM pg_prepared_statements"
-        " UNION ALL SELECT 'durable' WHERE current_setting('fencedlock.durable', true) <> ''"
+        " UNION ALL SELECT 'durable' WHERE current_setting('fencedlock.commit', true) <> ''"
         " UNION ALL SELECT locktype FROM pg_locks"
         "   WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
     )
@@ -233,18 +234,40 @@ def test_a_restart_of_the_pooler_costs_no_lock_and_no_place(
 # --- waking
 
 
+def test_a_notification_never_grants_a_lock(
+    database: Database, connect: Connect, contender: NewContender
+) -> None:
+    """Any role can send one."""
+    holder = connect(database.url(), ttl=3600)
+    with closing(database.server.proxy()) as link:
+        url = link.url.replace("/postgres?", f"/{database.name}?")
+        waiter = contender("thread", connect(url, ttl=3600))
+        with holder.FairLock("x") as token:
+            queue_up(holder, "x", waiter)
+            (bell,) = eventually(lambda: database.sql(BELLS))
+            claim = holder.inspect("x").waiters[0].owner
+            with database.connect(user=database.new_role()) as guest:
+                for payload in (f"{claim} {2**62} 0", "", claim):
+                    link.requests.clear()
+                    guest.execute("SELECT pg_notify(%s, %s)", [f"fencedlock_{bell}", payload])
+            link.wait_for(lambda: any(link.is_call(each, "acquire") for each in link.requests))
+            assert not waiter.answered()
+        assert waiter.answer()
+        assert int(token) < int(waiter.ask("token", "x")) < 2**62
+        waiter.ask("release", "x")
+
+
 def test_the_listener_reconnects(
     database: Database, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(database.url(), ttl=3600)
     waiter = contender("thread", client)
-    bell = "SELECT bell FROM fencedlock.waiters WHERE bell IS NOT NULL"
     with connect(database.url()).FairLock("x"):
         queue_up(client, "x", waiter)
-        before = eventually(lambda: database.sql(bell))
+        before = eventually(lambda: database.sql(BELLS))
         (listener,) = database.listeners()
         database.sql("SELECT pg_terminate_backend(%s)", [listener])
-        eventually(lambda: database.sql(bell) not in ([], before))
+        eventually(lambda: database.sql(BELLS) not in ([], before))
     assert waiter.answer()
 
 

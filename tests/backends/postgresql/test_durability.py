@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import json
-import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 
 import psutil
 import pytest
 
 import fencedlock
 from fencedlock._cli import main
-from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
+from tests.backends.postgresql.databases import (
+    Database,
+    NewDatabase,
+    NewPostgreSQL,
+    require_standby,
+    url_of,
+)
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_servers import PostgreSQLLockServer
@@ -86,8 +91,43 @@ def test_a_hand_off_is_as_durable_as_its_waiter_wants(
         crash(server)
         assert holder.inspect("x").issued == int(token)
         link.rule = lambda _request: None
-        with suppress(fencedlock.LockLostError):  # Its first lease is short.
-            lock.release()
+        lock.release()
+
+
+def test_a_release_that_wakes_a_waiter_survives_a_crash(
+    start: NewPostgreSQL, connect: Connect, contender: NewContender
+) -> None:
+    server = start(**QUIET)
+    holder = connect(server.url, ttl=3600)
+    waiter = contender("process", holder)
+    with holder.FairLock("x"):
+        queue_up(holder, "x", waiter)
+        waiter.freeze()  # Its grant would make the release durable as well.
+        stop_background_writes(server)
+    crash(server)
+    waiter.kill()
+    assert not holder.inspect("x").locked
+
+
+@pytest.mark.parametrize("grants_since", [0, 1])
+def test_without_durability_no_token_repeats_after_the_clock_was_ahead(
+    grants_since: int, start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start(**QUIET)
+    database = Database(server)
+    url = database.url(durable="false", ttl="3600")
+    connect(url).ping()
+    database.set_clock(86400)
+    visit(connect(url).RLock("x"))
+    database.set_clock(0)
+    for _ in range(grants_since):
+        visit(connect(url).RLock("x"))
+    stop_background_writes(server)
+    forgotten = visit(connect(url).RLock("x"))
+    crash(server)
+    client = connect(url)
+    client.force_release("x")  # The crash may have lost only the release.
+    assert visit(client.RLock("x")) > forgotten
 
 
 def test_without_durability_a_crash_can_lose_a_grant_but_tokens_still_rise(
@@ -110,11 +150,6 @@ def test_without_durability_a_crash_can_lose_a_grant_but_tokens_still_rise(
 
 
 # --- standbys
-
-
-def url_of(*servers: PostgreSQLLockServer) -> str:
-    hosts = ",".join(f"127.0.0.1:{server.port}" for server in servers)
-    return f"postgresql://postgres@{hosts}/postgres"
 
 
 def test_a_standby_is_refused_and_skipped(
@@ -145,8 +180,7 @@ def test_a_synchronous_standby_takes_over_with_the_holder_and_its_waiter(
 ) -> None:
     primary = start()
     standby = primary.standby()
-    primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'standby'")
-    primary.sql("SELECT pg_reload_conf()")
+    require_standby(primary)
     eventually(lambda: primary.sql("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"))
     client = connect(url_of(primary, standby), ttl=3600)
     waiter = contender("thread", connect(url_of(primary, standby), ttl=3600))
@@ -220,14 +254,6 @@ def test_nothing_stays_held_after_an_outage(
     eventually(lambda: is_free(observer, "held") and is_free(observer, "wanted"))
 
 
-def test_a_host_that_does_not_respond_is_skipped(
-    postgresql: PostgreSQLLockServer, connect: Connect, name: str
-) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        url = postgresql.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
-        assert visit(connect(url, socket_timeout=1).RLock(name))
-
-
 # --- the server's clock
 
 
@@ -235,18 +261,12 @@ def test_a_host_that_does_not_respond_is_skipped(
 def test_a_step_of_the_clock_neither_lowers_tokens_nor_prolongs_a_lease(
     step_seconds: int, database: Database, connect: Connect
 ) -> None:
-    database.sql(
-        "CREATE TABLE step AS SELECT 0 AS seconds;"
-        "CREATE FUNCTION public.clock_timestamp() RETURNS timestamptz LANGUAGE sql AS"
-        " $$ SELECT pg_catalog.clock_timestamp() + seconds * interval '1 s' FROM public.step $$"
-    )
-    database.set("search_path = public, pg_catalog")
     client = connect(database.url())
     dead = client.Lock("x", ttl=1)
     dead.acquire()
     before = dead.token
     dead.detach()
-    database.sql("UPDATE step SET seconds = %s", [step_seconds])
+    database.set_clock(step_seconds)
     (now_us,) = database.sql("SELECT fencedlock.now_v1()")
     assert abs((now_us - int(before)) / 1e6 - step_seconds) < 600
     for each in (connect(database.url()), client):
@@ -286,3 +306,21 @@ def test_the_doctor_says_that_waiters_poll_behind_a_pooler(
     assert "listen_url=" in report
     assert "error:" not in report
     assert "woken by" in findings(database.url(listen_url=database.direct_url()), capfd)
+
+
+def test_the_doctor_gives_the_safe_use_of_a_pooler_and_of_vacuum_full(
+    new_database: NewDatabase, capfd: pytest.CaptureFixture[str]
+) -> None:
+    import psycopg
+
+    database = new_database("pgbouncer")
+    own_role = database.new_role("SUPERUSER")
+    with closing(psycopg.connect(database.url(application_name="shop"))) as application:
+        application.execute("SELECT 1")
+        shared = findings(database.url(), capfd)
+        separate = findings(database.url(own_role), capfd)
+    assert "warning: another program uses the same role" in shared
+    assert "another program" not in separate
+    assert "a role of their own" in separate
+    assert "VACUUM FULL" in separate
+    assert "a role of their own" not in findings(database.direct_url(), capfd)

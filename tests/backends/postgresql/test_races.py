@@ -49,8 +49,8 @@ def acquire(
 ) -> list[str]:
     return call(
         connection,
-        f"acquire_v1('{key}', NULL, '{claim}', 'h', 'join', NULL, {lease_us}, 0, 0, false, "
-        f"{HOUR_US}, {bell}, 0, {NEVER_US})",
+        f"acquire_v1('{key}', NULL, '{claim}', 'h', 'join', NULL, {lease_us}, 0, false, "
+        f"{min(lease_us, 10**7)}, {bell}, 0, {NEVER_US})",
     )
 
 
@@ -93,12 +93,12 @@ def test_the_next_waiter_learns_of_a_short_lease_that_was_granted_after_a_checke
     requests, checked, listener = session(), session(), session()
     listener.execute("LISTEN fencedlock_7; SELECT pg_advisory_lock(7)")
     token = acquire(requests, "k", "holder")[2]
-    acquire(requests, "k", "short", lease_us=10**6, bell=7)
+    acquire(requests, "k", "short", lease_us=5 * 10**6, bell=7)
     acquire(requests, "k", "long", bell=7)
     with checked.transaction():
         call(checked, f"check_v1('k', {token})")
         release(requests, "k", "holder", token)
-    assert acquire(requests, "k", "short", lease_us=10**6, bell=7)[0] == "granted"
+    assert acquire(requests, "k", "short", lease_us=5 * 10**6, bell=7)[0] == "granted"
     requests.execute("NOTIFY fencedlock_7, 'end'")
     payloads = []
     with closing(listener.notifies(timeout=60)) as notifications:

@@ -10,6 +10,7 @@ import pytest
 import fencedlock
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._cli import main
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender
@@ -203,6 +204,76 @@ def test_the_settings_of_the_database_do_not_matter(
     database.set(setting)
     exercise(connect(database.url()), contender, "\\'); \u20ac")
     assert capfd.readouterr() == ("", "")
+
+
+PLANT = """
+DO $$ DECLARE
+    f record;
+    body text := 'BEGIN RAISE ''a planted object was used''; END';
+BEGIN
+    CREATE SCHEMA planted;
+    FOR f IN
+        SELECT oid, proname, oidvectortypes(proargtypes) AS arguments FROM pg_proc
+        WHERE pronamespace = 'pg_catalog'::regnamespace AND NOT EXISTS (
+            SELECT FROM pg_type
+            WHERE oid = ANY (proargtypes) AND typtype = 'p' AND typname !~ '^any(element|array)'
+        )
+    LOOP
+        EXECUTE format(
+            'CREATE FUNCTION planted.%I(%s) RETURNS bool LANGUAGE plpgsql AS %L',
+            f.proname, f.arguments, body
+        );
+    END LOOP;
+    FOR f IN
+        SELECT oprname, oprleft::regtype, oprright::regtype, proname FROM pg_operator
+        JOIN pg_proc AS built_in ON built_in.oid = oprcode WHERE oprleft <> 0 AND EXISTS (
+            SELECT FROM pg_proc WHERE pronamespace = 'planted'::regnamespace
+                AND proname = built_in.proname AND proargtypes = built_in.proargtypes
+        )
+    LOOP
+        EXECUTE format(
+            'CREATE OPERATOR planted.%s (LEFTARG = %s, RIGHTARG = %s, FUNCTION = planted.%I)',
+            f.oprname, f.oprleft, f.oprright, f.proname
+        );
+    END LOOP;
+    FOR f IN SELECT unnest(ARRAY['text', 'json', 'tid', 'regclass', 'pg_locks', 'pg_class',
+        'pg_namespace', 'pg_trigger', 'pg_stat_activity', 'pg_stat_replication']) AS name
+    LOOP
+        EXECUTE format('CREATE TABLE planted.%I ()', f.name);
+    END LOOP;
+END $$
+"""
+"""Hides nearly all built-in functions and operators, and some types and views, behind others."""
+
+
+@pytest.mark.slow
+def test_no_object_is_taken_from_the_search_path(
+    database: Database, connect: Connect, contender: NewContender, capfd: pytest.CaptureFixture[str]
+) -> None:
+    database.sql(PLANT)
+    port = database.server.port
+    url = database.url(
+        options="-c search_path=planted,pg_catalog", host="127.0.0.1,127.0.0.1", port=str(port)
+    )
+    client = connect(url)
+    exercise(client, contender)
+    assert main(["doctor", "--url", url]) in (0, 1)
+    assert "woken by notifications" in capfd.readouterr().out
+    with database.connect(options="-c search_path=planted,pg_catalog") as db, db.transaction():
+        db.execute(DDL)
+        assert db.execute("SHOW search_path").fetchall() == [("planted,pg_catalog",)]
+        db.execute("COMMIT AND CHAIN")
+        db.execute("SELECT fencedlock.now_v1(), fencedlock.is_listening_v1(1)")
+        db.execute("SELECT fencedlock.mutex_v1('x'), fencedlock.gate_v1('x')")
+        with client.RLock("x") as token:
+            PostgreSQLLockFence(client).check(db, token)
+        with pytest.raises(fencedlock.WouldDeadlockError):
+            client.RLock("x").acquire()
+    without_own_path = database.sql(
+        "SELECT proname FROM pg_proc WHERE pronamespace = 'fencedlock'::regnamespace"
+        " AND NOT coalesce('search_path=pg_catalog, pg_temp' = ANY (proconfig), false)"
+    )
+    assert set(without_own_path) == {"now_v1", "is_listening_v1", "mutex_v1", "gate_v1"}
 
 
 ODD_NAMES = [

@@ -95,6 +95,26 @@ def test_the_token_of_a_removed_name_rises_even_if_the_clock_is_behind(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_same_client", [False, True])
+def test_idle_names_are_still_removed_after_the_clock_was_ahead(
+    is_same_client: bool, database: Database, connect: Connect
+) -> None:
+    """A client that has seen the wrong time makes all its later tokens exceed that time."""
+    client = connect(database.url())
+    client.ping()
+    database.set_clock(365 * 86400)
+    visit(client.RLock("early"))
+    database.set_clock(0)
+    if not is_same_client:
+        client = connect(database.url())
+    token = visit(client.RLock("idle"))
+    database.set_clock(3600)
+    visit(client.RLock("recent"))
+    assert names(database) == {"recent"}
+    assert visit(connect(database.url()).RLock("idle")) > token
+
+
+@pytest.mark.slow
 def test_a_busy_name_gets_new_rows_and_keeps_its_waiters(
     database: Database, connect: Connect, contender: NewContender
 ) -> None:

@@ -19,13 +19,13 @@ ROWS: dict[str, list[object]] = {
     "until_us": [NOW_US - 1, NOW_US + 1],
     "abandoned": ["false", "true"],
     "token, floor, ahead_us": ["5, 0, 0", f"{NOW_US}, 0, 0", f"5, {NOW_US}, 0", "5, 0, 7"],
-    "grants": [0, 99],
+    "grants, since_us": ["0, 1", "99, 1"],
     "queue_from, tombstones_until_us": ["NULL, 0", "1, 0", f"NULL, {NOW_US}"],
 }
 
 CALLS = [
     *(
-        f"acquire_v1('k', NULL, 'b', 'h', '{mode}', NULL, 9, 0, {floor}, {is_durable}, 9, NULL, 0, "
+        f"acquire_v1('k', NULL, 'b', 'h', '{mode}', NULL, 9, {floor}, {is_durable}, 9, NULL, 0, "
         f"{NOW_US})"
         for mode, floor, is_durable in [("try", 0, True), ("join", NOW_US + 3, False)]
     ),
@@ -58,7 +58,7 @@ def outcomes(connection: Any, ddl: str) -> list[object]:
 
 @pytest.mark.slow
 def test_the_fast_paths_do_what_the_general_code_does(own_server: Callable[..., Any]) -> None:
-    fast = replaced(r"SELECT CAST\(date_part\(.*", f"SELECT {NOW_US}", DDL, count=1)
+    fast = replaced(r"SELECT CAST\(\n.*date_part.*\n.*\n *\)", f"SELECT {NOW_US}", DDL, count=1)
     general = replaced(r"(-- The ordinary .* fast twin .*\n *IF)", r"\1 false AND", fast, count=2)
     with own_server(any_postgresql()).connect(prepare_threshold=None) as connection:
         assert outcomes(connection, fast) == outcomes(connection, general)

@@ -1,0 +1,163 @@
+"""While the synchronous standby is away, nothing counts as done, and nothing piles up."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import pytest
+
+import fencedlock
+from tests.backends.postgresql.databases import NewPostgreSQL, require_standby, waiting_commits
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
+from tests.support.programs import ROOT
+from tests.support.waiting import eventually, queue_up
+
+pytestmark = pytest.mark.slow
+
+PATIENT = {"ttl": 3600, "socket_timeout": 60}
+
+
+def end_all_waits(server: PostgreSQLLockServer, function: str, call: Future[Any]) -> None:
+    """Cancel or terminate each commit that waits for the standby, until the call has ended."""
+    while not call.done():
+        server.sql(f"SELECT {function}(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+        wait([call], timeout=0.02)
+
+
+@pytest.mark.parametrize(
+    ("function", "messages"),
+    [
+        ("pg_cancel_backend", "notice"),
+        ("pg_cancel_backend", "error"),  # which hides the only sign of the cancellation
+        ("pg_terminate_backend", "notice"),
+    ],
+)
+def test_a_commit_that_has_stopped_waiting_does_not_count(
+    function: str,
+    messages: str,
+    start: NewPostgreSQL,
+    connect: Connect,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The retry of a request finds its work done, and must wait for the standby all the same."""
+    server = start(client_min_messages=messages)
+    client = connect(server.url, ttl=3600, socket_timeout=1, outage_timeout=0.5)
+    locks = {name: client.Lock(name) for name in ("renew", "detach", "attach", "keep", "release")}
+    for lock in locks.values():
+        lock.acquire()
+    secret = locks["attach"].detach()
+    require_standby(server)
+    failing: list[Callable[[], object]] = [
+        partial(client.Lock("free").acquire, blocking=False),
+        partial(client.Lock("retried").acquire, timeout=0.5),
+        locks["renew"].renew,
+        locks["detach"].detach,
+        partial(locks["attach"].attach, secret),
+        partial(client.raise_floor, fencedlock.FencingToken("floor", 2**52)),
+    ]
+    with ThreadPoolExecutor(1) as thread:
+        for call in failing:
+            future = thread.submit(call)
+            end_all_waits(server, function, future)
+            assert isinstance(future.exception(), fencedlock.BackendUnavailableError), call
+        for name, keep in (("keep", 60), ("release", 0)):
+            end_all_waits(server, function, thread.submit(locks[name].release, keep=keep))
+            assert f"the release of lock {name!r} was not confirmed" in caplog.text
+    require_standby(server, "")
+    locks["renew"].release()
+
+
+@pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
+def test_a_request_that_times_out_ends_on_the_server(
+    kind: str, own_server: Callable[..., Any], connect: Connect
+) -> None:
+    server = own_server(any_postgresql() if kind == "direct" else kind)
+    client = connect(server.url, socket_timeout=0.5, ttl=3600)
+    connect(server.url).ping()
+    require_standby(server)
+
+    def try_to_lock(number: int) -> None:
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            client.Lock(f"orders/{number}").acquire(blocking=False)
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(try_to_lock, range(9)))
+    # The withdrawals go on for a while, one at a time.
+    eventually(lambda: len(waiting_commits(server)) <= 1, 20)
+    client.close()
+    eventually(lambda: not waiting_commits(server), 20)
+
+
+GIVE_UP = """
+import sys, threading, fencedlock
+
+lock = fencedlock.connect(sys.argv[1], socket_timeout=60, ttl=3600).Lock("x")
+if sys.argv[2] == "timeout":
+    try:
+        lock.acquire(timeout=0.5)
+    except fencedlock.BackendUnavailableError:
+        pass
+else:
+    threading.Thread(target=lock.acquire, daemon=True).start()
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("way", ["timeout", "exit", "timeout with the system's libpq"])
+def test_a_process_that_ends_leaves_no_request_behind(
+    way: str, start: NewPostgreSQL, connect: Connect
+) -> None:
+    environment = dict(os.environ)
+    if "libpq" in way:  # Before version 17, it needs another way to cancel.
+        environment["PSYCOPG_IMPL"] = "python"
+        probe = [sys.executable, "-c", "import psycopg"]
+        if subprocess.run(probe, env=environment, capture_output=True).returncode:
+            pytest.skip("the system has no libpq")
+    server = start()
+    connect(server.url).ping()
+    require_standby(server)
+    command = [sys.executable, "-c", GIVE_UP, server.url, way.split(maxsplit=1)[0]]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, env=environment, cwd=ROOT) as process:
+        eventually(lambda: waiting_commits(server) or process.poll() is not None)
+    assert process.returncode == 0
+    eventually(lambda: not waiting_commits(server), 20)
+
+
+@pytest.mark.parametrize("change", ["release", "keep", "renew", "force_release"])
+def test_no_commit_that_waits_for_the_standby_holds_up_notifications(
+    change: str, start: NewPostgreSQL, connect: Connect, contender: NewContender
+) -> None:
+    """A transaction that notifies holds one lock of the whole server until it has committed."""
+    server = start()
+    client = connect(server.url, **PATIENT)
+    lock = client.Lock("x")
+    lock.acquire()
+    waiter = contender("thread", connect(server.url, **PATIENT))
+    queue_up(client, "x", waiter)
+    eventually(lambda: server.sql("SELECT 1 FROM fencedlock.waiters WHERE bell > 0"))
+    require_standby(server)
+    changes: dict[str, Callable[[], object]] = {
+        "release": lock.release,
+        "keep": partial(lock.release, keep=1),
+        "renew": partial(lock.renew, 9),
+        "force_release": partial(client.force_release, "x"),
+    }
+    with ThreadPoolExecutor(1) as thread:
+        changing = thread.submit(changes[change])
+        try:
+            eventually(lambda: waiting_commits(server))
+            server.sql("SET lock_timeout = '1s'; SET synchronous_commit = off; NOTIFY application")
+        finally:
+            require_standby(server, "")
+        changing.result()
+    with suppress(fencedlock.FencedLockError):
+        lock.release()
+    assert waiter.answer()

@@ -1,0 +1,277 @@
+"""A transaction that blocks one lock costs no other lock, and an operator can see and end it."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import pytest
+
+import fencedlock
+from fencedlock._backends.postgresql.schema import GRANTS
+from fencedlock._cli import main
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from tests.backends.postgresql.databases import Database, NewDatabase
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.programs import ROOT
+from tests.support.waiting import eventually, is_free
+
+BLOCKS = {
+    "row": "SELECT FROM fencedlock.locks WHERE key = 'fencedlock/b' FOR UPDATE",
+    "update": "UPDATE fencedlock.locks SET depth = 1 WHERE key = 'fencedlock/b'",
+    "mutex": "SELECT pg_advisory_xact_lock(fencedlock.mutex_v1('fencedlock/b'))",
+}
+
+# --- the other locks
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", BLOCKS)
+def test_the_other_locks_of_a_batch_are_renewed_and_released(
+    block: str, database: Database, connect: Connect
+) -> None:
+    client = connect(database.url(), ttl=6)
+    locks = {name: client.Lock(name) for name in "abc"}
+    for lock in locks.values():
+        lock.acquire()
+    with database.connect(autocommit=False) as blocker:
+        blocker.execute(BLOCKS[block])
+        assert locks["b"].lost.wait(60)
+        for name in "ac":
+            locks[name].ensure_held()
+        blocker.rollback()
+        with suppress(fencedlock.LockLostError):
+            locks["b"].release()
+        locks["b"].acquire()
+        for lock in locks.values():
+            lock.renew(3600)
+        blocker.execute(BLOCKS[block])
+        client.close()
+        observer = connect(database.url())
+        assert [info.name for info in observer.locks()] == ["b"]
+
+
+@pytest.mark.slow
+def test_the_waiters_of_a_locked_row_occupy_no_connection(
+    database: Database, connect: Connect, contender: NewContender, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = connect(database.url(), ttl=3600, socket_timeout=600)
+    visit(client.RLock("b"))
+    database.sql("UPDATE fencedlock.sweeps SET due_us = 0")
+    waiters = [contender("thread", client) for _ in range(5)]
+    with database.connect(autocommit=False) as blocker:
+        blocker.execute(BLOCKS["row"])
+        for waiter in waiters:
+            waiter.tell("acquire", "b", cls="FairLock")
+        blocker.execute("SELECT FROM fencedlock.sweeps FOR UPDATE")
+
+        def message() -> str:
+            with pytest.raises(fencedlock.BackendUnavailableError) as caught:
+                client.RLock("b").acquire(blocking=False)
+            return str(caught.value)
+
+        eventually(lambda: f"PostgreSQL backend {blocker.info.backend_pid}" in message())
+        assert visit(client.RLock("a"))
+        assert "unavailable" not in caplog.text
+    eventually(lambda: any(waiter.answered() for waiter in waiters))
+
+
+@pytest.mark.slow
+def test_a_call_on_a_locked_row_fails_as_in_an_outage(database: Database, connect: Connect) -> None:
+    """A slow commit can block a call too, so the caller must learn that it may try again."""
+    client = connect(database.url(), ttl=3600, socket_timeout=0.5, outage_timeout=0.2)
+    lock = client.Lock("b")
+    lock.acquire()
+    secret = lock.detach()
+    with database.connect(autocommit=False) as blocker:
+
+        def assert_unavailable(call: Callable[[], object]) -> None:
+            blocker.execute(BLOCKS["row"])
+            with pytest.raises(fencedlock.BackendUnavailableError):
+                call()
+            blocker.rollback()
+
+        assert_unavailable(lambda: lock.attach(secret))
+        lock.attach(secret)
+        assert_unavailable(lock.renew)
+        assert_unavailable(lock.detach)
+
+
+# --- seeing and ending a blocker
+
+
+@contextmanager
+def blocked(database: Database, client: fencedlock.Client, how: str, **login: str) -> Iterator[Any]:
+    """Leave the lock "b" free, but blocked by the open transaction of the connection."""
+    with database.connect(autocommit=False, application_name="shop", **login) as db:
+        with client.RLock("b") as token:
+            if how == "check":
+                PostgreSQLLockFence(client).check(db, token)
+        if how != "check":
+            db.execute(BLOCKS[how])
+        yield db
+
+
+@pytest.mark.parametrize("how", ["check", "row", pytest.param("update", marks=pytest.mark.slow)])
+def test_the_tools_name_a_blocker_and_end_it(
+    how: str, database: Database, connect: Connect, capfd: pytest.CaptureFixture[str]
+) -> None:
+    client = connect(database.url())
+    url = ["--url", database.url()]
+    visit(client.RLock("a"))
+    with blocked(database, client, how) as db:
+        pid = db.info.backend_pid
+        (blocker,) = client.inspect("b").blockers
+        assert (blocker.pid, blocker.role, blocker.application) == (pid, "postgres", "shop")
+        assert client.inspect("a").blockers == ()
+        for command in (["ls"], ["show", "b"]):
+            assert main([*command, *url]) == 0
+            printed = capfd.readouterr().out
+            assert "blocked" in printed
+            assert f"backend {pid}" in printed
+        assert main(["wait", "b", "--timeout", "0", "--json", *url]) == 75
+        assert json.loads(capfd.readouterr().out)["blockers"][0]["pid"] == pid
+        assert client.force_release("b", 1) is None
+        assert client.inspect("b").blockers
+        assert main(["break", "b", "--yes", *url]) == 0
+        assert f"ended the transaction of PostgreSQL backend {pid}" in capfd.readouterr().out
+        assert visit(client.RLock("b"))
+
+
+def test_a_timeout_names_the_blocker(database: Database, connect: Connect) -> None:
+    client = connect(database.url())
+    with database.connect(autocommit=False) as db:
+        with client.RLock("b") as token:
+            # Not through the fence, which would make this thread raise WouldDeadlockError.
+            db.execute("SELECT fencedlock.check_v1('fencedlock/b', %s)", [int(token)])
+
+        def message() -> str:
+            with pytest.raises(fencedlock.AcquireTimeoutError) as caught:
+                client.RLock("b").within(0.01).__enter__()
+            return str(caught.value)
+
+        # The details are left out if the server is slow to give them.
+        eventually(lambda: f"PostgreSQL backend {db.info.backend_pid}" in message())
+
+
+@pytest.mark.parametrize("how", ["check", "row"])
+def test_breaking_a_held_lock_ends_its_blocker(
+    how: str, database: Database, connect: Connect
+) -> None:
+    client = connect(database.url(), ttl=3600)
+    lock = client.Lock("b")
+    lock.acquire()
+    token = lock.token
+    lock.detach()
+    with database.connect(autocommit=False) as db:
+        if how == "check":
+            PostgreSQLLockFence(client).check(db, token)
+        else:
+            db.execute(BLOCKS[how])
+        assert client.force_release("b") == token
+        assert lock.acquire(blocking=False)
+        assert lock.abandoned
+        lock.release()
+
+
+def test_break_says_which_right_is_missing(
+    database: Database, connect: Connect, capfd: pytest.CaptureFixture[str]
+) -> None:
+    client = connect(database.url())
+    client.ping()
+    application, operator = database.new_role(), database.new_role()
+    database.sql(GRANTS.format(role=f"{application}, {operator}"))
+    command = ["break", "b", "--yes", "--url", database.url(operator)]
+    with blocked(database, client, "check", user=application) as db:
+        assert main(command) == 2
+        printed = capfd.readouterr()
+        assert f"backend {db.info.backend_pid} of role {application!r}" in printed.err
+        assert "pg_signal_backend" in printed.err
+        assert "released" not in printed.out
+        database.sql(f"GRANT pg_signal_backend TO {operator}")
+        assert main(command) == 0
+        assert is_free(client, "b")
+
+
+FREEZE = """
+import os, signal, sys, fencedlock, psycopg
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
+
+url, where = sys.argv[1:]
+fencedlock.configure(url, ttl=600)
+
+def freeze():
+    lock.renew(2)
+    print("frozen", flush=True)
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+def rows():
+    yield from [(number,) for number in range(2000)]
+    freeze()
+
+db = psycopg.connect(url, autocommit=True, prepare_threshold=None)
+lock = fencedlock.Lock("b")
+with lock as token, db.transaction():
+    PostgreSQLLockFence().check(db, token)
+    if where == "executemany":
+        db.cursor().executemany("INSERT INTO data VALUES (%s)", rows())
+    elif where == "copy":
+        with db.cursor().copy("COPY data FROM STDIN") as copy:
+            for row in rows():
+                copy.write_row(row)
+    else:
+        db.pgconn.send_query(b"SELECT repeat('x', 1000) FROM generate_series(1, 100000)")
+        freeze()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "where"),
+    [("direct", "executemany"), ("direct", "copy"), ("direct", "result"), ("pgbouncer", "copy")],
+)
+def test_a_waiter_ends_the_transaction_of_a_holder_that_froze_inside_a_statement(
+    kind: str, where: str, new_database: NewDatabase, connect: Connect
+) -> None:
+    database = new_database(kind)
+    database.sql("CREATE TABLE data (number int)")
+    command = [sys.executable, "-c", FREEZE, database.url(), where]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as holder:
+        try:
+            assert holder.stdout is not None
+            assert holder.stdout.readline()
+            lock = connect(database.url()).Lock("b")
+            with lock.within(30):
+                assert lock.abandoned
+        finally:
+            holder.kill()
+    assert database.sql("SELECT count(*) FROM data") == [0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["released", "working"])
+def test_a_waiter_leaves_other_long_statements_alone(
+    case: str, database: Database, connect: Connect
+) -> None:
+    client = connect(database.url(), ttl=3600)
+    database.sql("CREATE TABLE data (number int)")
+    lock = client.Lock("b")
+    lock.acquire()
+    with database.connect() as db, database.connect() as admin:
+        db.execute("BEGIN")
+        db.execute("SELECT fencedlock.check_v1('fencedlock/b', %s)", [int(lock.token)])
+        if case == "released":
+            lock.release()
+            db.pgconn.send_query(b"COPY data FROM STDIN")
+        else:
+            lock.detach()
+            admin.execute("SELECT pg_advisory_lock(1)")
+            db.pgconn.send_query(b"SELECT pg_advisory_lock(1)")
+        database.sql("UPDATE fencedlock.locks SET until_us = 0, lease_us = 1")
+        assert not lock.acquire(timeout=0.5)
+        assert [each.pid for each in client.inspect("b").blockers] == [db.info.backend_pid]
