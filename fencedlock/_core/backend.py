@@ -135,6 +135,8 @@ class Backend(ABC):
     """
     window_size: int = 64
     """How many equal claims of a process may wait at the server. See ``_runtime/windows.py``."""
+    renewals_per_round_trip: int | None = None
+    """How many renewals or keepalives fit into one round trip, or None if there is no limit."""
     quarantine_seconds: float | None = None
     """How long a server of a quorum is ignored after a restart, or None for other backends.
 

@@ -6,17 +6,18 @@ maintenance. What is due, and when, is recorded in ``scheduler.py``.
 
 from __future__ import annotations
 
+import heapq
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
-from fencedlock._core.responses import Renewed
+from fencedlock._core.responses import ClaimResponse, Renewed
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker
@@ -31,7 +32,7 @@ from fencedlock._runtime.loss import (
     report_owner_ended,
 )
 from fencedlock._runtime.owners import Dropped
-from fencedlock._runtime.scheduler import CloseClient, Mail, Scheduler
+from fencedlock._runtime.scheduler import CloseClient, Mail, Scheduler, expiry_of
 from fencedlock._runtime.takeover import LivenessMonitor
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -67,12 +68,17 @@ class Heartbeat:
         self._monitor = LivenessMonitor(state)
         self._has_checked_settings = False
         self._maintain_at = math.inf
+        self._overdue: set[Hold | Claim] = set()
+        """The targets that are due, but have not fitted into a round trip yet.
+
+        It stays empty for backends with several servers, whose requests run in other threads.
+        """
 
     def run(self) -> None:
         """Work until the scheduler is stopped."""
         scheduler = self._scheduler
         while True:
-            scheduler.plan_wakeup(self._maintain_at)
+            scheduler.plan_wakeup(0.0 if self._overdue else self._maintain_at)
             try:
                 scheduler.sleep(self._receive)
                 if scheduler.stop_by is not None:
@@ -100,7 +106,7 @@ class Heartbeat:
     def _do_what_is_due(self) -> None:
         self._verify_if_disconnected()
         now = now_seconds()
-        due = self._scheduler.take_due(now)
+        due = self._most_urgent(self._scheduler.take_due(now))
         self._send_by_server(self._renew, [each for each in due if isinstance(each, Hold)])
         self._send_by_server(self._keep_alive, [each for each in due if isinstance(each, Claim)])
         self._retry_cleanups()
@@ -109,6 +115,35 @@ class Heartbeat:
             self._warn_of_settings()
         self._maintain(now)
         self._scheduler.run_liveness_check(now, partial(self._monitor.check, self._spare_seconds))
+
+    def _most_urgent(self, due: list[Hold | Claim]) -> list[Hold | Claim]:
+        """Return the targets for one round trip, and keep the others for the next rounds.
+
+        Otherwise a short lease would expire during the many round trips for thousands of long ones.
+        """
+        most = self._state.backend.renewals_per_round_trip
+        if most is None:
+            return due
+        overdue = self._overdue
+        overdue.update(due)
+        urgent = heapq.nsmallest(most, overdue, key=expiry_of)
+        overdue.difference_update(urgent)
+        return urgent
+
+    def _fail_overdue(self, responses: Sequence[object]) -> None:
+        """If the server is down, give its error to the overdue targets, which would fare no better.
+
+        Each further round trip would wait for a timeout, and delay the reports of losses.
+        """
+        error = responses[-1]
+        if not (self._overdue and isinstance(error, BackendUnavailableError)):
+            return
+        overdue = list(self._overdue)
+        self._overdue.clear()
+        for hold in self._renewable([each for each in overdue if isinstance(each, Hold)]):
+            self._retry_renewal(hold, error, now_seconds())
+        for claim in [each for each in overdue if isinstance(each, Claim)]:
+            self._keepalive_answered(claim, error)
 
     def _verify_if_disconnected(self) -> None:
         """Renew all holds now if a connection has broken, because the server may have lost them."""
@@ -195,6 +230,7 @@ class Heartbeat:
                 self._retry_renewal(hold, response, now)
             else:
                 report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+        self._fail_overdue(responses)
 
     def _renewable(self, due: list[Hold]) -> list[Hold]:
         """Return the holds that should be renewed, and report those that turn out to be lost."""
@@ -228,10 +264,14 @@ class Heartbeat:
         lease_seconds = min(claim.lease_seconds for claim in claims)
         responses = self._state.backend.keep_alive(claims, self._timeout_seconds(lease_seconds))
         for claim, response in zip(claims, responses, strict=True):
-            if self._state.keepalive_answered(claim, response):
-                self._scheduler.repeat(claim, claim.keepalive_interval_seconds)
-            else:
-                self._scheduler.discard(claim)
+            self._keepalive_answered(claim, response)
+        self._fail_overdue(responses)
+
+    def _keepalive_answered(self, claim: Claim, response: ClaimResponse | Exception) -> None:
+        if self._state.keepalive_answered(claim, response):
+            self._scheduler.repeat(claim, claim.keepalive_interval_seconds)
+        else:
+            self._scheduler.discard(claim)
 
     # --- timeouts
 

@@ -389,5 +389,9 @@ class Scheduler:
         """Return the earliest future expiry among the holds and claims that are due next."""
         with self._mutex:
             targets = self._schedules.next_targets()
-        ends = [each.deadline if isinstance(each, Hold) else each.alive_until for each in targets]
-        return min([end for end in ends if end > now], default=math.inf)
+        return min([end for end in map(expiry_of, targets) if end > now], default=math.inf)
+
+
+def expiry_of(target: Hold | Claim) -> float:
+    """Return when a hold or a waiting claim expires without a renewal or a keepalive."""
+    return target.deadline if isinstance(target, Hold) else target.alive_until

@@ -41,6 +41,7 @@ class PostgreSQLBackend(Backend):
     """Implements ``Backend`` and ``BulkBackend``. Its fields do not change after construction."""
 
     capabilities: Capabilities = CAPABILITIES
+    renewals_per_round_trip: int | None = CHUNK
 
     def __init__(self, own: Settings, settings: BackendSettings, contact: Contact) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds

@@ -1,0 +1,30 @@
+"""One transaction renews few leases, so thousands of leases take many round trips."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+
+import pytest
+
+import fencedlock
+from tests.backends.postgresql.databases import Database
+from tests.support.fixture_types import Connect
+
+
+@pytest.mark.slow
+def test_a_short_lease_is_renewed_between_the_round_trips_for_many_long_ones(
+    database: Database, connect: Connect
+) -> None:
+    with closing(database.server.proxy()) as link:
+        url = link.url.replace("/postgres?", f"/{database.name}?")
+        client = connect(f"{url}&durable=false", ttl=3600)
+        many = fencedlock.MultiLock([client.Lock(f"long/{number}") for number in range(1500)])
+        with many, client.Lock("short", ttl=4) as token:
+            # 30 round trips then take longer than the short lease.
+            link.reply_rule = lambda _reply: time.sleep(0.2)
+            link.requests.clear()
+            link.cut()  # The client verifies all its holds after a broken connection.
+            link.wait_for(lambda: b"".join(link.requests).count(b"'fencedlock/long/") >= 1500)
+            link.reply_rule = lambda _reply: None
+            assert client.inspect("short").token == int(token)
