@@ -7,6 +7,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
+import logging
 import os
 import random
 import shutil
@@ -50,7 +51,7 @@ def main() -> int:
         "--nemeses",
         default="",
         metavar="A,B",
-        help="make one run with these together, instead of each alone and all together",
+        help="make one run with these, or with 'all', instead of each alone and all together",
     )
     parser.add_argument(
         "--report",
@@ -75,6 +76,7 @@ def main() -> int:
     )
     parser.add_argument("--crowded", action="store_true", help="treat a few waiters as a crowd")
     options = parser.parse_args()
+    logging.getLogger("fencedlock").setLevel(logging.ERROR)  # Outages are the purpose of a run.
     if options.crowded:
         os.environ[crowds.VARIABLE] = "1"
     if options.target == "table":
@@ -127,12 +129,10 @@ def _plan(options: argparse.Namespace) -> Iterator[tuple[Target, tuple[Nemesis, 
             print(f"without {nemesis.name}: {reason}")
     if options.nemeses:
         wanted = options.nemeses.split(",")
-        yield (
-            first,
-            tuple(nemesis for nemesis in possible if nemesis.name in wanted),
-            options.seconds,
-            options.seed,
-        )
+        chosen = tuple(nemesis for nemesis in possible if nemesis.name in wanted)
+        if wanted == ["all"]:
+            chosen = together(possible, random.Random(options.seed))
+        yield first, chosen, options.seconds, options.seed
         return
     shutil.rmtree(first.folder)
     for nemesis in possible:

@@ -219,6 +219,15 @@ def in_sql(right: str, wrong: str, nemeses: tuple[str, ...], rules: tuple[str, .
     return Plant(lambda: None, nemeses, rules, "postgresql", sql=(right, wrong))
 
 
+def in_durable_commits(setting: str, value: str) -> Plant:
+    """Return a bug that changes a setting of each commit that should wait for the standby."""
+    right = "PERFORM fencedlock.make_durable_v1();"
+    wrong = f"{right} SET LOCAL {setting} TO {value};"
+    return Plant(
+        lambda: None, ("cancel-commits",), ("failovers",), "postgresql-sync", sql=(right, wrong)
+    )
+
+
 PLANTS: dict[str, Plant] = {
     "release without compare": Plant(release_without_compare, ("late-packets",), ("exclusion",)),
     "plain counter": Plant(plain_counter, ("wipe-server",), ("rising tokens",)),
@@ -249,6 +258,9 @@ PLANTS: dict[str, Plant] = {
         ("restart-server",),
         ("exclusion", "counts", "passing"),
     ),
+    "commits that skip the standby": in_durable_commits("synchronous_commit", "local"),
+    # The client does not get the warning that the wait was cancelled.
+    "cancelled wait as a confirmation": in_durable_commits("client_min_messages", "error"),
     "last ticket first": in_sql(
         "ticket >= l.queue_from\n        ORDER BY ticket\n",
         "ticket >= l.queue_from\n        ORDER BY ticket DESC\n",

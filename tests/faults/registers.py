@@ -134,6 +134,7 @@ class LockDatabaseRegister(SQLRegister):
     def __init__(self, url: str) -> None:
         super().__init__(None, None)
         self._url = url
+        self._warnings: list[str] = []
 
     def prepare(self) -> None:
         """Do nothing, because the target makes the table."""
@@ -153,7 +154,9 @@ class LockDatabaseRegister(SQLRegister):
         try:
             if self._connection is None:
                 self._connection = psycopg.connect(self._url, prepare_threshold=None)
+                self._connection.add_notice_handler(self._note_warning)
             yield
+            self._warnings.clear()
             self._connection.commit()
         except (psycopg.OperationalError, errors.IdleInTransactionSessionTimeout) as error:
             self.close()
@@ -163,6 +166,12 @@ class LockDatabaseRegister(SQLRegister):
             if error.sqlstate != "FL001":
                 raise
             raise RefusedError(str(error)) from error
+        # If its wait for the standby is cancelled, a commit succeeds with a warning.
+        if self._warnings:
+            raise UnconfirmedError(self._warnings[0])
+
+    def _note_warning(self, warning: errors.Diagnostic) -> None:
+        self._warnings.append(str(warning.message_primary))
 
 
 REGISTERS: dict[str, Callable[[Any], Register]] = {

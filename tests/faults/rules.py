@@ -36,6 +36,20 @@ REVIVING = ("step-server-clock", "fail-over", "kill-master", "freeze-master", "l
 """The names of faults after which a hold that was released may live again for its lease."""
 
 
+DEPOSING = ("freeze-primary", "promote-standby")
+"""The names of PostgreSQL's failovers during which the old primary may still respond to reads."""
+
+
+FAILOVERS = (*DEPOSING, "kill-primary", "cancel-commits")
+"""The names of all failovers of PostgreSQL. They are reviving only if they break exclusion."""
+
+
+MAX_SESSIONS = 8
+"""The most server processes of PostgreSQL for one client: its five connections, and a few that it
+has given up and that have not ended yet.
+"""
+
+
 WAITS = ("acquire", "take")
 """The operations that ask for a lock, and for a shared lock."""
 
@@ -138,7 +152,11 @@ def counts(history: History, bounds: Bounds) -> Found:
     again. The lock is then granted to the claim once more, and nobody renews that grant. A replica
     that lags behind does not know of the last grants and releases when it takes over.
     """
-    steps = Windows(fault for fault in history.faults if fault.name in REVIVING)
+    steps = Windows(
+        fault
+        for fault in history.faults
+        if fault.name in REVIVING or (fault.name in FAILOVERS and fault.breaks_exclusion)
+    )
     # Servers that have forgotten a hold take it back with tokens of their own, until they agree.
     forgetting = Windows(fault for fault in history.faults if fault.name == "wipe-some")
     hitting = _hitting(history)
@@ -555,6 +573,26 @@ def recovery(history: History, bounds: Bounds) -> Found:
     )
 
 
+def failovers(history: History, bounds: Bounds) -> Found:
+    """After a failover of PostgreSQL, a client soon acquires locks on the new primary, and still
+    has the locks that the standby had confirmed.
+    """
+    for event in history.notes:
+        if event.what != "failover":
+            continue
+        if not event.data["has_found_primary"]:
+            yield f"a client has not found the new primary by {event.at:.6f}"
+        for name in event.data["lost"]:
+            yield f"the failover before {event.at:.6f} has lost the lock {name}"
+
+
+def sessions(history: History, bounds: Bounds) -> Found:
+    """Requests that a client has given up do not keep PostgreSQL's processes."""
+    for event in history.notes:
+        if event.what == "sessions" and event.data["count"] > MAX_SESSIONS:
+            yield f"one client occupies {event.data['count']} server processes at {event.at:.6f}"
+
+
 def contenders(history: History, bounds: Bounds) -> Found:
     """No contender hangs, inherits a hold through a fork, or gets an error that the documentation
     does not name.
@@ -588,6 +626,8 @@ RULES: dict[str, Rule] = {
     "timeouts": timeouts,
     "progress": progress,
     "recovery": recovery,
+    "failovers": failovers,
+    "sessions": sessions,
     "contenders": contenders,
 }
 
@@ -612,10 +652,14 @@ def _by_lock(holds: Iterable[Hold]) -> dict[str, list[Hold]]:
 
 
 def _looks(history: History) -> Iterator[Operation]:
+    """Yield the states that the server has reported, unless it may have been an old primary."""
+    deposing = Windows(fault for fault in history.faults if fault.name in DEPOSING)
     return (
         operation
         for operation in history.operations
-        if operation.what == "inspect" and operation.outcome == OK
+        if operation.what == "inspect"
+        and operation.outcome == OK
+        and not deposing.meet(operation.invoked, operation.returned)
     )
 
 

@@ -217,6 +217,10 @@ class Run:
         # The model has no server without memory.
         self.nemeses = [nemesis for nemesis in self.nemeses if nemesis.name != "maxmemory"]
 
+    def note(self, what: str, **data: Any) -> None:
+        """Write down what a nemesis has seen, for the rules."""
+        self._recorder.write("run", NOTE, what, **data)
+
     def last(self, seconds: float) -> Report:
         """Run for this many seconds, judge the history and return the report."""
         with self._open:
@@ -334,9 +338,10 @@ class Run:
                     inspect(self._recorder, "witness/0", client, lock)
 
     def _connect(self) -> fencedlock.Client:
-        url = self.target.url([f"127.0.0.1:{port}" for port in self.target.ports()])
         return fencedlock.connect(
-            url, ttl=self.target.lease_seconds, socket_timeout=self.target.socket_timeout_seconds
+            self.target.direct_url(),
+            ttl=self.target.lease_seconds,
+            socket_timeout=self.target.socket_timeout_seconds,
         )
 
     def _end(self) -> None:

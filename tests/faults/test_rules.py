@@ -172,6 +172,18 @@ def tells_recovery(story: Story) -> None:
     story.tell(1, "run", NOTE, "unrecovered", text="left behind")
 
 
+def tells_failovers_that_lose_a_lock(story: Story) -> None:
+    story.tell(1, "run", NOTE, "failover", has_found_primary=True, lost=["late"])
+
+
+def tells_failovers_that_a_client_does_not_follow(story: Story) -> None:
+    story.tell(1, "run", NOTE, "failover", has_found_primary=False, lost=[])
+
+
+def tells_sessions(story: Story) -> None:
+    story.tell(1, "run", NOTE, "sessions", count=rules.MAX_SESSIONS + 1)
+
+
 def tells_contenders(story: Story) -> None:
     story.operation("a/0", "acquire", 1, 2, {"timeout": 1}, "fail", {"refused": "OOM"})
 
@@ -279,6 +291,24 @@ def test_a_waiter_that_let_a_long_turn_pass_may_be_overtaken() -> None:
             story.history(), Bounds(10.0, slack_seconds=1.0, grace_seconds=grace)
         )
         assert ("fairness" not in {violation.rule for violation in found}) is excused
+
+
+@pytest.mark.parametrize(
+    ("name", "healed", "is_asynchronous", "excused"),
+    [
+        ("kill-primary", 4, True, True),
+        ("kill-primary", 7, False, False),
+        ("promote-standby", 7, False, True),
+        ("promote-standby", 4, False, False),
+    ],
+)
+def test_only_an_old_primary_or_an_asynchronous_standby_may_show_a_released_hold(
+    name: str, healed: float, is_asynchronous: bool, excused: bool
+) -> None:
+    story = Story()
+    tells_counts_of_a_hold_that_was_released(story)
+    story.fault(name, 3.5, healed, "*", breaks_exclusion=is_asynchronous)
+    assert ("counts" not in broken(story.history())) is excused
 
 
 def test_a_copy_comes_in_time_again_only_after_a_step_of_the_server_s_clock() -> None:

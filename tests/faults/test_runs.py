@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.faults.history import OK, load
+from tests.faults.rules import FAILOVERS
 from tests.faults.run import Report
 from tests.faults.targets import TARGETS
 from tests.faults.targets.cluster import ClusterTarget
@@ -29,7 +30,7 @@ NAMES = tuple(
         for nemesis in target.nemeses
     )
 )
-OF_POSTGRESQL = ("postgresql", "postgresql-nondurable", "pgbouncer", "pgbouncer-listen")
+OF_POSTGRESQL = [kind for kind in TARGETS if kind.startswith(("postgresql", "pgbouncer"))]
 
 
 def survivable_by(kind: str) -> tuple[str, ...]:
@@ -65,6 +66,27 @@ def test_everything_goes_wrong_on_postgresql(kind: str, run: Callable[..., Repor
         if report.writes and report.faults:
             return
     raise AssertionError("no run has had both faults and writes")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("kind", "nemeses"),
+    [
+        ("postgresql-sync", (*FAILOVERS, "lose-standby")),
+        ("postgresql-async", FAILOVERS),
+        ("postgresql-sync", ("step-server-clock",)),
+    ],
+    ids=["synchronous", "asynchronous", "clock"],
+)
+def test_postgresql_with_standbys_breaks_no_promise(
+    kind: str, nemeses: tuple[str, ...], run: Callable[..., Report]
+) -> None:
+    """A run is long enough for each nemesis to begin, and does not end before all are done."""
+    report = run(kind, nemeses, 1, SECONDS / 3)
+    assert not report.violations, "\n".join(map(str, report.violations))
+    assert report.grants > 0
+    assert report.faults > 0
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import itertools
+import os
 import re
 import shutil
 import time
@@ -122,6 +123,8 @@ class _Server(ServerProcess):
         self.socket_folder = server_folder()
         """The ``host`` for connections over the unix socket. It also holds the server's files."""
         self.port = 0
+        self.environment: dict[str, str] = {}
+        """Additional environment variables for the next start."""
         at_exit(self.close)
 
     def _command(self, port: int) -> list[str]:
@@ -139,7 +142,13 @@ class _Server(ServerProcess):
             port = self.port or free_port()
             begun = log.stat().st_size if log.exists() else 0
             command = self._command(port)
-            self.process = start_server(command, log, cwd=self.socket_folder, **server_user())
+            self.process = start_server(
+                command,
+                log,
+                cwd=self.socket_folder,
+                env=os.environ | self.environment,
+                **server_user(),
+            )
             give_up_at = time.monotonic() + START_SECONDS
             while self.process.poll() is None and time.monotonic() < give_up_at:
                 if self._is_ready(log.read_bytes()[begun:]):
@@ -294,6 +303,11 @@ class PostgreSQLLockServer(_Server):
     def _is_ready(self, _said: bytes, /) -> bool:
         return [line.strip() for line in self._pid_file()[7:8]] == ["ready"]
 
+    def configure(self, setting: str, value: str) -> None:
+        """Change a setting while the server runs. Its processes take a moment to notice."""
+        self.sql(f"ALTER SYSTEM SET {setting} = '{value}'")
+        self.sql("SELECT pg_reload_conf()")
+
     def promote(self) -> None:
         """Make this standby a primary, and return when it accepts writes."""
         assert self.sql("SELECT pg_promote()") == [(True,)]
@@ -357,6 +371,88 @@ def _wait_for_status(processes: list[psutil.Process], status: str) -> None:
             while process.status() not in {status, psutil.STATUS_ZOMBIE}:
                 assert time.monotonic() < give_up_at, f"{process} is not {status}"
                 time.sleep(0.001)
+
+
+class ReplicationChain:
+    """Three servers that can fail over again and again: a primary, its standby, and a spare that
+    streams from the standby.
+
+    After a promotion the spare is the standby of the new primary, so synchronous commits go on at
+    once. ``rebuild_old_primary`` then makes the old primary the spare. No port changes.
+    """
+
+    def __init__(self, folder: Path, kind: str, *, is_synchronous: bool) -> None:
+        settings = {
+            # Not "*", which would count pg_basebackup as a synchronous standby.
+            "synchronous_standby_names": "standby" if is_synchronous else "",
+            "wal_retrieve_retry_interval": "50ms",
+        }
+        self.servers: list[PostgreSQLLockServer] = []
+        """All servers, in an order that failovers do not change."""
+        for number in range(3):
+            own = folder / f"server{number}"
+            own.mkdir()
+            self.servers.append(PostgreSQLLockServer(own, kind, **settings))
+        self.primary, self.standby, self.spare = self.servers
+
+    def start(self) -> Self:
+        self.primary.start()
+        self._build(self.standby, upstream=self.primary)
+        self._build(self.spare, upstream=self.standby)
+        self.catch_up()
+        return self
+
+    def close(self) -> None:
+        for server in self.servers:
+            server.close()
+
+    def _build(self, server: PostgreSQLLockServer, upstream: PostgreSQLLockServer) -> None:
+        run(
+            server.programs / "pg_basebackup",
+            f"--dbname={self.primary.url}",
+            f"--pgdata={server.data}",
+            *("--checkpoint=fast", "--no-sync", "--no-manifest"),
+        )
+        (server.data / "standby.signal").touch()
+        give_to_server(server.data / "standby.signal")
+        server.start()
+        server.configure("primary_conninfo", _replication_url(upstream))
+
+    def catch_up(self) -> None:
+        """Wait until the standby and the spare have all that the primary has written to disk."""
+        ((position,),) = self.primary.sql("SELECT pg_current_wal_flush_lsn()")
+        query = "SELECT pg_last_wal_replay_lsn() >= %s FROM pg_stat_wal_receiver"
+        wait_for(
+            lambda: all(
+                server.sql(query, (position,)) == [(True,)] for server in (self.standby, self.spare)
+            ),
+            "the standby or the spare does not catch up",
+        )
+
+    def disconnect_standby(self) -> None:
+        """Stop the replication to the standby, which keeps running."""
+        self.standby.configure("primary_conninfo", "")
+        wait_for(
+            lambda: not self.primary.sql("SELECT 1 FROM pg_stat_replication"),
+            "the standby does not disconnect",
+        )
+
+    def reconnect_standby(self) -> None:
+        self.standby.configure("primary_conninfo", _replication_url(self.primary))
+
+    def promote_standby(self) -> None:
+        """Make the standby the primary. The old primary is left in whatever state it is."""
+        self.standby.promote()
+        self.primary, self.standby, self.spare = self.standby, self.spare, self.primary
+
+    def rebuild_old_primary(self) -> None:
+        """Replace the old primary with a copy of the new one, which becomes the spare."""
+        self.spare.erase()
+        self._build(self.spare, upstream=self.standby)
+
+
+def _replication_url(upstream: PostgreSQLLockServer) -> str:
+    return f"{upstream.url}?application_name=standby"
 
 
 class PgBouncerServer(_Server):

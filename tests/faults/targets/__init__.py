@@ -15,6 +15,7 @@ from tests.faults.targets.postgresql import (
     PgBouncerTarget,
     PostgreSQLTarget,
 )
+from tests.faults.targets.postgresql_standbys import AsynchronousTarget, SynchronousTarget
 from tests.faults.targets.quorum import QuorumTarget
 from tests.faults.targets.redis import RedisTarget
 from tests.faults.targets.sentinel import SentinelTarget
@@ -33,6 +34,10 @@ TARGETS: dict[str, Callable[[Path], Target]] = {
     "etcd-cluster": partial(EtcdClusterTarget, kind="etcd"),
     "postgresql": PostgreSQLTarget,
     "postgresql-nondurable": NonDurableTarget,
+    "postgresql-sync": SynchronousTarget,
+    "postgresql-sync-system": partial(SynchronousTarget, programs="postgresql"),
+    "postgresql-async": AsynchronousTarget,
+    "postgresql-async-system": partial(AsynchronousTarget, programs="postgresql"),
     "pgbouncer": PgBouncerTarget,
     "pgbouncer-listen": ListeningPgBouncerTarget,
 }

@@ -53,6 +53,10 @@ class Target(ABC):
     def url(self, endpoints: Sequence[str]) -> str:
         """The target of ``fencedlock.connect``, if the ports are reached at these endpoints."""
 
+    def direct_url(self) -> str:
+        """Return the URL for a client whose network no nemesis breaks."""
+        return self.url([f"127.0.0.1:{port}" for port in self.ports()])
+
     def prepared_stores(self) -> dict[str, Any]:
         """Make the registers that are in the started servers themselves, if there are any. Return
         the arguments with which to connect to each.

@@ -87,9 +87,14 @@ class PostgreSQLTarget(Target):
         self.folder = folder
         own = folder / "server"
         own.mkdir()
-        self.server = self._make_server(own)
-        self.members = [self.server]
+        self._server = self._make_server(own)
+        self.members = [self._server]
         self.bounds = Bounds(self.lease_seconds)
+
+    @property
+    def server(self) -> PostgreSQLLockServer | PgBouncerServer:
+        """The server that has the locks now."""
+        return self._server
 
     def _make_server(self, folder: Path) -> PostgreSQLLockServer | PgBouncerServer:
         return PostgreSQLLockServer(folder, any_postgresql())
