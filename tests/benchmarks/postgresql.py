@@ -8,11 +8,12 @@ the disk. The server's files are in the temporary folder. If that folder is kept
 from __future__ import annotations
 
 import multiprocessing
+import statistics
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
@@ -26,7 +27,7 @@ from tests.benchmarks import crowds, handoff, uncontended
 from tests.benchmarks.contestants import LEASE_SECONDS, Lock
 from tests.benchmarks.crowd_worker import Figures
 from tests.benchmarks.holds import cpu_seconds
-from tests.benchmarks.tables import Table
+from tests.benchmarks.tables import Table, ratio
 from tests.support.postgresql_programs import find_postgresql, run
 from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer, any_postgresql
 from tests.support.servers import system_program, wait_for
@@ -34,6 +35,9 @@ from tests.support.servers import system_program, wait_for
 FREE_CYCLES = 1_000
 SNAPSHOT_CYCLES = 100_000
 LONG_CYCLES = 1_000_000
+
+STANDBY_SECONDS = 0.05
+"""How long each confirmation of the distant standby is held back."""
 
 WARM_UP_SECONDS = 0.3
 """A client connects for notifications when it first has to wait, which should not be measured."""
@@ -146,6 +150,43 @@ def handoffs(sizes: Sizes) -> Iterator[Table]:
             name = f"postgresql-handoff-8-{section.replace(' ', '')}"
             title = f"8 processes, {section} section, PostgreSQL"
             yield handoff.table(name, title, handoff.Measured(runs, []), ADVISORY)
+
+
+def with_a_distant_standby(sizes: Sizes) -> Iterator[Table]:
+    """Measure whether the hand-offs of unrelated locks wait for each other's commits."""
+    rates: dict[int, list[float]] = {1: [], 8: []}
+    with new_server(with_pooler=False) as server, closing(server.proxy()) as link:
+        server.standby(primary_conninfo=f"{link.url}&application_name=standby")
+        server.sql("ALTER SYSTEM SET synchronous_standby_names = 'standby'")
+        server.sql("SELECT pg_reload_conf()")
+        is_synchronous = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
+        wait_for(lambda: bool(server.sql(is_synchronous)), "the standby is not synchronous")
+        link.rule = lambda _confirmation: time.sleep(STANDBY_SECONDS)
+        for _ in range(sizes.rounds):
+            for locks, measured in rates.items():
+                measured.append(_grants_a_second(server.url, locks, 5 * sizes.seconds))
+    title = f"3 clients for each lock, commits of {1000 * STANDBY_SECONDS:.0f} ms or more"
+    table = Table("postgresql-standby", [title, "acquisitions/s", "x 1 lock"])
+    for locks, measured in rates.items():
+        label = "1 lock" if locks == 1 else f"{locks} locks"
+        table.rows.append([label, f"{statistics.median(measured):.0f}", ratio(measured, rates[1])])
+    yield table
+
+
+def _grants_a_second(url: str, locks: int, seconds: float) -> float:
+    begin = time.monotonic() + 2  # when all clients have connected
+    end = begin + seconds
+
+    def compete(number: int) -> int:
+        grants = 0
+        with fencedlock.connect(url) as client:
+            while time.monotonic() < end:
+                with client.FairLock(f"{locks}/{number % locks}"):
+                    grants += begin <= time.monotonic() < end
+        return grants
+
+    with ThreadPoolExecutor(3 * locks) as threads:
+        return sum(threads.map(compete, range(3 * locks))) / seconds
 
 
 def beside_a_snapshot(sizes: Sizes) -> Iterator[Table]:
@@ -329,6 +370,7 @@ def _cpu_with_children(pid: int) -> float:
 PARTS: dict[str, Callable[[Sizes], Iterator[Table]]] = {
     "postgresql-free": free_lock,
     "postgresql-handoff": handoffs,
+    "postgresql-standby": with_a_distant_standby,
     "postgresql-snapshot": beside_a_snapshot,
     "postgresql-long": long_run,
     "postgresql-crowds": waiting_tasks,
