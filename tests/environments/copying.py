@@ -173,7 +173,7 @@ def used(url: str, name: str, counter: str) -> None:
 
     Each copy gets its own.
     """
-    client = fencedlock.connect(url, ttl=1)
+    client = fencedlock.connect(url, ttl=6)
     lock, path = client.FairLock(name), Path(counter)
     path.write_text("0")
     with lock:
