@@ -17,6 +17,7 @@ from fencedlock._backends.etcd.settings import Settings
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers
+from fencedlock._platform.threads import run_in_background
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -43,7 +44,23 @@ class ClockReading(NamedTuple):
 def read_member_clock(
     settings: Settings, endpoint: str, timeout_seconds: float
 ) -> ClockReading | None:
-    """Read the clock of the member at this endpoint. Return None if that is not possible."""
+    """Read the clock of the member at this endpoint. Return None if that is not possible.
+
+    Another thread makes the request, because ``http.client`` imports modules and leaks its socket
+    when a signal handler interrupts it, and because its timeout does not cover the name lookup.
+    """
+    readings: list[ClockReading | None] = []
+
+    def read() -> None:
+        readings.append(_request_clock(settings, endpoint, timeout_seconds))
+
+    run_in_background(read, "fencedlock-etcd-clock").wait(timeout_seconds)
+    return readings[0] if readings else None
+
+
+def _request_clock(
+    settings: Settings, endpoint: str, timeout_seconds: float
+) -> ClockReading | None:
     try:
         with closing(_connection_to(settings, endpoint, timeout_seconds)) as connection:
             asked_at = now_seconds()
