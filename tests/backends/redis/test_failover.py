@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from fencedlock import FencingToken
+from fencedlock import FencingToken, LockLostError
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.redis.scripts import pack, scripts_of, with_text
 from fencedlock._platform.clock import now_seconds
@@ -40,10 +40,11 @@ class _Pair:
             old.set("mark", time.monotonic())
             eventually(lambda: new.get("mark") == old.get("mark"))
 
-    def promote(self, *, demote: bool = True) -> None:
+    def promote(self, *, demote: bool = True, switch: bool = True) -> None:
         """Make the replica the master, and the old master its replica.
 
-        Connections that are open stay with the old master.
+        Connections that are open stay with the old master. Without ``switch``, new ones go there
+        too.
         """
         with self.replica.client() as new:
             new.replicaof("NO", "ONE")
@@ -51,7 +52,8 @@ class _Pair:
             with self.master.client() as old:
                 old.replicaof("127.0.0.1", str(self.replica.port))
                 eventually(lambda: old.info("replication").get("master_link_status") == "up")
-        self.wire.switch(self.replica.port)
+        if switch:
+            self.wire.switch(self.replica.port)
 
 
 @pytest.fixture
@@ -127,7 +129,8 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
 
     Replication sends the messages that are published at the new master to the old one.
     """
-    holder, waiting = connect(pair.wire.url, ttl=6), connect(pair.wire.url, ttl=6)
+    # The holder never renews. If it noticed the failover, its release would notify the waiter.
+    holder, waiting = connect(pair.wire.url, ttl=600), connect(pair.wire.url, ttl=6)
     waiter = contender("thread", waiting)
     lock = holder.FairLock("x")
     lock.acquire()
@@ -141,7 +144,7 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
         listening = old.pubsub(ignore_subscribe_messages=True)
         listening.psubscribe("*")
         listening.get_message(timeout=5)
-        pair.promote()
+        pair.promote(switch=False)
         token = int(new.hget("fencedlock:{x}", "token"))
         owner = new.hget("fencedlock:{x}", "owner").decode()
         release = scripts_of().release.pack(
@@ -155,6 +158,7 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
             direct.sendall(with_text(release))
             assert direct.recv(100) == b"+released\r\n"  # at the new master, where nobody listens
         assert new.hget("fencedlock:{x}", "owner") is None, "granted to somebody who can't know"
+        pair.wire.switch(pair.replica.port)
         assert waiter.answer() is True  # it found out by itself
         granted = waiter.ask("token", "x")
         assert int(granted) > token
@@ -162,6 +166,8 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
         waiter.ask("release", "x")
         assert listening.get_message(timeout=0.01) is None, "somebody rang at the new master"
         listening.close()
+    with pytest.raises(LockLostError):
+        lock.release()  # the test has released it behind the holder's back
 
 
 def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_again(
