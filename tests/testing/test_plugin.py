@@ -215,7 +215,8 @@ def test_who_uses_the_value_of_a_dead_maker_gets_a_new_one(suite: Suite) -> None
                 os.kill(maker, 9)
             import psutil
             with contextlib.suppress(psutil.NoSuchProcess):
-                while psutil.Process(maker).num_threads() > 1:
+                dying = psutil.Process(maker)
+                while dying.status() != psutil.STATUS_ZOMBIE or dying.num_threads() > 1:
                     time.sleep(0.01)
 
         def test_second(maker):
