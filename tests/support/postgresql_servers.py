@@ -310,7 +310,12 @@ class PostgreSQLLockServer(_Server):
 
     def promote(self) -> None:
         """Make this standby a primary, and return when it accepts writes."""
-        assert self.sql("SELECT pg_promote()") == [(True,)]
+        # A statement that waits for the promotion has a snapshot, which can block the last replay.
+        assert self.sql("SELECT pg_promote(wait => false)") == [(True,)]
+        wait_for(
+            lambda: self.sql("SELECT pg_is_in_recovery()") == [(False,)],
+            "the standby is not promoted",
+        )
 
     def _children(self) -> list[psutil.Process]:
         """Return the children of the postmaster. Each has a process group of its own."""
