@@ -41,6 +41,7 @@ from fencedlock._runtime.bulk import (
     Wanted,
 )
 from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.loss import disconnected, explain_disconnect
 from fencedlock._token import FencingToken
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
@@ -179,12 +180,15 @@ def _exit_of_class(
         exits = [_Entered(lock, None, partial(leave, lock, [])) for lock in locks]
         _leave_all(exits, kind, error, trace)
         return
+    holds = [each.hold() for each in handles]
     try:
         multi.release()
     except FencedLockError as ours:
         if error is None:
             raise
         error.add_note(f"the release also failed: {ours}")
+    if error is not None:
+        explain_disconnect(disconnected(holds, error), error)
 
 
 def _exit(
@@ -200,6 +204,7 @@ def _exit(
     errors: list[FencedLockError] = []
     released: set[BlockingLock] = set()
     try:
+        holds = [each.hold for each in exits]
         unchanged = [each.lock for each in exits if each.is_unchanged()]
         _release_together(group_of(multi), unchanged, released, errors)
     finally:
@@ -212,6 +217,7 @@ def _exit(
         return
     for ours in errors[:MAX_LISTED]:
         error.add_note(f"the release also failed: {ours}")
+    explain_disconnect(disconnected(holds, error), error)
 
 
 def _leave_all(

@@ -26,7 +26,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._errors import FencedLockError, NotOwnedError
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import raise_unless_none, unless_checked
-from fencedlock._runtime.loss import lost_error
+from fencedlock._runtime.loss import disconnected, explain_disconnect, lost_error
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
 
@@ -115,7 +115,7 @@ class WithStatement:
         __exit__ = _ExitOfWith()
 
 
-def leave(
+def leave(  # noqa: C901 - the docstring says why
     lock: _BlockingLock,
     watches: list[ExitWatch],
     _kind: object,
@@ -165,6 +165,8 @@ def leave(
                 watch.hold = None
             else:  # a generator was collected in another thread
                 handle.settings.state.scheduler.dropped(watch)
+    if error is not None:
+        explain_disconnect(disconnected([hold], error), error)
 
 
 class _Statement(WithStatement):

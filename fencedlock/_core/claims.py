@@ -130,6 +130,19 @@ class BackendState(Protocol):
         """True if a request of the claim got no response, so the server may still execute it."""
 
 
+class CheckedTransaction(Protocol):
+    """A database transaction that has checked a hold's token, and that the database may end."""
+
+    def is_disconnect(self, error: BaseException) -> bool:
+        """Return True if this is a driver's error about a connection that was closed. No I/O."""
+
+    def was_rolled_back(self) -> bool:
+        """Ask the server whether the transaction has ended without a commit. False if unknown."""
+
+    def advice(self) -> str:
+        """Return why the database may end the transaction while the lock is held, or nothing."""
+
+
 class Waker(Protocol):
     """Wakes the thread or task that waits for a claim."""
 
@@ -572,6 +585,8 @@ class Hold:
     """Created on demand, because few users need it."""
     _accepted: frozenset[FencingToken] = frozenset()
     """The tokens of this hold that a fence has accepted."""
+    transaction: CheckedTransaction | None = None
+    """The latest transaction that has checked the token, if it keeps the next holder waiting."""
 
     # --- the release
     acquirer: Owner | None = None
@@ -719,11 +734,12 @@ class Hold:
         assert token >= self.token
         self.token = token
 
-    def note_accepted(self, token: FencingToken) -> None:
+    def note_accepted(self, token: FencingToken, transaction: CheckedTransaction | None) -> None:
         """Record that a fence has accepted this token, if the token belongs to this hold."""
         if token in self.fencing_tokens:
             with STATE_MUTEX:
                 self._accepted |= {token}
+                self.transaction = transaction or self.transaction
 
     @property
     def checked(self) -> bool:

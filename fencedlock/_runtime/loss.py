@@ -7,7 +7,7 @@ together under ``STATE_MUTEX``, so each callback runs once, and callbacks run in
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from fencedlock._core.claims import LOST, Hold
@@ -57,6 +57,45 @@ def lost_error(hold: Hold) -> LockLostError:
         token=token,
         owner=hold.claim_id,
     )
+
+
+# --- a checked transaction that the database has ended
+
+
+def disconnected(holds: Iterable[Hold | None], error: BaseException) -> list[Hold]:
+    """Return the holds whose checked transaction may have ended with this error. No I/O."""
+    return [
+        hold
+        for hold in holds
+        if hold is not None and hold.transaction and hold.transaction.is_disconnect(error)
+    ]
+
+
+def explain_disconnect(holds: list[Hold], error: BaseException) -> None:
+    """Explain the error that ends a ``with`` statement, for the holds from :func:`disconnected`.
+
+    A connection can also break during a commit that succeeds. The error is therefore replaced only
+    if the server confirms the rollback, which takes a request.
+
+    Raises:
+        LockLostError: A lock was lost, and its checked transaction was rolled back.
+    """
+    for hold in holds:
+        assert hold.transaction is not None
+        if hold.state is LeaseState.LOST and hold.transaction.was_rolled_back():
+            token = hold.fencing_tokens[0]
+            reason = hold.reason.partition(". Likely causes")[0]
+            raise LockLostError(
+                f"lock {token.lock!r} was lost while held (token {token.value}): {reason}. The "
+                "database has closed the connection that checked the token, and has rolled back "
+                "its transaction. Acquire the lock again before you retry that transaction",
+                lock=token.lock,
+                token=token,
+                owner=hold.claim_id,
+            ) from error
+        advice = hold.transaction.advice()
+        if advice and advice not in getattr(error, "__notes__", ()):
+            error.add_note(advice)
 
 
 # --- lost

@@ -33,7 +33,7 @@ from fencedlock.asyncio._operations import (
     release_together,
     try_together,
 )
-from fencedlock.asyncio._statements import leave
+from fencedlock.asyncio._statements import explain, leave
 
 
 @explaining("with")
@@ -199,6 +199,7 @@ class MultiLock(BaseMultiLock[TaskLock]):
         trace: TracebackType | None,
     ) -> None:
         caller = current_owner()
+        entered = [handle_of(lock).hold() for lock in self._group.in_order]
         unchanged = [
             lock for lock in self._group.in_order if handle_of(lock).is_innermost_statement(caller)
         ]
@@ -214,3 +215,5 @@ class MultiLock(BaseMultiLock[TaskLock]):
             if error is None:
                 raise
             error.add_note(f"the release also failed: {ours}")
+        if error is not None:
+            await explain(entered, error)

@@ -14,7 +14,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._errors import LockLostError, NotOwnedError
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.holding import unless_checked
-from fencedlock._runtime.loss import lost_error
+from fencedlock._runtime.loss import disconnected, explain_disconnect, lost_error
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import in_thread
 from fencedlock.asyncio._operations import Release
@@ -50,6 +50,12 @@ def leave(lock: _TaskLock) -> Release:
         if handle.was_replaced(entered):
             return Release.ended(unless_checked(entered, lost_error(entered)))
     return lock.release()
+
+
+async def explain(holds: list[Hold | None], error: BaseException) -> None:
+    """Call :func:`explain_disconnect` without blocking the event loop, if there is a reason."""
+    if suspects := disconnected(holds, error):
+        await asyncio.to_thread(explain_disconnect, suspects, error)
 
 
 @explaining("with")
@@ -216,3 +222,5 @@ class Cancelling:
             return
         if is_ours:
             raise lost_error(self._hold) from error
+        if error is not None:
+            await explain([self._hold], error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from fencedlock._core.claims import CheckedTransaction
 from fencedlock._core.shared_locks import READ
 from fencedlock._errors import ConfigurationError, StaleTokenError
 from fencedlock._runtime.client_state import all_states, holds_named
@@ -156,13 +157,13 @@ def count_refusal(token: FencingToken) -> None:
             state.statistics.count("stale_tokens", split_slot(token.lock).name)
 
 
-def accepted(token: FencingToken) -> None:
+def accepted(token: FencingToken, transaction: CheckedTransaction | None = None) -> None:
     """Record that a store accepted the token, so that a release after a loss does not raise."""
     name = split_slot(token.lock).name
     for _, hold in holds_named(name):
         # Readers share one token, but one reader's check does not protect the other readers' work.
         if hold.permits != READ or hold in enclosing_holds(name)[-1:]:
-            hold.note_accepted(token)
+            hold.note_accepted(token, transaction)
 
 
 _SQL_IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_$]*")

@@ -56,3 +56,11 @@ def call_with_connection(
             "connection:'"
         )
     return None
+
+
+def joins_outer_transaction(target: object) -> bool:
+    """Return True for a session that is bound to a connection, as in SQLAlchemy's test recipe."""
+    if callable(target):  # a scoped session
+        target = target()
+    session = getattr(target, "sync_session", target)
+    return isinstance(session, Session) and isinstance(session.get_bind(), Connection)

@@ -13,6 +13,7 @@ system table, or else set the search path themselves.
 from __future__ import annotations
 
 import logging
+import sys
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from importlib import resources
@@ -21,25 +22,20 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast, overload
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import default_client
+from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.postgresql.capabilities import CAPABILITIES
-from fencedlock._backends.postgresql.open_checks import record_check
-from fencedlock._backends.postgresql.schema import DDL, GRANTS
-from fencedlock._errors import ConfigurationError, StaleTokenError
+from fencedlock._backends.postgresql.schema import DDL
+from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
-from fencedlock.fencing._checks import (
-    NO_TRANSACTION,
-    READ_ONLY,
-    accepted,
-    count_refusal,
-    parts_of,
-    require_token,
-)
+from fencedlock.fencing import _lock_checks
+from fencedlock.fencing._checks import parts_of, require_token
 from fencedlock.fencing._drivers.base import AsyncConnection, Driver, Gives, Statement, Steps
 from fencedlock.fencing._drivers.postgresql import (
     AsyncpgDriver,
     AsyncPsycopgDriver,
     Psycopg2Driver,
     PsycopgDriver,
+    sqlstate_of,
 )
 from fencedlock.fencing._runner import StepRunner
 from fencedlock.fencing.sql import Mistake, SQLFence
@@ -52,27 +48,6 @@ __all__ = ["PostgreSQLFence", "PostgreSQLLockFence"]
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 _EQUALS = "OPERATOR(pg_catalog.=)"
-
-_CHECK = "SELECT fencedlock.check_v1(:key, :token)"
-
-_NOT_INSTALLED = (
-    "this database does not have fencedlock's tables and functions, so it stores no locks: use a "
-    "connection to the database in the lock server's URL. (If this is that database, and no lock "
-    "has been used yet, call create() or run the SQL from ddl() in a migration)"
-)
-
-_ADVICE_BY_SQLSTATE = {
-    "3F000": _NOT_INSTALLED,
-    "42883": _NOT_INSTALLED,
-    "42P01": _NOT_INSTALLED,
-    "25006": READ_ONLY,
-    "42501": (
-        "this database user may not check tokens. Let the owner of the schema fencedlock run: "
-        + GRANTS.format(role="<user>")
-    ),
-}
-
-_BEGIN_LATER = "At REPEATABLE READ and SERIALIZABLE, begin the transaction after acquire()"
 
 
 class _TriggerFunction(NamedTuple):
@@ -379,7 +354,7 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
         Returns:
             The code, or an empty string if the error has no code.
         """
-        return _sqlstate_of(error)
+        return sqlstate_of(error)
 
     def _trigger_function(self) -> _TriggerFunction:
         table = parts_of(self.table)[-1]
@@ -397,22 +372,20 @@ class PostgreSQLLockFence(_OnPostgreSQL):
 
     - psycopg 3, psycopg2 and asyncpg connections
     - SQLAlchemy's ``Connection`` and ``Session``, and their asyncio counterparts
-    - ``django.db.connection`` and ``django.db.connections[alias]``
+    - the alias of a Django database, such as ``"default"``, or its connection
 
     See :doc:`/fencing/postgresql-locks` for examples.
 
     Args:
-        client: The client of your locks, which must be connected to ``postgresql://``. The fence
-            takes the namespace from the client, and sends no requests through it. Defaults to
-            the default client at the time of each check.
+        client: The client of your locks. It must be a client for PostgreSQL, or for ``memory://``
+            in tests. Defaults to the default client at the time of each check.
 
     Raises:
-        ConfigurationError: ``client`` is not a client for PostgreSQL.
+        ConfigurationError: ``client`` is a client for another kind of server.
     """
 
     other_connections: ClassVar[str] = (
-        ", SQLAlchemy or Django. (If you have a cursor, pass cursor.connection. If you have the "
-        "alias of a Django database, pass django.db.connections[alias])"
+        ", SQLAlchemy or Django. (If you have a cursor, pass cursor.connection)"
     )
 
     def __init__(self, client: Client | None = None) -> None:
@@ -470,16 +443,18 @@ class PostgreSQLLockFence(_OnPostgreSQL):
         Acquire the lock, begin a transaction, and call this method first. Rolling back a savepoint
         that contains the check undoes the check.
 
-        After the check, PostgreSQL closes the connection if the transaction is idle for longer than
-        the lock's ``ttl``, so that a frozen process can't block the lock. A shorter
-        ``idle_in_transaction_session_timeout`` of your own stays in effect.
+        If the process freezes and loses the lock, its transaction is rolled back so that it can't
+        block the lock. The lock's ``with`` statement then raises
+        :class:`~fencedlock.LockLostError` in place of the driver's error. See
+        :ref:`postgresql-blockers`.
 
         A SQLAlchemy session is treated as in :meth:`SQLAlchemyFence.check
         <fencedlock.fencing.sqlalchemy.SQLAlchemyFence.check>`: the check expires the objects that
         the session loaded earlier.
 
         Args:
-            connection: The connection or session that runs the transaction.
+            connection: The connection or session that runs the transaction, or the alias of a
+                Django database.
             token: The fencing token of the lock that you hold.
 
         Returns:
@@ -490,15 +465,21 @@ class PostgreSQLLockFence(_OnPostgreSQL):
                 transaction. At REPEATABLE READ and SERIALIZABLE, your driver can raise a
                 serialization failure (SQLSTATE 40001) instead.
             ConfigurationError: No read-write transaction is open, the schema ``fencedlock`` is
-                missing or may not be used, or the client is not a client for PostgreSQL.
+                missing or may not be used, or the client is for another kind of server.
+            WouldDeadlockError: The caller has checked an earlier token of the lock in another
+                transaction, which is still open.
             TypeError: ``token`` is not a :class:`~fencedlock.FencingToken`, or the connection does
                 not belong to a supported driver.
         """
         require_token(token)
-        key = _backend_of(self._client or _default_client()).bind_lock(token.lock).key
-        return self._apply(
-            connection, lambda driver: _check_steps(driver, token, key), is_check=True
-        )
+        backend = _backend_of(self._client or _default_client())
+
+        def steps(driver: Driver, is_shared: bool) -> Steps:
+            if isinstance(backend, MemoryBackend):
+                return _lock_checks.check_in_memory(driver, backend, token)
+            return _lock_checks.check_in_postgresql(driver, backend, token, is_shared=is_shared)
+
+        return self._apply(connection, steps, is_check=True)
 
     def explained(self, driver: Driver, error: Exception, statement: Statement) -> Exception | None:
         """Return a clearer error than the driver's error, or None if there is no clearer error.
@@ -509,93 +490,45 @@ class PostgreSQLLockFence(_OnPostgreSQL):
             statement: The statement that failed.
 
         Returns:
-            A StaleTokenError, a ConfigurationError, or None.
+            An error of fencedlock, or None.
         """
-        if statement.sql != _CHECK:
-            return None
-        origin = driver.origin(error)
-        sqlstate = _sqlstate_of(origin)
-        values = statement.parameters
-        if sqlstate == "FL001":
-            token = FencingToken(values["lock"], values["token"])
-            return _stale(token, values["key"], _detail_of(origin))
-        if sqlstate == "40001":
-            # The error keeps its type, because the caller's retry loop recognizes it by that.
-            error.add_note(
-                f"Lock {values['lock']!r} may have been acquired since this transaction began. "
-                f"Roll back and retry. {_BEGIN_LATER}."
-            )
-        advice = _ADVICE_BY_SQLSTATE.get(sqlstate)
-        return None if advice is None else ConfigurationError(advice, lock=values["lock"])
+        return _lock_checks.explained(driver, error, statement)
 
     def _trigger_function(self) -> _TriggerFunction:
         return _TriggerFunction("fencedlock", "require_check", fence_table="")
 
     def _execute(self, connection: Any, sql: str) -> Any:
-        return self._apply(connection, lambda _driver: _statements(sql), is_check=False)
+        return self._apply(connection, lambda _driver, _is_shared: _statements(sql), is_check=False)
 
-    def _apply(self, connection: Any, steps: Callable[[Driver], Steps], *, is_check: bool) -> Any:
-        """Run the steps on any supported connection. A framework is imported only if it is used."""
+    def _apply(
+        self, connection: Any, steps: Callable[[Driver, bool], Steps], *, is_check: bool
+    ) -> Any:
+        """Run the steps on any supported connection. A framework is imported only if it is used.
+
+        The second argument of ``steps`` is true if the transaction wraps a whole test.
+        """
         packages = {cls.__module__.partition(".")[0] for cls in type(connection).__mro__}
         if "sqlalchemy" in packages:
             from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
-            from fencedlock.fencing._sqlalchemy_sessions import call_with_connection
+            from fencedlock.fencing._sqlalchemy_sessions import (
+                call_with_connection,
+                joins_outer_transaction,
+            )
 
             def act(core: Any) -> None:
                 _require_postgresql(core.dialect.name)
                 driver = SQLAlchemyDriver(core, self.driver_of)
-                self.run(driver, steps(driver))
+                self.run(driver, steps(driver, joins_outer_transaction(connection)))
 
             return call_with_connection(self, connection, act, is_check=is_check)
-        driver: Driver
-        if "django" in packages and hasattr(connection, "vendor"):
-            from fencedlock.fencing._drivers.django import DjangoDriver
+        if "django" in packages or (isinstance(connection, str) and "django.db" in sys.modules):
+            from fencedlock.fencing._drivers.django import DjangoDriver, connection_of
 
-            _require_postgresql(connection.vendor)
-            driver = DjangoDriver(connection)
-        else:
-            driver = self.driver_of(connection)
-        return self._run(driver, steps(driver))
-
-
-def _check_steps(driver: Driver, token: FencingToken, key: str) -> Steps:
-    (transaction_id,) = yield Statement(
-        _CHECK, {"key": key, "token": int(token), "lock": token.lock}, Gives.ROW
-    )
-    if driver.in_transaction() is False:
-        raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_hint))
-    record_check(key, transaction_id)
-    accepted(token)
-
-
-def _stale(token: FencingToken, key: str, detail: str) -> StaleTokenError:
-    """Count the refusal, and return its error. ``detail`` is described at ``check_v1``."""
-    count_refusal(token)
-    state, last_token = detail.split()
-    stored = int(last_token) if state == "held" else None
-    same_locks = (
-        "the connection must lead to the database that stores the lock, and the fence must have "
-        f"the lock's client. The fence looked for the key {key!r} in fencedlock.locks"
-    )
-    if int(last_token) < token.value:
-        problem = (
-            "is unknown to this transaction. Roll back, and acquire the lock again before you "
-            f"retry. {_BEGIN_LATER}. At every level, {same_locks}"
-        )
-    else:
-        holder = "nobody" if stored is None else f"token {stored}"
-        problem = (
-            f"is stale: the lock was released or lost, and {holder} holds it now. Roll back, and "
-            f"acquire the lock again before you retry. (If new tokens are rejected too: "
-            f"{same_locks})"
-        )
-    return StaleTokenError(
-        f"token {token.value} of lock {token.lock!r} {problem}",
-        presented=int(token),
-        stored=stored,
-        lock=token.lock,
-        token=token,
-    )
+            in_django = DjangoDriver(connection_of(self, connection))
+            _require_postgresql(in_django.connection.vendor)
+            return self.run(in_django, steps(in_django, in_django.is_in_test_case()))
+        driver = self.driver_of(connection)
+        return self._run(driver, steps(driver, False))
 
 
 def _default_client() -> Client:
@@ -608,15 +541,19 @@ def _default_client() -> Client:
         ) from error
 
 
-def _backend_of(client: Client) -> PostgreSQLBackend:
+def _backend_of(client: Client) -> PostgreSQLBackend | MemoryBackend:
+    backend = state_of(client).backend if isinstance(client, Client) else None
+    if isinstance(backend, MemoryBackend):
+        return backend
     # The class of the backend is not imported, because that would need psycopg.
-    if isinstance(client, Client) and state_of(client).backend.capabilities is CAPABILITIES:
-        return cast("PostgreSQLBackend", state_of(client).backend)
+    if backend is not None and backend.capabilities is CAPABILITIES:
+        return cast("PostgreSQLBackend", backend)
     # A URL is not repeated, because it may contain a password.
     given = repr(client) if isinstance(client, Client) else f"a {type(client).__name__}"
     raise ConfigurationError(
         f"PostgreSQLLockFence needs a client from fencedlock.connect('postgresql://...'), not "
-        f"{given}. If your locks are on another kind of server, use PostgreSQLFence"
+        f"{given}. If your locks are on another kind of server, use PostgreSQLFence, "
+        "SQLAlchemyFence or DjangoFence"
     )
 
 
@@ -626,18 +563,6 @@ def _require_postgresql(database: str) -> None:
             "PostgreSQLLockFence needs a connection to the PostgreSQL database that stores the "
             f"locks, not to {database}: use SQLAlchemyFence or DjangoFence for this database"
         )
-
-
-def _sqlstate_of(error: Exception) -> str:
-    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
-
-
-def _detail_of(error: Any) -> str:
-    """Return the DETAIL of an error of psycopg, psycopg2 or asyncpg."""
-    if hasattr(error, "diag"):
-        return str(error.diag.message_detail)
-    # SQLAlchemy wraps the errors of asyncpg twice.
-    return str(getattr(error, "detail", None) or error.__cause__.detail)
 
 
 def _render(file: str, **values: str) -> str:

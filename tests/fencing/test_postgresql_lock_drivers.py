@@ -8,14 +8,20 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock import ConfigurationError, FencingToken, StaleTokenError, WouldDeadlockError
+from fencedlock import (
+    ConfigurationError,
+    FencingToken,
+    LockLostError,
+    StaleTokenError,
+    WouldDeadlockError,
+)
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.support.fixture_types import Connect
@@ -146,13 +152,17 @@ def test_a_check_delays_the_next_holder_and_refuses_an_old_token(
     fence, statistics = PostgreSQLLockFence(client), client.statistics()
     lock = fencedlock.asyncio.Lock(f"{name} 100% :token 'ü' \0", client=client)
 
+    async def is_free() -> bool:
+        return await lock.acquire(blocking=False)
+
     async def main() -> None:
         async with opened(driver, backend.url) as db:
             async with lock as first:
                 await done(fence.check(db, first))
-            assert not await lock.acquire(blocking=False)
-            with pytest.raises(WouldDeadlockError, match="commit or roll back"):
-                await lock.acquire(timeout=60)
+            assert not await asyncio.create_task(is_free())
+            async with lock as again:  # The transaction does not wait for itself.
+                await done(fence.check(db, again))
+            assert not await asyncio.create_task(is_free())
         async with lock as second:
             with pytest.raises(StaleTokenError) as caught:
                 async with opened(driver, backend.url) as db:
@@ -243,7 +253,7 @@ def test_the_ddl_needs_neither_a_client_nor_a_driver() -> None:
     assert output == PostgreSQLLockFence().ddl()
 
 
-def test_only_the_thread_with_the_open_transaction_would_deadlock(
+def test_only_the_thread_with_the_open_transaction_gets_the_lock_again(
     backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -251,15 +261,199 @@ def test_only_the_thread_with_the_open_transaction_would_deadlock(
         with db.transaction():
             with lock as token:
                 fence.check(db, token)
-            with pytest.raises(WouldDeadlockError):
-                lock.acquire(timeout=60)
             assert not threads.submit(lock.acquire, timeout=0.05).result()
+            with (
+                lock.within(60) as token,
+                pytest.raises(WouldDeadlockError, match="commit or roll back"),
+                other_db.transaction(),
+            ):
+                fence.check(other_db, token)
         with other_db.transaction():
             with lock as token:
                 threads.submit(fence.check, other_db, token).result()
                 with db.transaction():
                     fence.check(db, token)
             assert not lock.acquire(timeout=0.05)  # This thread's own transaction has ended.
+
+
+@pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint"])
+def test_the_requests_of_a_test_share_its_transaction_between_threads(
+    mode: Any, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
+) -> None:
+    from sqlalchemy import NullPool, create_engine
+    from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+    engine = create_engine(backend.url.replace("://", "+psycopg://"), poolclass=NullPool)
+
+    def request(session: Any) -> int:
+        with client.RLock(name).within(60) as token:
+            PostgreSQLLockFence(client).check(session, token)
+            session.commit()
+        return int(token)
+
+    with engine.connect() as connection, connection.begin():
+        factory = sessionmaker(connection, join_transaction_mode=mode)
+        tokens = []
+        for session in (factory(), scoped_session(factory), factory()):
+            with ThreadPoolExecutor() as threads:
+                tokens.append(threads.submit(request, session).result())
+        assert tokens[0] < tokens[1] < tokens[2]
+    with Session(engine) as session, ThreadPoolExecutor() as threads:  # an ordinary session
+        with client.RLock(name) as token:
+            PostgreSQLLockFence(client).check(session, token)
+        assert not threads.submit(client.RLock(name).acquire, blocking=False).result()
+
+
+@each_driver
+def test_with_memory_a_held_token_passes_and_an_old_one_is_refused(
+    driver: str, backend: PostgreSQLLockServer, connect: Connect, name: str
+) -> None:
+    client = connect("memory://")
+    fence, lock = PostgreSQLLockFence(client), fencedlock.asyncio.Lock(f"{name}\0", client=client)
+
+    async def main() -> None:
+        async with opened(driver, backend.url) as db:
+            for _ in range(2):
+                async with lock as old:
+                    await done(fence.check(db, old))
+            with pytest.raises(StaleTokenError, match="nobody holds it"):
+                await done(fence.check(db, old))
+            async with lock as new:
+                with pytest.raises(StaleTokenError, match=f"token {int(new)} holds it"):
+                    await done(fence.check(db, old))
+        async with lock as token, opened(driver, backend.url, in_transaction=False) as db:
+            with pytest.raises(ConfigurationError, match="outside of a trans"):
+                await done(fence.check(db, token))
+
+    asyncio.run(main())
+
+
+def test_with_memory_a_check_waits_for_the_previous_holder_and_satisfies_protect(
+    backend: PostgreSQLLockServer, connect: Connect, name: str
+) -> None:
+    client = connect("memory://")
+    fence, lock = PostgreSQLLockFence(client), client.Lock(name)
+    with backend.connect(autocommit=False) as db, backend.connect(autocommit=False) as other:
+        fence.create(db)
+        db.execute("CREATE TABLE crates ()")
+        fence.protect(db, "crates")
+        with lock as token:
+            fence.check(db, token)
+            db.execute("DELETE FROM crates")
+        other.execute("SET lock_timeout = 50")
+        with lock as token, pytest.raises(psycopg.errors.LockNotAvailable):
+            fence.check(other, token)
+        db.rollback()
+        lock.acquire()
+        token = lock.token
+        lock.release(keep=600)
+        with pytest.raises(StaleTokenError):
+            fence.check(db, token)
+
+
+async def any_statement(db: Any) -> None:
+    if hasattr(db, "vendor"):
+        db.cursor().execute("SELECT 1")
+    elif type(db).__module__.startswith("sqlalchemy"):
+        from sqlalchemy import text
+
+        await done(db.execute(text("SELECT 1")))
+    else:
+        await done((db if hasattr(db, "execute") else db.cursor()).execute("SELECT 1"))
+
+
+@each_driver
+@pytest.mark.parametrize("server_kind", ["postgresql18", "pgbouncer"])
+@pytest.mark.parametrize("fails_in", ["statement", "commit"])
+def test_a_terminated_transaction_is_reported_as_a_lost_lock(
+    driver: str, fails_in: str, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
+) -> None:
+    async def main() -> None:
+        async with (
+            fencedlock.asyncio.Lock(name, client=client) as token,
+            opened(driver, backend.url) as db,
+        ):
+            await done(PostgreSQLLockFence(client).check(db, token))
+            client.force_release(name)
+            if fails_in == "statement":
+                await any_statement(db)
+
+    with pytest.raises(LockLostError, match="has rolled back its transaction") as caught:
+        asyncio.run(main())
+    assert type(caught.value.__cause__).__module__.startswith(
+        ("psycopg", "asyncpg", "django", "sqlalchemy")
+    )
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["with", "within", "nested", "exclusive", "multi", "stack", "async multi", "cancelling"],
+)
+def test_every_statement_reports_a_terminated_transaction(
+    statement: str, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
+) -> None:
+    lock = client.RLock(name)
+    multi = fencedlock.MultiLock([lock, client.RLock(f"{name}2")])
+    in_task = fencedlock.asyncio.RLock(name, client=client)
+
+    def work(token: FencingToken | None = None) -> None:
+        with backend.connect() as db, db.transaction():
+            PostgreSQLLockFence(client).check(db, token or lock.token)
+            client.force_release(name)
+
+    async def main() -> None:
+        multi = fencedlock.asyncio.MultiLock([in_task])
+        async with multi if statement == "async multi" else in_task.cancelling():
+            work(in_task.token)
+
+    def run() -> None:
+        if statement == "with":
+            with lock:
+                work()
+        elif statement == "within":
+            with lock.within(60):
+                work()
+        elif statement == "nested":
+            with lock, lock:
+                work()
+        elif statement == "exclusive":
+            fencedlock.exclusive(name, client=client)(work)()
+        elif statement == "multi":
+            with multi:
+                work()
+        elif statement == "stack":
+            with ExitStack() as stack:
+                stack.enter_context(multi)
+                work()
+        else:
+            asyncio.run(main())
+
+    with pytest.raises(LockLostError, match="has rolled back its transaction"):
+        run()
+
+
+@pytest.mark.parametrize("case", ["committed", "another error", "still held"])
+def test_no_other_error_is_reported_as_a_rollback(
+    case: str, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
+) -> None:
+    """After a commit that has succeeded, a retry would do the work twice."""
+
+    def work(db: Any, token: FencingToken) -> None:
+        PostgreSQLLockFence(client).check(db, token)
+        if case == "committed":
+            db.commit()
+        if case != "still held":
+            backend.sql("UPDATE fencedlock.locks SET claim = NULL WHERE token = %s", [int(token)])
+        if case == "another error":
+            db.execute("SELECT 1 / 0")
+        db.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    with (
+        pytest.raises(psycopg.Error),
+        client.RLock(name) as token,
+        closing(backend.connect(autocommit=False)) as db,
+    ):
+        work(db, token)
 
 
 def test_another_task_waits_for_the_open_transaction(
@@ -361,22 +555,23 @@ def test_the_default_client_gives_the_namespace(
         with fencedlock.configure(backend.url, namespace="default"):
             with fencedlock.Lock(name) as token:
                 fence.check(db, token)
-            assert not fencedlock.Lock(name).acquire(blocking=False)
+            assert fencedlock.default_client().inspect(name).blockers
 
 
 def test_wrong_arguments_are_explained(fence: PostgreSQLLockFence, connect: Connect) -> None:
     from sqlalchemy import NullPool, create_engine
 
     token = FencingToken("stock", 5)
-    with pytest.raises(ConfigurationError, match=r"memory://.*use PostgreSQLFence"):
-        PostgreSQLLockFence(connect("memory://"))
+    with pytest.raises(ConfigurationError, match=r"redis://.*use PostgreSQLFence"):
+        PostgreSQLLockFence(connect("redis://localhost"))
     with pytest.raises(ConfigurationError, match="not a str") as caught:
         PostgreSQLLockFence("postgresql://app:secret@db")  # type: ignore[arg-type]
     assert "secret" not in str(caught.value)
     with pytest.raises(TypeError, match="whole FencingToken"):
         fence.check(None, 5)  # type: ignore[call-overload]
-    with pytest.raises(TypeError, match=r"connections\[alias\]"):
-        fence.check("default", token)
+    with pytest.raises(TypeError, match="pass a connection") as refused:
+        fence.check("postgresql://app:secret@db", token)
+    assert "secret" not in str(refused.value)
     engine = create_engine("sqlite://", poolclass=NullPool)
     with pytest.raises(TypeError, match="if you have an engine"):
         fence.check(engine, token)

@@ -295,7 +295,7 @@ def test_the_token_of_a_detached_lock_passes_until_the_hold_ends(shop: Shop) -> 
     shop.next.attach(secret)  # This is the same hold, so it does not wait.
     shop.checked().execute("COMMIT")
     shop.next.release()
-    assert not shop.lock.acquire(blocking=False)
+    assert not shop.next.acquire(blocking=False)
     db.execute("COMMIT")
     with pytest.raises(StaleTokenError):
         shop.checked()
@@ -345,22 +345,56 @@ def test_a_transaction_that_began_before_the_grant_is_told_so(shop: Shop) -> Non
             shop.fence.check(second, new_token)
 
 
-@pytest.mark.parametrize(
-    ("own", "expected"), [("0", "600001ms"), ("1h", "600001ms"), ("2min",) * 2]
-)
-def test_the_stricter_idle_limit_applies_until_the_transaction_ends(
-    shop: Shop, own: str, expected: str
-) -> None:
-    show = "SHOW idle_in_transaction_session_timeout"
-    db = shop.begin()
-    db.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{own}'")
-    shop.fence.check(db, shop.token)
-    assert value(db, show) == expected
-    db.execute("COMMIT AND CHAIN")  # PgBouncer keeps the same server connection.
-    assert value(db, show) == "0"
+def test_a_holder_that_renews_its_lease_may_pause(shop: Shop) -> None:
+    db = shop.checked()
+    assert value(db, "SHOW idle_in_transaction_session_timeout") == "0"
 
 
-def test_the_server_ends_the_transaction_of_a_frozen_holder(shop: Shop) -> None:
+@only_directly
+def test_a_transaction_gets_its_lock_again_ahead_of_those_who_wait_for_it(shop: Shop) -> None:
+    db = shop.checked()
+    shop.lock.release()
+    waiter = shop.start_waiter()
+    first = shop.token
+    assert int(shop.acquire()) > int(first)
+    shop.lock.release()
+    assert not waiter.done()
+    db.execute("COMMIT")
+    assert waiter.result()
+
+
+def test_a_second_open_transaction_keeps_the_first_from_getting_its_lock_again(shop: Shop) -> None:
+    other = shop.threads.submit(shop.checked).result()
+    shop.checked()
+    shop.lock.release()
+    assert not shop.lock.acquire(blocking=False)
+    other.execute("COMMIT")
+    assert shop.lock.acquire(blocking=False)
+
+
+@only_directly
+def test_a_token_from_inside_a_transaction_passes_elsewhere_only_after_its_end(shop: Shop) -> None:
+    db = shop.checked()
+    shop.write(db)
+    shop.lock.release()
+    token = shop.acquire()
+    other = shop.begin()
+    pid = value(other, "SELECT pg_backend_pid()")
+    check = shop.threads.submit(shop.fence.check, other, token)
+    sleeps = f"SELECT wait_event = 'PgSleep' FROM pg_stat_activity WHERE pid = {pid}"
+    eventually(lambda: check.done() or value(shop.admin, sleeps))
+    has_waited = not check.done()
+    db.execute("COMMIT")
+    if shop.level == READ_COMMITTED:
+        assert has_waited
+        check.result()
+        assert value(other, f"SELECT count FROM {shop.name}") == 1
+    else:
+        with pytest.raises(psycopg.errors.SerializationFailure):
+            check.result()
+
+
+def test_a_waiter_ends_the_transaction_of_a_frozen_holder(shop: Shop) -> None:
     shop.change_row("lease_us = 100000")
     db = shop.begin()
     shop.write(db)
@@ -487,6 +521,16 @@ FAULTS = {
         lambda shop: test_the_next_holder_waits_for_the_commit_and_reads_the_write(
             shop, "released"
         ),
+    ),
+    "a check that ignores the transaction of its grant": Fault(
+        [Edit("check_v1", r"l\.granted_in IS NOT NULL", "false")],
+        REPEATABLE_READ,
+        test_a_token_from_inside_a_transaction_passes_elsewhere_only_after_its_end,
+    ),
+    "a grant in one of two open transactions": Fault(
+        [Edit("is_only_blocker_v1", r"count\(\*\) = 1", "true")],
+        READ_COMMITTED,
+        test_a_second_open_transaction_keeps_the_first_from_getting_its_lock_again,
     ),
     "a check that trusts a rewritten table": Fault(
         [Edit("load_for_check_v1", "IF NOT FOUND", "IF false")],

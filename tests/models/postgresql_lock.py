@@ -18,6 +18,7 @@ RULES = {
     "weak-lock": "a check keeps no lock that blocks a release",
     "lock-first": "a grant takes FOR UPDATE before it writes the token",
     "no-wait": "a grant does not wait for a checked transaction",
+    "earlier-check": "a check waits for the transaction in which its lock was granted",
     "idle-limit": "the transaction of a frozen holder is ended",
     "mutex": "the operations on a name run one at a time",
     "ask": "a notification only makes a waiter ask for the lock",
@@ -29,7 +30,7 @@ RULES = {
     "confirmed": "a grant does not count if its wait for the standby was cancelled",
 }
 
-FAULTS = ("crash", "slow", "leave", "freeze", "restart", "forge", "cancel")
+FAULTS = ("crash", "slow", "leave", "freeze", "restart", "forge", "cancel", "share")
 
 NAMES = "abcdefgh"
 NOBODY = -1
@@ -66,6 +67,8 @@ class World(NamedTuple):
     """The standby lacks the grant to the owner."""
     is_blocked: bool = False
     """An operation holds the mutex of the name, and waits for a checked transaction."""
+    granted_in: int = NOBODY
+    """Whose open transaction the latest grant did not wait for."""
     damage: str = ""
 
 
@@ -90,6 +93,8 @@ class Model:
             return world.damage
         if sum(each.is_valid for each in world.contenders) > 1:
             return "two hold the lock"
+        if len({each.token for each in world.contenders if each.transaction == "checked"}) > 1:
+            return "the transactions of two holders have passed the check"
         first = self._first_waiter(world, NOBODY)
         if world.owner == NOBODY and first != NOBODY:
             waiter = world.contenders[first]
@@ -146,7 +151,9 @@ class Model:
             if me.state == "holds" and me.transaction == "none" and world.owner == who:
                 yield f"{name} begins a transaction", _change(world, who, transaction="begun")
             is_accepted = me.token == world.token or self.without == "lock-first"
-            if me.state in ("holds", "done") and me.transaction == "begun" and is_accepted:
+            must_wait = world.granted_in != NOBODY and self.without != "earlier-check"
+            is_ready = me.state in ("holds", "done") and me.transaction == "begun"
+            if is_ready and is_accepted and not must_wait:
                 yield f"{name} passes the check", _change(world, who, transaction="checked")
 
     def _faults(self, world: World) -> Steps:
@@ -165,6 +172,8 @@ class Model:
                 yield f"somebody else notifies {name}", self._forge(world, who)
             if me.state == "waits" and may_cancel and not world.is_blocked:
                 yield f"{name} polls, and the commit is cancelled", self._cancel(world, who)
+            if me.state == "waits" and "share" in self.faults:
+                yield from self._share(world, who)
             if me.state == "waits" and me.has_turn and "slow" in self.faults:
                 yield f"{name} misses its turn", _change(world, who, has_turn=False)
             if me.state == "holds" and world.owner == who and "slow" in self.faults:
@@ -174,6 +183,17 @@ class Model:
         if world.is_unconfirmed:
             forgotten = world._replace(owner=NOBODY, is_unconfirmed=False)
             yield "the standby takes over", self._restart(forgotten)
+
+    def _share(self, world: World, who: int) -> Steps:
+        """Let a waiter name an open transaction as its own, and then check in another one."""
+        checked = [i for i, each in enumerate(world.contenders) if each.transaction == "checked"]
+        if world.owner != NOBODY or len(checked) != 1 or world.is_blocked:
+            return
+        after = _unqueue(world, who)._replace(
+            owner=who, token=world.token + 1, granted_in=checked[0]
+        )
+        step = f"{NAMES[who]} gets the lock in the transaction of {NAMES[checked[0]]}"
+        yield step, _with(after, who, Contender("holds", after.token, is_valid=True))
 
     def _forge(self, world: World, who: int) -> World:
         if self.without == "ask":
@@ -256,7 +276,7 @@ class Model:
         return _with(world, who, Contender("holds", world.token, is_valid=True))
 
     def _commit(self, world: World, who: int) -> World:
-        if world.contenders[who].token != world.token:
+        if world.contenders[who].token != world.token and who != world.granted_in:
             return world._replace(damage="a transaction commits after the next grant")
         return _change(world, who, transaction="ended")._replace(is_blocked=False)
 
@@ -289,6 +309,8 @@ def _change(world: World, who: int, **fields: Any) -> World:
 
 
 def _with(world: World, who: int, me: Contender) -> World:
+    if who == world.granted_in and me.transaction != "checked":
+        world = world._replace(granted_in=NOBODY)
     return world._replace(contenders=(*world.contenders[:who], me, *world.contenders[who + 1 :]))
 
 

@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.keys import escaped, full_name, key_of
-from fencedlock._backends.postgresql.open_checks import checked_in
+from fencedlock._backends.postgresql.open_checks import LockId, usable_by_caller
 from fencedlock._backends.postgresql.refusals import BlockedError
 from fencedlock._backends.postgresql.server import Reply, Server
 from fencedlock._core.claims import Claim, Hold
@@ -31,7 +31,7 @@ from fencedlock._core.responses import (
     Waiting,
 )
 from fencedlock._core.wording import blocked_by
-from fencedlock._errors import BackendError, WouldDeadlockError
+from fencedlock._errors import BackendError
 from fencedlock._platform.clock import Deadline, now_seconds
 
 MIN_RECHECK_SECONDS = 0.01
@@ -60,7 +60,7 @@ class ClaimState:
 
     def __init__(self, checked_in: int) -> None:
         self.checked_in: int = checked_in
-        """A transaction in which the claimant has checked an earlier token of the lock, or 0."""
+        """A transaction of the claimant that has checked an earlier token of the lock, or 0."""
 
     @property
     def unanswered(self) -> bool:
@@ -86,6 +86,7 @@ class PostgreSQLLock:
     def __init__(self, server: Server, name: str, pollers: Pollers) -> None:
         self.name: str = name
         self.key: str = key_of(server.namespace, name)
+        self.id: LockId = LockId(weakref.ref(server), self.key)
         self._server = server
         self._pollers = pollers
         whole = full_name(server.namespace, name)
@@ -93,7 +94,7 @@ class PostgreSQLLock:
         self._is_durable = server.settings.is_durable
 
     def begin(self) -> ClaimState:
-        return ClaimState(checked_in(self.key))
+        return ClaimState(usable_by_caller(self.id))
 
     # --- acquiring
 
@@ -116,8 +117,6 @@ class PostgreSQLLock:
         response = self.read_claim_response(claim, reply.values[0], reply)
         if claim.detached and isinstance(response, Gone):
             self._server.check_primary(timeout_seconds)  # An old primary may not know the secret.
-        if state.checked_in and isinstance(response, Waiting) and not response.owner:
-            self._raise_if_own_transaction_is_open(claim, timeout_seconds)
         return response
 
     def acquire_sql(self, claim: Claim, mode: Mode, deadline_us: int) -> str:
@@ -137,7 +136,8 @@ class PostgreSQLLock:
             f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
             f"{lease_us}, {floor}, {self._is_durable}, "
             f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
-            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us})"
+            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, "
+            f"{claim.backend_state.checked_in})"
         )
 
     def read_claim_response(self, claim: Claim, value: str, reply: Reply) -> ClaimResponse:
@@ -178,25 +178,6 @@ class PostgreSQLLock:
             return Busy(no_service=why)
         now = now_seconds()
         return Waiting(now, 0, now + BLOCKED_RECHECK_SECONDS, no_service=why)
-
-    def _raise_if_own_transaction_is_open(self, claim: Claim, timeout_seconds: float) -> None:
-        transaction_id = claim.backend_state.checked_in
-        # After a restore from a backup, txid_status() would refuse the id as being in the future.
-        sql = (
-            f"SELECT CASE WHEN {transaction_id} <= txid_current() "
-            f"THEN txid_status({transaction_id}) END"
-        )
-        try:
-            status = self._server.value(sql, timeout_seconds)
-        except BackendError:
-            return  # The wait goes on, and reports the server's problem itself.
-        if status == "in progress":
-            raise WouldDeadlockError(
-                f"waiting for lock {self.name!r} would deadlock, because the caller has checked an "
-                "earlier token of this lock in a transaction that is still open: commit or roll "
-                "back before you acquire the lock again",
-                lock=self.name,
-            )
 
     def _ends_at(self, asked_at: float, lease_us: int) -> float:
         """Return the local time until which the client can rely on a lease of the server."""
@@ -257,6 +238,17 @@ class PostgreSQLLock:
             self._call("withdraw_v1", arguments, timeout_seconds)
         except BlockedError as error:
             raise error.as_refusal() from None
+
+    # --- checked transactions
+
+    def was_rolled_back(self, transaction_id: int, timeout_seconds: float) -> bool:
+        """Return True if the server knows that a transaction has ended without a commit."""
+        # After a failover, txid_status() would refuse an id that is in the future.
+        sql = (
+            f"SELECT CASE WHEN {transaction_id:d} <= txid_current() "
+            f"THEN txid_status({transaction_id:d}) END"
+        )
+        return self._server.value(sql, timeout_seconds) == "aborted"
 
     # --- administration
 

@@ -1,45 +1,76 @@
-"""The transactions in which the calling thread or task has passed a check.
+"""The transactions in which a thread or task has passed a check.
 
 A lock is not granted while such a transaction is open. A caller that releases a lock and acquires
 it again inside that transaction would therefore wait for itself. The fence records each check here,
-so that the acquisition can raise WouldDeadlockError instead.
+and the acquisition tells the server which transaction it need not wait for.
+
+A wrong record can't let two checked transactions overlap: if the new token is checked in another
+transaction, that check waits in place of the acquisition.
 """
 
 from __future__ import annotations
 
 import threading
+import weakref
 from asyncio import current_task
 from contextvars import ContextVar
 from typing import NamedTuple
 
 
+class LockId(NamedTuple):
+    """One lock of one client. Another client is another contender, even in the same thread."""
+
+    server: weakref.ref[object]
+    key: str
+
+
 class _Checks(NamedTuple):
-    """The checks of one caller in its latest transaction."""
+    """The checks in one transaction."""
 
     caller: int
     """Identifies the thread or task, because a new task inherits the context of its creator."""
     transaction_id: int
-    keys: frozenset[str]
+    locks: frozenset[LockId]
 
 
 _latest: ContextVar[_Checks | None] = ContextVar("fencedlock.checks", default=None)
+"""The latest transaction of the caller."""
+_shared: _Checks | None = None
+"""The latest transaction that any thread or task may use. It is replaced without a mutex."""
 
 
-def record_check(key: str, transaction_id: int) -> None:
-    """Record that the caller has passed a check of this lock in this transaction."""
-    keys = frozenset({key})
-    latest = _latest.get()
-    if latest is not None and latest.transaction_id == transaction_id:
-        keys |= latest.keys
-    _latest.set(_Checks(_caller(), transaction_id, keys))
+def record_check(lock: LockId, transaction_id: int, *, is_shared: bool) -> None:
+    """Record that the caller has passed a check of this lock in this transaction.
+
+    ``is_shared`` is true for the transaction that wraps a whole test. The requests of such a test
+    use that transaction one after another, often from different threads.
+    """
+    global _shared
+    _latest.set(_with_lock(_latest.get(), transaction_id, lock))
+    if is_shared:
+        _shared = _with_lock(_shared, transaction_id, lock)
 
 
-def checked_in(key: str) -> int:
+def checked_by_caller(lock: LockId) -> int:
     """Return the id of the caller's latest transaction if it has checked this lock, or else 0."""
     latest = _latest.get()
-    if latest is None or key not in latest.keys or latest.caller != _caller():
+    if latest is None or lock not in latest.locks or latest.caller != _caller():
         return 0
     return latest.transaction_id
+
+
+def usable_by_caller(lock: LockId) -> int:
+    """Like :func:`checked_by_caller`, but return the shared transaction if that is later."""
+    shared = _shared
+    shared_id = shared.transaction_id if shared is not None and lock in shared.locks else 0
+    return max(checked_by_caller(lock), shared_id)
+
+
+def _with_lock(checks: _Checks | None, transaction_id: int, lock: LockId) -> _Checks:
+    locks = frozenset({lock})
+    if checks is not None and checks.transaction_id == transaction_id:
+        locks |= checks.locks
+    return _Checks(_caller(), transaction_id, locks)
 
 
 def _caller() -> int:

@@ -46,6 +46,7 @@ CREATE TABLE IF NOT EXISTS fencedlock.locks (
     abandoned boolean NOT NULL DEFAULT false,  -- the hold before this claim was not released
     queue_from bigint,  -- no waiter has a lower ticket; NULL only if nobody waits
     tombstones_until_us bigint NOT NULL DEFAULT 0,
+    granted_in bigint,  -- a checked transaction that was open at the grant; see grant_v1
     PRIMARY KEY (key, era)
 ) WITH (fillfactor = 50);  -- leaves room for updates that need no new index entry
 
@@ -270,7 +271,8 @@ BEGIN
             grants = l.grants, token = l.token, claim = l.claim,
             holder = l.holder, since_us = l.since_us, until_us = l.until_us, lease_us = l.lease_us,
             depth = l.depth, operation = l.operation, abandoned = l.abandoned,
-            queue_from = l.queue_from, tombstones_until_us = l.tombstones_until_us
+            queue_from = l.queue_from, tombstones_until_us = l.tombstones_until_us,
+            granted_in = l.granted_in
         WHERE ctid = (
             SELECT ctid FROM fencedlock.locks WHERE key = l.key AND era = l.era
             FOR NO KEY UPDATE NOWAIT
@@ -390,17 +392,89 @@ BEGIN
     END;
 END $$;
 
+-- Returns true if a transaction has not ended, as far as the caller's snapshot shows.
+CREATE OR REPLACE FUNCTION fencedlock.is_open_v1(p_transaction bigint) RETURNS boolean
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN NOT txid_visible_in_snapshot(p_transaction, txid_current_snapshot());
+END $$;
+
+-- Returns true if this transaction is open and has passed check_v1 for a lock, and no other has.
+CREATE OR REPLACE FUNCTION fencedlock.is_only_blocker_v1(l fencedlock.locks, p_transaction bigint)
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF NOT fencedlock.is_open_v1(p_transaction) THEN
+        RETURN false;
+    END IF;
+    -- A check that comes too late for pg_locks waits for this row lock, and is then refused.
+    PERFORM FROM fencedlock.locks WHERE key = l.key AND era = l.era FOR UPDATE NOWAIT;
+    RETURN (
+        SELECT count(*) = 1 AND bool_or(backend.transactionid IS NOT NULL)
+        FROM fencedlock.blockers LEFT JOIN pg_locks AS backend
+            ON backend.pid = blockers.pid AND backend.mode = 'ExclusiveLock'
+            AND backend.transactionid::text = mod(p_transaction, 4294967296)::text
+        WHERE key = l.key
+    );
+END $$;
+
+-- Terminates the checked transactions of a holder that has frozen, if the lock is not held. Returns
+-- true if that has got the caller the gate. A session counts as frozen in two cases:
+--
+-- * It has been idle for a lease, and the hold has expired or was released a lease ago.
+-- * The server has been waiting for it in a statement, such as COPY, that is at least a lease old,
+--   and the hold expired a lease ago.
+CREATE OR REPLACE FUNCTION fencedlock.terminate_frozen_v1(l fencedlock.locks, p_lease_us bigint)
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    now_us bigint := fencedlock.now_v1();
+    has_expired boolean := coalesce(l.claim <> 'kept', false);
+    frozen integer;
+    has_signalled boolean := false;
+BEGIN
+    IF l.claim = 'kept' THEN  -- The row no longer has the lease, so the caller's stands in for it.
+        l.until_us := l.until_us - l.lease_us;
+        l.lease_us := p_lease_us;
+    END IF;
+    IF NOT has_expired AND now_us <= l.until_us + l.lease_us THEN
+        RETURN false;
+    END IF;
+    FOR frozen IN
+        SELECT pid FROM fencedlock.blockers JOIN pg_stat_activity USING (pid)
+        WHERE key = l.key AND wait_event_type = 'Client'
+            AND state_change < clock_timestamp() - l.lease_us * interval '1 microsecond'
+            AND (state <> 'active' OR has_expired AND now_us > l.until_us + l.lease_us)
+    LOOP
+        BEGIN
+            has_signalled := pg_terminate_backend(frozen) OR has_signalled;
+        EXCEPTION WHEN insufficient_privilege THEN
+            NULL;  -- The idle timeout of check_v1 has to do it, or else an operator.
+        END;
+    END LOOP;
+    -- A session ends a moment later. A caller that tries only once should still get the lock.
+    FOR attempt IN 1..20 LOOP
+        EXIT WHEN NOT has_signalled;
+        PERFORM pg_sleep(0.005);
+        IF pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
+            RETURN true;
+        END IF;
+    END LOOP;
+    RETURN false;
+END $$;
+
 -- Returns the row with a new grant to this claim, which the caller must save. Returns the row
--- unchanged while a transaction that has passed check_v1 is still open.
+-- unchanged while a transaction that has passed check_v1 is still open. The exception is
+-- p_granted_in, the claimant's own transaction, which is_only_blocker_v1 must have confirmed.
 CREATE OR REPLACE FUNCTION fencedlock.grant_v1(
     l fencedlock.locks, p_claim text, p_holder text, p_now_us bigint, p_lease_us bigint,
-    p_floor bigint, p_is_durable boolean
+    p_floor bigint, p_is_durable boolean, p_granted_in bigint
 ) RETURNS fencedlock.locks LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     by_clock bigint := fencedlock.token_by_clock_v1(l.token, l.since_us, p_now_us, l.ahead_us);
 BEGIN
-    IF NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
-        RETURN l;
+    IF p_granted_in IS NULL AND NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
+        IF NOT fencedlock.terminate_frozen_v1(l, p_lease_us) THEN
+            RETURN l;
+        END IF;
     END IF;
     -- The row must be locked before the token is written. Otherwise a check with an older snapshot
     -- would still accept the previous token.
@@ -419,6 +493,7 @@ BEGIN
     l.depth := 1;
     l.operation := 0;
     l.grants := l.grants + 1;
+    l.granted_in := p_granted_in;
     RETURN l;
 END $$;
 
@@ -525,30 +600,6 @@ BEGIN
     RETURN 'notify ' || sleeper.claim;
 END $$;
 
--- Terminates the checked transactions of a holder that froze in the middle of a statement, such as
--- COPY. The idle timeout of check_v1 does not run then. A holder counts as frozen if its lease
--- expired a whole lease ago, and the server is waiting for it in a statement of at least that age.
-CREATE OR REPLACE FUNCTION fencedlock.terminate_frozen_v1(l fencedlock.locks) RETURNS void
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    frozen integer;
-BEGIN
-    IF (l.claim <> 'kept' AND fencedlock.now_v1() > l.until_us + l.lease_us) IS NOT TRUE THEN
-        RETURN;
-    END IF;
-    FOR frozen IN
-        SELECT pid FROM fencedlock.blockers JOIN pg_stat_activity USING (pid)
-        WHERE key = l.key AND state = 'active' AND wait_event_type = 'Client'
-            AND query_start < clock_timestamp() - l.lease_us * interval '1 microsecond'
-    LOOP
-        BEGIN
-            PERFORM pg_terminate_backend(frozen);
-        EXCEPTION WHEN insufficient_privilege THEN
-            NULL;  -- An operator has to do it.
-        END;
-    END LOOP;
-END $$;
-
 -- Refuses the requests of a claim until this time. Returns the row, which the caller must save.
 CREATE OR REPLACE FUNCTION fencedlock.add_tombstone_v1(
     l fencedlock.locks, p_key text, p_long_name text, p_claim text, p_until_us bigint
@@ -590,13 +641,14 @@ END $$;
 -- Requests the lock. A repeated request gets the same grant, or keeps the same place in the queue.
 -- p_mode:  'try' does not join the queue. 'join' does. 'stay' keeps a place, but never takes one.
 --          'attach' takes over the hold of the owner p_detached.
+-- p_checked_in: a transaction in which the claimant has checked an earlier token of the lock, or 0.
 -- Returns: granted <now_us> <token> <lease_us> <abandoned>
 --          waiting <now_us> <rest of the lease, or 0> <poll interval, or 0> [<owner>]
 --          busy <now_us> [<owner>] | gone <now_us> | late <now_us>
 CREATE OR REPLACE FUNCTION fencedlock.acquire_v1(
     p_key text, p_long_name text, p_claim text, p_holder text, p_mode text, p_detached text,
     p_lease_us bigint, p_floor bigint, p_is_durable boolean, p_waiter_ttl_us bigint,
-    p_bell bigint, p_min_poll_us bigint, p_deadline_us bigint
+    p_bell bigint, p_min_poll_us bigint, p_deadline_us bigint, p_checked_in bigint DEFAULT 0
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
@@ -604,6 +656,7 @@ DECLARE
     own fencedlock.waiters;
     first fencedlock.waiters;
     is_held boolean;
+    own_transaction bigint;
     new_token bigint;
     follow_up text;
     poll_us bigint := 0;
@@ -617,7 +670,7 @@ BEGIN
         UPDATE fencedlock.locks SET
             token = now_us + ahead_us,
             claim = p_claim, holder = p_holder, since_us = now_us, until_us = now_us + p_lease_us,
-            lease_us = p_lease_us, depth = 1, operation = 0, grants = grants + 1
+            lease_us = p_lease_us, depth = 1, operation = 0, grants = grants + 1, granted_in = NULL
         WHERE ctid = (
             SELECT ctid FROM fencedlock.locks
             WHERE ctid = (
@@ -666,11 +719,16 @@ BEGIN
         l := fencedlock.insert_v1(p_key, p_long_name);
     END IF;
 
-    IF NOT is_held AND own.ticket IS DISTINCT FROM l.queue_from THEN
+    -- A claimant whose own transaction blocks the lock goes first, because the queue waits for it.
+    IF NOT is_held AND p_checked_in > 0 AND fencedlock.is_only_blocker_v1(l, p_checked_in) THEN
+        own_transaction := p_checked_in;
+    ELSIF NOT is_held AND own.ticket IS DISTINCT FROM l.queue_from THEN
         first := fencedlock.first_waiter_v1(l, p_claim);
     END IF;
     IF NOT is_held AND coalesce(first.claim, p_claim) = p_claim THEN
-        l := fencedlock.grant_v1(l, p_claim, p_holder, now_us, p_lease_us, p_floor, p_is_durable);
+        l := fencedlock.grant_v1(
+            l, p_claim, p_holder, now_us, p_lease_us, p_floor, p_is_durable, own_transaction
+        );
         IF l.claim = p_claim THEN
             IF own.ticket IS NOT NULL THEN
                 PERFORM fencedlock.remove_waiter_v1(p_claim);
@@ -679,7 +737,6 @@ BEGIN
             PERFORM fencedlock.save_v1(l);
             RETURN concat_ws(' ', 'granted', now_us, l.token, p_lease_us, l.abandoned::integer);
         END IF;
-        PERFORM fencedlock.terminate_frozen_v1(l);
     END IF;
     IF p_mode = 'try' THEN
         RETURN concat_ws(' ', 'busy', now_us, CASE WHEN is_held THEN l.claim END);
@@ -992,11 +1049,41 @@ EXCEPTION WHEN SQLSTATE 'FL003' THEN
     RETURN l;
 END $$;
 
+-- Returns true if every role that may take locks may also terminate the caller's session.
+CREATE OR REPLACE FUNCTION fencedlock.can_be_terminated_v1() RETURNS boolean
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN (
+        SELECT bool_and(grantee <> 0 AND pg_has_role(grantee, session_user, 'USAGE')) IS TRUE
+        FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+        WHERE oid = 'fencedlock.locks'::regclass AND privilege_type = 'UPDATE'
+    );
+END $$;
+
+-- Waits for the end of the transaction in which a lock was granted, unless that is the caller's.
+-- Raises FL004 instead if it is p_checked_in, which can't end while the caller waits.
+CREATE OR REPLACE FUNCTION fencedlock.wait_for_earlier_check_v1(
+    p_granted_in bigint, p_checked_in bigint
+) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    WHILE p_granted_in <> txid_current() AND fencedlock.is_open_v1(p_granted_in) LOOP
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            RAISE 'could not serialize access, because the snapshot misses the previous holder'
+            USING ERRCODE = 'serialization_failure';
+        ELSIF p_granted_in = p_checked_in THEN
+            RAISE 'the caller has checked the lock in another transaction' USING ERRCODE = 'FL004';
+        END IF;
+        PERFORM pg_sleep(0.005);
+    END LOOP;
+END $$;
+
 -- Call this in your own transaction. It raises FL001 unless the token holds the lock. Afterwards,
 -- nobody else gets the lock until the transaction has ended. Returns the id of the transaction.
 -- The detail of the error is: held <the last token> | free <the last token, or 0>
-CREATE OR REPLACE FUNCTION fencedlock.check_v1(p_key text, p_token bigint) RETURNS bigint
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+-- For p_checked_in, see acquire_v1.
+CREATE OR REPLACE FUNCTION fencedlock.check_v1(
+    p_key text, p_token bigint, p_checked_in bigint DEFAULT 0
+) RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     l fencedlock.locks;
     is_held boolean;
@@ -1016,11 +1103,17 @@ BEGIN
         USING ERRCODE = 'FL001',
             DETAIL = CASE WHEN is_held THEN 'held ' ELSE 'free ' END || coalesce(l.token, 0);
     END IF;
-    -- A frozen holder must not keep the lock for longer than its lease. A stricter limit stays.
-    idle_ms := least(
-        l.lease_us / 1000 + 1, nullif(date_part('epoch', own_limit) * 1000, 0), 2000000000
-    );
-    PERFORM set_config('idle_in_transaction_session_timeout', idle_ms::text, true);
+    IF l.granted_in IS NOT NULL THEN
+        PERFORM fencedlock.wait_for_earlier_check_v1(l.granted_in, p_checked_in);
+    END IF;
+    -- A frozen holder must not keep the lock for longer than its lease. If a waiter may be unable
+    -- to see to that, the server must, although it can't tell a frozen holder from a slow one.
+    IF NOT fencedlock.can_be_terminated_v1() THEN
+        idle_ms := least(  -- A stricter limit stays.
+            l.lease_us / 1000 + 1, nullif(date_part('epoch', own_limit) * 1000, 0), 2000000000
+        );
+        PERFORM set_config('idle_in_transaction_session_timeout', idle_ms::text, true);
+    END IF;
     PERFORM set_config('fencedlock.passed', txid_current()::text, true);  -- for protect()
     RETURN txid_current();
 END $$;

@@ -2,12 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
-from django.db import IntegrityError
+from django.db import IntegrityError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import atomic
 
 from fencedlock.fencing._drivers.base import Driver, Gives
+
+
+def connection_of(fence: object, using: object) -> BaseDatabaseWrapper:
+    """Return the connection that an argument of a fence stands for, or raise TypeError."""
+    if isinstance(using, str):
+        if using not in connections:
+            # The text is not repeated, because it could be a URL with a password.
+            raise TypeError(
+                f"{type(fence).__name__} got a string that is not the alias of a Django database: "
+                f"pass a connection, or one of {', '.join(map(repr, connections))}"
+            )
+        return connections[using]
+    if hasattr(using, "schema_editor") and hasattr(using, "in_atomic_block"):
+        return cast("BaseDatabaseWrapper", using)  # It may be the proxy django.db.connection.
+    raise TypeError(
+        f"{type(fence).__name__} takes a database alias such as 'default', or a connection, not "
+        f"{type(using).__name__}"
+    )
 
 
 class DjangoDriver(Driver):
@@ -20,6 +39,14 @@ class DjangoDriver(Driver):
 
     def in_transaction(self) -> bool:
         return bool(self.connection.in_atomic_block or not self.connection.get_autocommit())
+
+    def is_in_test_case(self) -> bool:
+        """Return True inside the transaction that ``django.test.TestCase`` rolls back.
+
+        Django has no public way to tell. If its private flag goes away, this returns False.
+        """
+        blocks = getattr(self.connection, "atomic_blocks", ())
+        return any(getattr(block, "_from_testcase", False) for block in blocks)
 
     def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
         if gives is Gives.INSERTED:

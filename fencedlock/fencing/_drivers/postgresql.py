@@ -9,6 +9,41 @@ from fencedlock.fencing._drivers.base import Driver, Gives, Style
 IDLE = 0
 """libpq's status PQTRANS_IDLE: the connection is open and not in a transaction."""
 
+_DRIVERS = ("psycopg", "psycopg2", "asyncpg")
+_FRAMEWORKS = ("django", "sqlalchemy")
+
+_SESSION_ENDED = ("08", "25P03", "57P01")
+"""The SQLSTATEs of connection errors, of the idle timeout, and of ``pg_terminate_backend``."""
+
+_WITHOUT_SQLSTATE = (
+    "OperationalError",
+    "InterfaceError",
+    "DatabaseError",
+    "InternalClientError",
+    "InternalError",  # from psycopg 3.3, for a COMMIT through PgBouncer
+)
+"""The errors that the drivers raise if they miss the server's last message."""
+
+
+def sqlstate_of(error: BaseException) -> str:
+    """Return the SQLSTATE of a driver's error, or an empty string if it has none."""
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+
+
+def is_disconnect(error: BaseException) -> bool:
+    """Return True for a driver's error about a closed connection, or a framework's wrapper."""
+    while _package_of(error) in _FRAMEWORKS and error.__cause__ is not None:
+        error = error.__cause__
+    if _package_of(error) not in _DRIVERS:
+        return False
+    if sqlstate := sqlstate_of(error):
+        return sqlstate.startswith(_SESSION_ENDED)
+    return type(error).__name__ in _WITHOUT_SQLSTATE
+
+
+def _package_of(error: BaseException) -> str:
+    return type(error).__module__.partition(".")[0]
+
 
 class PsycopgDriver(Driver):
     """A connection of psycopg 3."""

@@ -78,5 +78,5 @@ class SQLAlchemyDriver(Driver):
 
 @functools.lru_cache(maxsize=64)
 def _text(sql: str) -> TextClause:
-    clause = text(sql)
-    return clause.bindparams(bindparam("token", type_=BigInteger)) if ":token" in sql else clause
+    numbers = [name for name in ("token", "checked_in") if f":{name}" in sql]
+    return text(sql).bindparams(*[bindparam(name, type_=BigInteger) for name in numbers])

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
-from django.db import DatabaseError, connections
+from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import checked_resource, parts_of
-from fencedlock.fencing._drivers.django import DjangoDriver
+from fencedlock.fencing._drivers.django import DjangoDriver, connection_of
 from fencedlock.fencing._portable import PortableFence
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
@@ -70,7 +70,10 @@ class _SQLiteHooks:
 
 
 class DjangoFence:
-    """A fence for any database that Django supports.
+    """A fence for any database that Django supports, with any lock server.
+
+    If your locks are in the same PostgreSQL database as your data, use
+    :class:`~fencedlock.fencing.postgresql.PostgreSQLLockFence` instead.
 
     On PostgreSQL, MySQL, MariaDB and SQLite, this class runs the same SQL as the fence class for
     that database, so the notes on that class apply. On other databases it runs standard SQL. For
@@ -109,29 +112,29 @@ class DjangoFence:
     def __repr__(self) -> str:
         return f"DjangoFence({self.table!r})"
 
-    def ddl(self, using: str | BaseDatabaseWrapper = "default") -> str:
+    def ddl(self, connection: str | BaseDatabaseWrapper = "default") -> str:
         """Return the statements that create the fence table, for ``migrations.RunSQL``.
 
         Args:
-            using: The alias of a database in ``DATABASES``, or its connection. Defaults to
+            connection: The alias of a database in ``DATABASES``, or its connection. Defaults to
                 ``"default"``.
 
         Returns:
             The SQL text.
         """
-        connection = self._connection(using)
+        connection = connection_of(self, connection)
         with connection.schema_editor(collect_sql=True, atomic=False) as editor:
             editor.create_model(self._model())
         return "\n".join(editor.collected_sql)
 
-    def create(self, using: str | BaseDatabaseWrapper = "default") -> None:
+    def create(self, connection: str | BaseDatabaseWrapper = "default") -> None:
         """Create the fence table if it does not exist.
 
         Args:
-            using: The alias of a database in ``DATABASES``, or its connection. Defaults to
+            connection: The alias of a database in ``DATABASES``, or its connection. Defaults to
                 ``"default"``.
         """
-        connection = self._connection(using)
+        connection = connection_of(self, connection)
         with connection.cursor() as cursor:
             tables = connection.introspection.table_names(cursor)
         if self.table in tables:
@@ -145,7 +148,10 @@ class DjangoFence:
                     raise
 
     def check(
-        self, using: str | BaseDatabaseWrapper, token: FencingToken, resource: str | None = None
+        self,
+        connection: str | BaseDatabaseWrapper,
+        token: FencingToken,
+        resource: str | None = None,
     ) -> None:
         """Store the token, or reject it if the resource has seen a higher token.
 
@@ -153,7 +159,7 @@ class DjangoFence:
         :meth:`SQLFence.check <fencedlock.fencing.sql.SQLFence.check>`.
 
         Args:
-            using: The alias of a database in ``DATABASES``, or its connection.
+            connection: The alias of a database in ``DATABASES``, or its connection.
             token: The fencing token of the lock that you hold.
             resource: The name of the data that you are protecting. Defaults to the name of the
                 lock. The first check ties the resource to the token's lock, and tokens of other
@@ -164,10 +170,10 @@ class DjangoFence:
                 ``atomic()`` block, so that Django rolls back.
             ConfigurationError: No transaction is open, the fence table is missing or can't be
                 written, or the resource belongs to another lock.
-            TypeError: ``using`` or ``token`` has the wrong type.
+            TypeError: ``connection`` or ``token`` has the wrong type.
         """
         name = checked_resource(token, resource)
-        connection = self._connection(using)
+        connection = connection_of(self, connection)
         native = self.dialects.get(connection.vendor)
         fence = (
             PortableFence(self.table, connection.ops.quote_name, strict=self.strict)
@@ -179,16 +185,36 @@ class DjangoFence:
         if connection.vendor == "sqlite":
             _SQLiteHooks.of(connection).check_passed(FrameworkGuard(driver.raw(), token))
 
-    @staticmethod
-    def _connection(using: str | BaseDatabaseWrapper) -> BaseDatabaseWrapper:
-        if isinstance(using, str):
-            return connections[using]
-        if hasattr(using, "schema_editor") and hasattr(using, "in_atomic_block"):
-            return using
-        raise TypeError(
-            "DjangoFence takes a database alias such as 'default', or a connection, not "
-            f"{type(using).__name__}"
-        )
+    def protect_ddl(self, table: str) -> str:
+        """Return SQL that makes a table reject changes from transactions without a :meth:`check`.
+
+        Run the SQL with ``migrations.RunSQL``. It works only on PostgreSQL. For the limits, see
+        :meth:`PostgreSQLFence.protect <fencedlock.fencing.postgresql.PostgreSQLFence.protect>`.
+
+        Args:
+            table: The name of your table, such as ``"shop_order"``.
+
+        Returns:
+            The SQL text.
+
+        Raises:
+            ConfigurationError: ``table`` is not a valid table name.
+        """
+        return PostgreSQLFence(self.table).protect_ddl(table)
+
+    def unprotect_ddl(self, table: str) -> str:
+        """Return the SQL that reverses :meth:`protect_ddl`.
+
+        Args:
+            table: The name of your table.
+
+        Returns:
+            The SQL text.
+
+        Raises:
+            ConfigurationError: ``table`` is not a valid table name.
+        """
+        return PostgreSQLFence(self.table).unprotect_ddl(table)
 
     def _model(self) -> Any:
         """Return a model of this table that is not part of Django's app registry."""

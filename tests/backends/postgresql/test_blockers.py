@@ -147,7 +147,7 @@ def test_a_timeout_names_the_blocker(database: Database, connect: Connect) -> No
     client = connect(database.url())
     with database.connect(autocommit=False) as db:
         with client.RLock("b") as token:
-            # Not through the fence, which would make this thread raise WouldDeadlockError.
+            # Not through the fence, which would let this thread have the lock again.
             db.execute("SELECT fencedlock.check_v1('fencedlock/b', %s)", [int(token)])
 
         def message() -> str:
@@ -275,3 +275,79 @@ def test_a_waiter_leaves_other_long_statements_alone(
         database.sql("UPDATE fencedlock.locks SET until_us = 0, lease_us = 1")
         assert not lock.acquire(timeout=0.5)
         assert [each.pid for each in client.inspect("b").blockers] == [db.info.backend_pid]
+
+
+@pytest.mark.parametrize("hold", ["expired", "released", "kept"])
+def test_an_attempt_ends_an_idle_transaction_once_its_hold_is_over(
+    hold: str, database: Database, connect: Connect
+) -> None:
+    lock, other = connect(database.url(), ttl=600).Lock("b"), connect(database.url(), ttl=0.1)
+    lock.acquire()
+    with database.connect(autocommit=False) as db:
+        db.execute("SELECT fencedlock.check_v1('fencedlock/b', %s)", [int(lock.token)])
+        lock.detach()
+        idle = "SELECT clock_timestamp() - state_change > '0.2 s' FROM pg_stat_activity WHERE pid ="
+        eventually(lambda: database.sql(f"{idle} {db.info.backend_pid}") == [True])
+        claim = {"expired": "claim", "released": "NULL", "kept": "'kept'"}[hold]
+        if hold == "released":  # With ATOMIC_REQUESTS, the commit follows the release.
+            database.sql(
+                "UPDATE fencedlock.locks SET claim = NULL, lease_us = 100000, "
+                "until_us = fencedlock.now_v1() + 600000000"  # so that it stays recent
+            )
+            assert not connect(database.url()).Lock("b").acquire(timeout=0.2)
+        database.sql(f"UPDATE fencedlock.locks SET claim = {claim}, until_us = 0, lease_us = 1")
+        attempt = (
+            "SELECT fencedlock.acquire_v1('fencedlock/b', NULL, 'next', 'h', 'try', NULL, 100000, "
+            "0, false, 100000, NULL, 0, fencedlock.now_v1() + 600000000)"
+        )
+        database.sql(attempt)
+        eventually(lambda: not other.inspect("b").blockers)
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"), [("0", "600001ms"), ("1h", "600001ms"), ("2min",) * 2]
+)
+def test_the_server_limits_idle_time_only_if_a_waiter_might_lack_the_right(
+    own: str, expected: str, database: Database, connect: Connect
+) -> None:
+    client = connect(database.url(), ttl=600)
+    client.ping()
+    application, neighbour = database.new_role(), database.new_role()
+
+    def limit(token: fencedlock.FencingToken) -> str:
+        show = "SHOW idle_in_transaction_session_timeout"
+        with database.connect(autocommit=False, user=application) as db:
+            db.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{own}'")
+            PostgreSQLLockFence(client).check(db, token)
+            (found,) = db.execute(show).fetchall()[0]
+            db.commit()
+            assert db.execute(show).fetchall() == [("0",)]
+        return str(found)
+
+    with client.Lock("b") as token:
+        database.sql(GRANTS.format(role=application))
+        assert limit(token) == own
+        database.sql(GRANTS.format(role=neighbour))
+        assert limit(token) == expected
+        database.sql(f"GRANT {application} TO {neighbour}")
+        assert limit(token) == own
+        database.sql(GRANTS.format(role="PUBLIC"))
+        assert limit(token) == expected
+
+
+def test_the_idle_limit_of_the_server_is_explained(database: Database, connect: Connect) -> None:
+    client = connect(database.url(), ttl=600)
+    client.ping()
+    application = database.new_role()
+    database.sql(GRANTS.format(role="PUBLIC"))
+
+    def work() -> None:
+        with client.Lock("b") as token, database.connect(user=application) as db, db.transaction():
+            database.sql("UPDATE fencedlock.locks SET lease_us = 100000")
+            PostgreSQLLockFence(client).check(db, token)
+            eventually(lambda: not client.inspect("b").blockers)
+            database.sql("UPDATE fencedlock.locks SET lease_us = 600000000")
+
+    with pytest.raises(Exception, match=r"lock 'b' is idle for 101ms.*raise ttl") as caught:
+        work()
+    assert not isinstance(caught.value, fencedlock.LockLostError)

@@ -267,8 +267,8 @@ def test_no_object_is_taken_from_the_search_path(
         db.execute("SELECT fencedlock.mutex_v1('x'), fencedlock.gate_v1('x')")
         with client.RLock("x") as token:
             PostgreSQLLockFence(client).check(db, token)
-        with pytest.raises(fencedlock.WouldDeadlockError):
-            client.RLock("x").acquire()
+        with client.RLock("x").within(60) as token:
+            PostgreSQLLockFence(client).check(db, token)
     without_own_path = database.sql(
         "SELECT proname FROM pg_proc WHERE pronamespace = 'fencedlock'::regnamespace"
         " AND NOT coalesce('search_path=pg_catalog, pg_temp' = ANY (proconfig), false)"

@@ -1,0 +1,201 @@
+"""The check of ``PostgreSQLLockFence``: its statements, and the errors that they lead to."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from fencedlock._backends.memory.backend import MemoryBackend
+from fencedlock._backends.postgresql.open_checks import checked_by_caller, record_check
+from fencedlock._backends.postgresql.schema import GRANTS
+from fencedlock._core.claims import KEPT
+from fencedlock._errors import (
+    BackendError,
+    ConfigurationError,
+    StaleTokenError,
+    WouldDeadlockError,
+)
+from fencedlock._token import FencingToken
+from fencedlock.fencing._checks import NO_TRANSACTION, READ_ONLY, accepted, count_refusal
+from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
+from fencedlock.fencing._drivers.postgresql import is_disconnect, sqlstate_of
+
+if TYPE_CHECKING:
+    from fencedlock._backends.postgresql.backend import PostgreSQLBackend
+    from fencedlock._backends.postgresql.lock import PostgreSQLLock
+
+_CHECK = (
+    "SELECT fencedlock.check_v1(:key, :token, :checked_in), "
+    "pg_catalog.current_setting('idle_in_transaction_session_timeout')"
+)
+
+_NOT_INSTALLED = (
+    "this database does not have fencedlock's tables and functions, so it stores no locks: use a "
+    "connection to the database in the lock server's URL. (In a Django project, call "
+    "fencedlock.configure('django://'), so that the locks follow the tests to their database. If "
+    "no lock has been used yet, call create() or run the SQL from ddl() in a migration)"
+)
+
+_ADVICE_BY_SQLSTATE = {
+    "3F000": _NOT_INSTALLED,
+    "42883": _NOT_INSTALLED,
+    "42P01": _NOT_INSTALLED,
+    "25006": READ_ONLY,
+    "42501": (
+        "this database user may not check tokens. Let the owner of the schema fencedlock run: "
+        + GRANTS.format(role="<user>")
+    ),
+}
+
+_BEGIN_LATER = "At REPEATABLE READ and SERIALIZABLE, begin the transaction after acquire()"
+
+
+@dataclass(frozen=True, slots=True)
+class _Transaction:
+    """Implements ``CheckedTransaction``."""
+
+    lock: PostgreSQLLock
+    id: int
+    idle_limit: str
+    """The value of ``idle_in_transaction_session_timeout`` after the check. ``"0"`` means none."""
+    timeout_seconds: float
+
+    def is_disconnect(self, error: BaseException) -> bool:
+        return is_disconnect(error)
+
+    def was_rolled_back(self) -> bool:
+        try:
+            return self.lock.was_rolled_back(self.id, self.timeout_seconds)
+        except BackendError:
+            return False
+
+    def advice(self) -> str:
+        if self.idle_limit == "0":
+            return ""
+        return (
+            f"PostgreSQL closes the connection if the transaction that checked lock "
+            f"{self.lock.name!r} is idle for {self.idle_limit}. Unless you have set "
+            "idle_in_transaction_session_timeout yourself, fencedlock has set that limit to the "
+            "lock's ttl because some role that takes locks may not terminate this session. To "
+            "allow longer pauses, raise ttl or make those roles members of this session's role."
+        )
+
+
+def check_in_postgresql(
+    driver: Driver, backend: PostgreSQLBackend, token: FencingToken, *, is_shared: bool
+) -> Steps:
+    """Check a token against the locks in the database. See :func:`record_check`."""
+    lock = backend.bind_lock(token.lock)
+    values = {
+        "key": lock.key,
+        "token": int(token),
+        "lock": token.lock,
+        "checked_in": checked_by_caller(lock.id),
+    }
+    transaction_id, idle_limit = yield Statement(_CHECK, values, Gives.ROW)
+    _require_transaction(driver)
+    record_check(lock.id, transaction_id, is_shared=is_shared)
+    accepted(token, _Transaction(lock, transaction_id, idle_limit, backend.request_timeout_seconds))
+
+
+def check_in_memory(driver: Driver, backend: MemoryBackend, token: FencingToken) -> Steps:
+    """Check a token against the locks of ``memory://``.
+
+    Those locks do not wait for transactions. Instead, the check waits for the other transactions
+    that have checked the lock.
+    """
+    yield Statement(
+        "SELECT pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended(:name, 0))",
+        {"name": ascii(f"fencedlock {token.lock}")},
+        Gives.ROW,
+    )
+    _require_transaction(driver)
+    info = backend.bind_lock(token.lock).inspect(backend.request_timeout_seconds)
+    holder = None if info.owner == KEPT else info.token
+    if holder != token.value:
+        raise _stale(token, holder, "the fence must have the lock's client")
+    yield Statement(  # for protect()
+        "SELECT pg_catalog.set_config('fencedlock.passed', "
+        "CAST(pg_catalog.txid_current() AS pg_catalog.text), true)",
+        {},
+        Gives.ROW,
+    )
+    accepted(token)
+
+
+def _require_transaction(driver: Driver) -> None:
+    if driver.in_transaction() is False:
+        raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_hint))
+
+
+def explained(driver: Driver, error: Exception, statement: Statement) -> Exception | None:
+    """Return a clearer error than the driver's error, or None if there is no clearer error."""
+    if statement.sql != _CHECK:
+        return None
+    origin = driver.origin(error)
+    sqlstate = sqlstate_of(origin)
+    values = statement.parameters
+    name = values["lock"]
+    if sqlstate == "FL001":
+        return _refused(FencingToken(name, values["token"]), values["key"], _detail_of(origin))
+    if sqlstate == "FL004":
+        return WouldDeadlockError(
+            f"checking lock {name!r} would deadlock, because the caller has checked an earlier "
+            "token of this lock on another connection, in a transaction that is still open: "
+            "commit or roll back that transaction first",
+            lock=name,
+        )
+    if sqlstate == "40001":
+        # The error keeps its type, because the caller's retry loop recognizes it by that.
+        error.add_note(
+            f"Lock {name!r} may have been acquired since this transaction began. "
+            f"Roll back and retry. {_BEGIN_LATER}."
+        )
+    advice = _ADVICE_BY_SQLSTATE.get(sqlstate)
+    return None if advice is None else ConfigurationError(advice, lock=name)
+
+
+def _refused(token: FencingToken, key: str, detail: str) -> StaleTokenError:
+    """Return the error for a refusal by ``check_v1``, which describes ``detail``."""
+    state, last_token = detail.split()
+    holder = int(last_token) if state == "held" else None
+    same_locks = (
+        "the connection must lead to the database that stores the lock, and the fence must have "
+        f"the lock's client. The fence looked for the key {key!r} in fencedlock.locks"
+    )
+    if int(last_token) >= token.value:
+        return _stale(token, holder, same_locks)
+    problem = (
+        "is unknown to this transaction. Roll back, and acquire the lock again before you "
+        f"retry. {_BEGIN_LATER}. At every level, {same_locks}"
+    )
+    return _counted(token, holder, problem)
+
+
+def _stale(token: FencingToken, holder: int | None, same_locks: str) -> StaleTokenError:
+    who = "nobody" if holder is None else f"token {holder}"
+    problem = (
+        f"is stale: the lock was released or lost, and {who} holds it now. Roll back, and "
+        f"acquire the lock again before you retry. (If new tokens are rejected too: {same_locks})"
+    )
+    return _counted(token, holder, problem)
+
+
+def _counted(token: FencingToken, holder: int | None, problem: str) -> StaleTokenError:
+    """Count the refusal, and return its error."""
+    count_refusal(token)
+    return StaleTokenError(
+        f"token {token.value} of lock {token.lock!r} {problem}",
+        presented=int(token),
+        stored=holder,
+        lock=token.lock,
+        token=token,
+    )
+
+
+def _detail_of(error: Any) -> str:
+    """Return the DETAIL of an error of psycopg, psycopg2 or asyncpg."""
+    if hasattr(error, "diag"):
+        return str(error.diag.message_detail)
+    # SQLAlchemy wraps the errors of asyncpg twice.
+    return str(getattr(error, "detail", None) or error.__cause__.detail)
