@@ -35,6 +35,9 @@ MIN_TIMEOUT_SECONDS = 0.001
 MAX_SECONDS = 10 * 365 * 86400
 """The most that any setting in seconds can be: ten years."""
 
+MAX_CONNECTIONS = 100
+"""The highest value of ``max_connections``."""
+
 MAX_UNPICKLED = 32
 """The number of clients made for unpickled locks that are kept when no handle uses them."""
 
@@ -74,6 +77,7 @@ class Settings(TypedDict, total=False):
     min_replicas: int | None
     lock_delay: float | None
     quarantine: float | None
+    max_connections: int | None
 
 
 def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
@@ -156,6 +160,11 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             longer than the quarantine is rejected. Give every client a quarantine of at least the
             longest ``ttl`` that any client uses. Defaults to ``ttl``. 0 disables the quarantine,
             which is safe only for servers that never lose data.
+        max_connections: The most connections that the client keeps to PostgreSQL, at least 2.
+            Defaults to 3: one for requests, one for notifications, and one that is opened only if a
+            slow request holds up a renewal. Each further connection lets one more request run
+            concurrently. With 2, waiters poll. Not supported on other servers. See
+            :ref:`postgresql-connections`.
 
     Returns:
         A new client.
@@ -233,6 +242,7 @@ def _connect(
                 settings["min_replicas"],
                 settings["lock_delay"],
                 settings["quarantine"],
+                settings["max_connections"],
             ),
         ),
         namespace=settings["namespace"],
@@ -403,6 +413,14 @@ def _checked_count(name: str, value: Any) -> int:
     return value
 
 
+def _checked_connections(name: str, value: Any) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or value > MAX_CONNECTIONS:
+        raise ConfigurationError(
+            f"{name} must be a whole number, at most {MAX_CONNECTIONS}, not {value!r}"
+        )
+    return value
+
+
 def _from(min_seconds: float, max_seconds: float) -> Callable[[str, Any], float]:
     return lambda name, value: checked_seconds(name, value, min_seconds, max_seconds)
 
@@ -416,5 +434,6 @@ _SETTINGS: dict[str, tuple[Any, Callable[[str, Any], Any]]] = {
     "min_replicas": (0, _checked_count),
     "lock_delay": (0.0, _from(0.0, MAX_TTL_SECONDS)),
     "quarantine": (None, _from(0.0, MAX_TTL_SECONDS)),
+    "max_connections": (None, _checked_connections),
 }
 """The default value of each setting, and the function that checks another one."""

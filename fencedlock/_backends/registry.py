@@ -26,12 +26,15 @@ def backend_factory(target: object, settings: BackendSettings) -> BackendFactory
         ConfigurationError: The target is invalid, or its backend does not support a setting.
     """
     if not isinstance(target, Address):
+        settings.refuse_max_connections()
         return _from_client(target, settings)
     if target.scheme not in _SCHEMES:
         raise ConfigurationError(
             f"unknown URL scheme {f'{target.scheme}://'!r}: use one of "
             f"{', '.join(f'{scheme}://' for scheme in _SCHEMES)} (valkey can replace redis in each)"
         )
+    if target.scheme != "postgresql":
+        settings.refuse_max_connections()
     return _SCHEMES[target.scheme](target, settings)
 
 

@@ -326,6 +326,8 @@ class BackendSettings(NamedTuple):
     """How long a lock stays closed after a lease has expired without a release."""
     quarantine_seconds: float | None = None
     """How long a server of a quorum is ignored after a restart. None means ``ttl_seconds``."""
+    max_connections: int | None = None
+    """The most connections to PostgreSQL, or None for the default."""
 
     def refuse_replicas(self, server: str) -> None:
         """Raise ConfigurationError if ``min_replicas`` is set. ``server`` names the backend."""
@@ -340,6 +342,14 @@ class BackendSettings(NamedTuple):
         if self.token_memory_seconds is not None:
             raise ConfigurationError(
                 f"token_memory applies only to Redis, not to {server}: remove the setting"
+            )
+
+    def refuse_max_connections(self) -> None:
+        """Raise ConfigurationError if ``max_connections`` is set. Only PostgreSQL supports it."""
+        if self.max_connections is not None:
+            raise ConfigurationError(
+                "max_connections applies only to PostgreSQL: remove it from the arguments and from "
+                "the URL"
             )
 
     def refuse_quarantine(self) -> None:

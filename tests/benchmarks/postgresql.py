@@ -48,6 +48,9 @@ DURABLE = "fencedlock, durable"
 POLLING = "fencedlock, durable=false, PgBouncer, polling"
 LISTENING = "fencedlock, durable=false, PgBouncer, listen_url"
 
+CONNECTIONS = "max_connections=5"
+"""The limit that the published tables were measured with."""
+
 _DEFAULT_SETTINGS = {
     "fsync": "on",
     "shared_buffers": "128MB",
@@ -100,9 +103,9 @@ def new_server(*, with_pooler: bool) -> Iterator[Server]:
 
 def our_urls(server: Server) -> dict[str, str]:
     direct = server.direct.url
-    urls = {FAST: f"{direct}?durable=false", DURABLE: direct}
+    urls = {FAST: f"{direct}?{CONNECTIONS}&durable=false", DURABLE: f"{direct}?{CONNECTIONS}"}
     if isinstance(server, PgBouncerServer):
-        urls[POLLING] = f"{server.url}?durable=false"
+        urls[POLLING] = f"{server.url}?{CONNECTIONS}&durable=false"
         urls[LISTENING] = f"{urls[POLLING]}&listen_url={quote(direct, safe='')}"
     return urls
 

@@ -45,7 +45,7 @@ FAILOVERS = (*DEPOSING, "kill-primary", "cancel-commits")
 
 
 MAX_SESSIONS = 8
-"""The most server processes of PostgreSQL for one client: its five connections, and a few that it
+"""The most server processes of PostgreSQL for one client: up to five connections, and a few that it
 has given up and that have not ended yet.
 """
 

@@ -9,7 +9,12 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fencedlock._backends.contact import Contact
-from fencedlock._backends.postgresql.settings import Settings, Target
+from fencedlock._backends.postgresql.settings import (
+    DEFAULT_CONNECTIONS,
+    MIN_CONNECTIONS,
+    Settings,
+    Target,
+)
 from fencedlock._backends.urls import Address, parsed
 from fencedlock._core.backend import BackendFactory, BackendSettings
 from fencedlock._errors import ConfigurationError
@@ -39,9 +44,24 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
     listen_target = target
     if listen_url:
         listen_target = _target(_listen_address(address, listen_url), keywords, settings)
-    own = Settings(target, listen_target, is_durable)
+    own = Settings(target, listen_target, is_durable, _max_connections(settings, listen_url))
     contact = Contact()
     return lambda _client_id: PostgreSQLBackend(own, settings, contact)
+
+
+def _max_connections(settings: BackendSettings, listen_url: str) -> int:
+    count = DEFAULT_CONNECTIONS if settings.max_connections is None else settings.max_connections
+    if count < MIN_CONNECTIONS:
+        raise ConfigurationError(
+            f"max_connections must be at least {MIN_CONNECTIONS}, not {count}, because renewals "
+            "need a connection of their own while another request is slow"
+        )
+    if listen_url and count == MIN_CONNECTIONS:
+        raise ConfigurationError(
+            f"max_connections={count} leaves no connection for listen_url=: raise the limit, or "
+            "remove listen_url="
+        )
+    return count
 
 
 def _listen_address(address: Address, listen_url: str) -> Address:

@@ -81,6 +81,8 @@ class Listening:
     def open(self, listener: Listener, timeout_seconds: float) -> None:
         """Start the thread, and wait for the end of its first attempt or until the timeout."""
         self._listener = listener
+        if not self._settings.may_listen:
+            return
         try:
             self._worker.start()
         except RuntimeError as error:
@@ -104,6 +106,9 @@ class Listening:
 
     def problem(self) -> str:
         """Test on a separate connection whether notifications arrive. Return why not, or ""."""
+        if not self._settings.may_listen:
+            count = self._settings.max_connections
+            return f"max_connections={count} leaves no connection for notifications"
         try:
             with closing(self._connect()) as connection:
                 self._subscribe(connection)

@@ -7,6 +7,7 @@ running, and does not survive a fork or an exception from a signal handler.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -21,8 +22,11 @@ from fencedlock._platform.process import CopiedProcessError, initialized
 from fencedlock._platform.threads import Worker, interpreter_ends, run_in_background
 from fencedlock._platform.wakeup import Wakeup
 
-MAX_CONNECTIONS = 4
-"""The most connections for requests. The last one is reserved for renewals and keepalives."""
+RESERVE_AFTER_SECONDS = 0.2
+"""How long an urgent request waits for a busy connection before it opens the reserved one.
+
+A healthy request ends sooner than a handshake would, so most clients never need that connection.
+"""
 
 IDLE_SECONDS = 60.0
 """After this time without use, a connection is closed, unless it is the only one."""
@@ -104,6 +108,10 @@ class Loan:
         """The deadline. Time in the queue does not count while the server serves other callers."""
         self.is_urgent: bool = is_urgent
         """True for a request that keeps a lease or a place from expiring. It skips the queue."""
+        self.reserve_at: float = math.inf
+        """The time from which the loan may open the reserved connection."""
+        if is_urgent:
+            self.reserve_at = now_seconds() + min(RESERVE_AFTER_SECONDS, timeout_seconds / 10)
 
 
 class Pool:
@@ -114,14 +122,15 @@ class Pool:
 
     Args:
         target: The database, for messages.
+        size: The most connections. The last one is reserved for renewals and keepalives.
         open_connection: Opens a connection, or raises BackendError.
     """
 
-    def __init__(self, target: Target, open_connection: Callable[[], Connection]) -> None:
+    def __init__(self, target: Target, size: int, open_connection: Callable[[], Connection]) -> None:
         self._target = target
         self._open_connection = open_connection
         self._mutex = make_mutex()
-        self._slots = [_Slot() for _ in range(MAX_CONNECTIONS)]
+        self._slots = [_Slot() for _ in range(size)]
         self._ordinary_slots = self._slots[:-1]
         self._queue: deque[Loan] = deque()
         self._abandoned: dict[Connection, Worker] = {}
@@ -185,15 +194,16 @@ class Pool:
             wakeup = Wakeup()
             loan.wakeup = wakeup
             if loan.is_urgent:
-                self._queue.appendleft(loan)
+                self._queue.insert(sum([each.is_urgent for each in list(self._queue)]), loan)
             else:
                 self._queue.append(loan)
         return self._wait_for_slot(loan, wakeup)
 
     def _wait_for_slot(self, loan: Loan, wakeup: Wakeup) -> _Slot:
+        check_at = min(loan.reserve_at, now_seconds() + CHECK_SECONDS)
         while True:
             if loan.slot is None:
-                wakeup.wait(min(loan.until - now_seconds(), CHECK_SECONDS))
+                wakeup.wait(min(loan.until, check_at) - now_seconds())
             if not initialized[0]:
                 raise CopiedProcessError
             if not loan.is_urgent:
@@ -203,6 +213,8 @@ class Pool:
                 raise refusals.unavailable(self._target, why, sent=False)
             if loan.slot is not None:
                 return loan.slot
+            now = now_seconds()
+            check_at = loan.reserve_at if now < loan.reserve_at < math.inf else now + CHECK_SECONDS
             with self._mutex:
                 self._serve_queue()
 
@@ -220,7 +232,7 @@ class Pool:
         """Give the loan a free slot, preferably a connected one. Return False if there is none."""
         is_full = now_seconds() < self._full_until
         # While the server refuses new connections, the reserved one may be the only one.
-        slots = self._slots if loan.is_urgent or is_full else self._ordinary_slots
+        slots = self._slots if is_full or self._may_use_reserve(loan) else self._ordinary_slots
         free = [slot for slot in slots if slot.is_free()]
         best = [slot for slot in free if slot.connection is not None]
         if not best:
@@ -231,6 +243,14 @@ class Pool:
         best[0].user = loan
         loan.slot = best[0]
         return True
+
+    def _may_use_reserve(self, loan: Loan) -> bool:
+        """Return True for an urgent loan, unless it should first wait for a busy connection."""
+        if not loan.is_urgent:
+            return False
+        is_open = self._slots[-1].connection is not None
+        are_all_busy = not [slot for slot in self._ordinary_slots if slot.is_free()]
+        return is_open or not are_all_busy or now_seconds() >= loan.reserve_at
 
     def _connect(self, slot: _Slot, loan: Loan) -> Connection:
         opening = slot.opening

@@ -5,6 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+MIN_CONNECTIONS = 2
+"""One connection for requests, and one for the renewals that a slow request would hold up."""
+
+DEFAULT_CONNECTIONS = 3
+"""The same, and one connection for notifications."""
+
 
 @dataclass(frozen=True, slots=True)
 class Target:
@@ -25,3 +31,15 @@ class Settings:
     """Where notifications are received. It is ``target`` unless the URL has ``listen_url``."""
     is_durable: bool
     """True if grants, renewals and releases wait for the disk."""
+    max_connections: int
+    """The most connections of the client, including the one for notifications."""
+
+    @property
+    def may_listen(self) -> bool:
+        """True if the limit leaves room for the connection that receives notifications."""
+        return self.max_connections > MIN_CONNECTIONS
+
+    @property
+    def pool_size(self) -> int:
+        """The most connections for requests."""
+        return self.max_connections - 1 if self.may_listen else self.max_connections

@@ -80,7 +80,7 @@ def client_of(
         raise address.error("must have a database number after the host, as in redis://host:6379/0")
     with_tls = address.scheme == "rediss"
     connection_class = redis.SSLConnection if with_tls else redis.Connection
-    known = {"max_connections"}
+    known: set[str] = set()
     for cls in connection_class.__mro__[:-1]:  # The last class is object.
         known.update(inspect.signature(cls).parameters)
     address.refuse_other_options(known, "a Redis URL accepts redis-py's connection options and")

@@ -20,7 +20,7 @@ from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServ
 from tests.support.proxy import HOLD
 from tests.support.waiting import eventually, is_free, queue_up, reaches
 
-MAX_CONNECTIONS = 5
+MAX_CONNECTIONS = 3
 CROWD = 1000
 BELLS = "SELECT bell FROM fencedlock.waiters WHERE bell IS NOT NULL"
 
@@ -50,7 +50,7 @@ def ports_connected_to(port: int) -> set[int]:
 @pytest.mark.slow
 @pytest.mark.parametrize("locks", [1, CROWD])
 @pytest.mark.parametrize("run", [in_threads, in_tasks])
-def test_a_thousand_waiters_share_five_connections(
+def test_a_thousand_waiters_share_three_connections(
     run: Callable[..., list[Any]], locks: int, database: Database, connect: Connect
 ) -> None:
     server = database.server
@@ -86,16 +86,16 @@ def test_timeouts_do_not_multiply_the_connections_that_are_being_opened(
     postgresql: PostgreSQLLockServer, connect: Connect
 ) -> None:
     with closing(postgresql.proxy()) as link:
-        client = connect(f"{link.url}&connect_timeout=600", socket_timeout=1)
+        client = connect(f"{link.url}&connect_timeout=600", socket_timeout=1, max_connections=5)
         backend: Any = client._state.backend
         eventually(lambda: reaches(client))
         link.rule = lambda request: HOLD if b"database\0" in request else None
-        for _ in range(2 * MAX_CONNECTIONS):
+        for _ in range(10):
             backend._server.pool.discard_idle()  # as after a request that has timed out
             with pytest.raises(fencedlock.BackendUnavailableError):
                 backend.ping(0.05)
         link.wait_for(lambda: len(link.held) > 1)
-        assert len(ports_connected_to(link.port)) <= MAX_CONNECTIONS
+        assert len(ports_connected_to(link.port)) <= 3
 
 
 @pytest.mark.slow

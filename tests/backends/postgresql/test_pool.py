@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
+import redis
 
 import fencedlock
-from tests.support.fixture_types import Connect
-from tests.support.postgresql_servers import any_postgresql
+from tests.backends.postgresql.databases import Database
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
+from tests.support.proxy import HOLD
+from tests.support.waiting import eventually, queue_up
 
 
 @pytest.mark.slow
@@ -18,14 +25,13 @@ def test_a_refused_connection_is_not_retried_because_the_reserved_slot_has_one(
 ) -> None:
     """The caller used to reconnect without a pause until its timeout."""
     server = own_server(any_postgresql())
-    from fencedlock._backends.postgresql.pool import MAX_CONNECTIONS, Loan
+    from fencedlock._backends.postgresql.pool import Loan
 
     server.sql("CREATE ROLE limited LOGIN")
     server.sql("GRANT CREATE ON DATABASE postgres TO limited")
-    client = connect(server.url.replace("postgres@", "limited@"))
-    backend: Any = client._state.backend
-    pool = backend._server.pool
-    loans = [Loan(60, is_urgent=True) for _ in range(MAX_CONNECTIONS)]
+    client = connect(server.url.replace("postgres@", "limited@"), max_connections=5)
+    pool = pool_of(client)
+    loans = [Loan(60, is_urgent=True) for _ in range(4)]
     connections = [pool.take(loan) for loan in loans]
     for connection in connections[:-1]:
         connection.close()
@@ -39,3 +45,103 @@ def test_a_refused_connection_is_not_retried_because_the_reserved_slot_has_one(
     server.kill()
     with pytest.raises(fencedlock.BackendUnavailableError):
         client.ping()
+
+
+def pool_of(client: fencedlock.Client) -> Any:
+    backend: Any = client._state.backend
+    return backend._server.pool
+
+
+@pytest.mark.parametrize(
+    ("options", "requests"),
+    [({}, 1), ({"max_connections": "2"}, 1), ({"max_connections": "5"}, 3)],
+)
+def test_slow_requests_occupy_their_share_and_a_renewal_passes_them(
+    options: dict[str, str], requests: int, database: Database, connect: Connect
+) -> None:
+    with ThreadPoolExecutor(6) as threads, closing(database.server.proxy()) as link:
+        url = link.url.replace("/postgres?", f"/{database.name}?")
+        client = connect(f"{url}&{urlencode(options)}", ttl=3600, socket_timeout=60)
+        lock = client.Lock("x")
+        lock.acquire()
+        link.rule = lambda request: HOLD if b"inspect_v1" in request else None
+        for _ in range(6):
+            threads.submit(client.ping)
+        link.wait_for(lambda: len(link.held) == requests)
+        eventually(lambda: len(pool_of(client)._queue) == 6 - requests)
+        lock.renew()
+        assert len(link.held) == requests
+        assert len(database.sessions()) == requests + 1
+        link.rule = lambda _request: None
+        link.cut()
+        lock.release()
+
+
+def test_a_renewal_waits_for_a_quick_request_instead_of_opening_a_connection(
+    database: Database, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from fencedlock._backends.postgresql.pool import Loan
+
+    monkeypatch.setattr("fencedlock._backends.postgresql.pool.RESERVE_AFTER_SECONDS", 60.0)
+    pool = pool_of(connect(database.url()))
+    request = Loan(600)
+    renewal = Loan(600, is_urgent=True)
+    connection = pool.take(request)
+    with ThreadPoolExecutor(1) as thread:
+        taken = thread.submit(pool.take, renewal)
+        eventually(lambda: pool._queue or taken.done())
+        pool.give_back(request)
+    assert taken.result() is connection
+    pool.give_back(renewal)
+
+
+def test_a_renewal_does_not_wait_for_a_handshake_that_hangs(
+    postgresql: PostgreSQLLockServer, connect: Connect
+) -> None:
+    with closing(postgresql.proxy()) as link:
+        client = connect(f"{link.url}&connect_timeout=600", ttl=3600, socket_timeout=20)
+        lock = client.Lock("handshake")
+        lock.acquire()
+        link.rule = lambda request: HOLD if b"database\0" in request and not link.held else None
+        while not link.held:
+            pool_of(client).discard_idle()
+            with suppress(fencedlock.BackendUnavailableError):
+                client._state.backend.ping(0.05)
+        lock.renew()
+        link.cut()
+        lock.release()
+
+
+def test_with_two_connections_waiters_poll(
+    database: Database, connect: Connect, contender: NewContender
+) -> None:
+    holder = connect(database.url(application_name="holder"))
+    client = connect(database.url(), max_connections=2)
+    waiter = contender("thread", client)
+    with holder.FairLock("x"):
+        queue_up(holder, "x", waiter)
+        assert database.notified_waiters() == [False]
+        assert not database.listeners()
+    assert waiter.answer()
+    assert "max_connections=2" in client._state.backend.diagnose(60).describe()[1]
+
+
+@pytest.mark.parametrize(
+    ("url", "count", "words"),
+    [
+        ("postgresql://db/shop", 1, "at least 2"),
+        ("postgresql://db/shop?max_connections=0", None, "at least 2"),
+        ("postgresql://db/shop?max_connections=many", None, "whole number"),
+        ("postgresql://db/shop", True, "whole number"),
+        ("postgresql://db/shop", 10**9, "at most 100"),
+        ("postgresql://db/shop?listen_url=postgresql%3A%2F%2Fdb", 2, "no connection for listen"),
+        ("redis://host?max_connections=5", None, "only to PostgreSQL"),
+        ("etcd://host", 5, "only to PostgreSQL"),
+        ("memory://", 5, "only to PostgreSQL"),
+        (redis.Redis(), 5, "only to PostgreSQL"),
+    ],
+)
+def test_a_limit_that_cannot_work_is_refused(url: object, count: Any, words: str) -> None:
+    pytest.importorskip("psycopg", exc_type=ImportError)
+    with pytest.raises(fencedlock.ConfigurationError, match=words):
+        fencedlock.connect(url, max_connections=count)
