@@ -323,7 +323,9 @@ class Scheduler:
     def sleep(self, receive: Callable[[Mail], object]) -> None:
         """Sleep until the planned time or until mail arrives, and pass all mail to ``receive``."""
         seconds = min(MAX_SLEEP_SECONDS, max(0.0, self._wake_at - now_seconds()))
-        self._sleeps_until = now_seconds() + seconds
+        # An idle client may be frozen without harm, as serverless platforms do between requests.
+        is_idle = self._connection_check_at is None and self.next_due() == math.inf
+        self._sleeps_until = math.inf if is_idle else now_seconds() + seconds
         with suppress(Empty):
             try:
                 mail = self._mailbox.get(timeout=seconds)

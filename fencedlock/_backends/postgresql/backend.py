@@ -174,6 +174,13 @@ class PostgreSQLBackend(Backend):
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
         self._server.listening.open(listener, timeout_seconds)
 
+    def set_callbacks(
+        self,
+        verify_holds: Callable[[], object],  # noqa: ARG002
+        maintain_by: Callable[[float], object],
+    ) -> None:
+        self._server.schedule_maintenance_with(maintain_by)
+
     def was_disconnected(self) -> bool:
         return self._server.pool.was_disconnected()
 

@@ -6,6 +6,9 @@ client first finds out whether it has a session of its own. If not, it has no be
 tells its waiters when to poll.
 
 Any role can send a notification on any channel, so a notification only makes a waiter poll.
+
+A client that has not used its bell for a while closes the connection. Its next waiter joins the
+queue without a bell, and polls until the client listens again.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from contextlib import closing
 from fencedlock._backends.postgresql.connection import OWN_PATH, Connection
 from fencedlock._backends.postgresql.hosts import Hosts
 from fencedlock._backends.postgresql.refusals import StatementError
-from fencedlock._backends.postgresql.settings import Settings
+from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Settings
 from fencedlock._core.backend import Listener
 from fencedlock._core.waiting import pause_seconds
 from fencedlock._errors import BackendError, BackendUnavailableError
@@ -46,7 +49,8 @@ _PROCESS_ID = "SELECT pg_backend_pid()"
 class Listening:
     """The thread that receives notifications, and reconnects until it is closed.
 
-    Only that thread changes ``bell`` and ``_connection``. Other threads read them without a mutex.
+    Only that thread changes ``_bell`` and ``_connection``. Other threads read them without a mutex.
+    Any thread sets ``_used_at`` and ``_resumed``.
 
     Args:
         settings: Where to listen.
@@ -62,8 +66,10 @@ class Listening:
         timeout_seconds: float,
         ask: Callable[[str, float], str],
     ) -> None:
-        self.bell: int | None = None
+        self._bell: int | None = None
         """The number by which the server knows the connection, or None if waiters must poll."""
+        self._used_at = 0.0
+        self._resumed = Event()
         self._settings = settings
         self._is_chosen = settings.listen_target is not settings.target
         self._hosts = hosts
@@ -83,12 +89,23 @@ class Listening:
         self._listener = listener
         if not self._settings.may_listen:
             return
+        self.resume()
         try:
             self._worker.start()
         except RuntimeError as error:
             raise_if_handlers(error)
             return  # The interpreter is exiting, so the waiters poll.
         self._has_tried.wait(timeout_seconds)
+
+    def use_bell(self) -> int | None:
+        """Return the bell for a request that may join a queue, or None if its waiter must poll."""
+        self._used_at = now_seconds()  # first; see _gives_up_bell()
+        return self._bell
+
+    def resume(self) -> None:
+        """Listen again if the connection was closed for being idle. This does not wait."""
+        self._used_at = now_seconds()
+        self._resumed.set()
 
     def wake(self, claim_id: str) -> None:
         """Make a waiter poll now, if it belongs to this client."""
@@ -119,6 +136,7 @@ class Listening:
     def close(self, timeout_seconds: float) -> None:
         """Close the connection, and wait for the thread until the timeout."""
         self._closed.set()
+        self._resumed.set()
         connection = self._connection
         if connection is not None:
             connection.interrupt()
@@ -137,6 +155,7 @@ class Listening:
             seconds = RETRY_SECONDS
             try:
                 self._listen()
+                seconds = 0.0
             except (BackendUnavailableError, StatementError) as error:
                 logger.debug("the connection for notifications has failed: %s", error)
                 if self._is_chosen and self._connection is None:  # listen_url has never worked.
@@ -147,6 +166,27 @@ class Listening:
                 self._log_polling(error)
             self._set_bell(None)
             self._closed.wait(seconds)
+            self._resumed.clear()
+            if self._is_idle() and not self._closed.is_set():
+                self._resumed.wait()
+
+    def _is_idle(self) -> bool:
+        return now_seconds() - self._used_at >= IDLE_SECONDS
+
+    def _gives_up_bell(self) -> bool:
+        """Withdraw the bell and return True, unless a request has used it recently.
+
+        The second check comes after the withdrawal. A concurrent request is therefore either seen
+        here or gets no bell, so no waiter relies on a connection that is about to be closed.
+        """
+        if not self._is_idle():
+            return False
+        bell = self._bell
+        self._bell = None
+        if self._is_idle():
+            return True
+        self._bell = bell
+        return False
 
     def _log_polling(self, error: Exception) -> None:
         if not self._has_logged:
@@ -160,7 +200,7 @@ class Listening:
             if self._closed.is_set():  # close() may have missed this connection.
                 return
             self._set_bell(self._subscribe(connection))
-            while True:
+            while not self._gives_up_bell():
                 payloads = connection.notifications(now_seconds() + PING_SECONDS)
                 for payload in payloads:
                     self.wake(payload)
@@ -168,8 +208,8 @@ class Listening:
                     self._query(connection, "SELECT 1")
 
     def _set_bell(self, bell: int | None) -> None:
-        has_changed = bell != self.bell
-        self.bell = bell
+        has_changed = bell != self._bell
+        self._bell = bell
         self._has_tried.set()
         listener = self._listener
         if has_changed and listener is not None and not self._closed.is_set():

@@ -131,7 +131,7 @@ class PostgreSQLLock:
                 mode = "stay"
         floor = server.floors.of(self.name, _us(now_seconds()))
         lease_us = _us(claim.lease_seconds) + _us(server.lock_delay_seconds)
-        bell = server.listening.bell
+        bell = None if mode == "try" else server.listening.use_bell()
         return (
             f"SELECT fencedlock.acquire_v1({self._key_and_name}, '{claim.id}', "
             f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
@@ -154,6 +154,7 @@ class PostgreSQLLock:
             return Busy("".join(words))
         if kind == "gone":
             return Gone()
+        server.listening.resume()
         left_us, poll_us = map(int, words[:2])
         owner = "".join(words[2:])
         now = now_seconds()

@@ -14,7 +14,7 @@ from functools import partial
 
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import Connection
-from fencedlock._backends.postgresql.settings import Target
+from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Target
 from fencedlock._errors import BackendError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex
@@ -27,9 +27,6 @@ RESERVE_AFTER_SECONDS = 0.2
 
 A healthy request ends sooner than a handshake would, so most clients never need that connection.
 """
-
-IDLE_SECONDS = 60.0
-"""After this time without use, a connection is closed, unless it is the only one."""
 
 FULL_SECONDS = 5.0
 """How long the client makes do with its open connections after the server has refused another."""
@@ -136,6 +133,8 @@ class Pool:
         self._abandoned: dict[Connection, Worker] = {}
         """The connections that have left their slots, until their requests are cancelled."""
         self._responded_at = 0.0
+        self._watched_at = -math.inf
+        """The time of the last call of :meth:`was_disconnected`."""
         self._full_until = 0.0
         self._has_lost_one = False
         self._is_closed = False
@@ -333,7 +332,12 @@ class Pool:
                 connection.interrupt()
 
     def was_disconnected(self) -> bool:
-        """Return True if a connection has broken since the last call."""
+        """Return True if a connection has broken since the last call.
+
+        The heartbeat calls this regularly while the client holds a lock. :meth:`trim` then leaves
+        one connection open, whose end reveals a restart of the server.
+        """
+        self._watched_at = now_seconds()
 
         def check(slot: _Slot) -> None:
             if slot.connection is not None and not slot.connection.is_alive():
@@ -345,19 +349,21 @@ class Pool:
         return has_lost_one
 
     def trim(self, now: float) -> float | None:
-        """Close spare connections that are idle. Return when to call again, if at all."""
+        """Close the connections that are idle. Return when to call again, if at all."""
+        kept = 1 if now - self._watched_at < IDLE_SECONDS else 0
 
         def count() -> int:
             return len([slot for slot in self._slots if slot.connection or slot.opening])
 
         def trim(slot: _Slot) -> None:
             if slot.opening is None or slot.opening.ended.is_set():  # noqa: SIM102
-                if count() > 1 and now - slot.used_at >= IDLE_SECONDS:
+                if count() > kept and now - slot.used_at >= IDLE_SECONDS:
                     self._discard(slot)
 
-        if count() > 1:
+        if count() > kept:
             self._for_each_idle(trim)
-        return now + IDLE_SECONDS if count() > 1 else None
+        is_in_use = [slot for slot in self._slots if not slot.is_free()] or count()
+        return now + IDLE_SECONDS / 10 if is_in_use else None
 
     def close(self, timeout_seconds: float) -> None:
         """Close all connections, and cancel the requests that are in progress."""

@@ -11,6 +11,9 @@ MIN_CONNECTIONS = 2
 DEFAULT_CONNECTIONS = 3
 """The same, and one connection for notifications."""
 
+IDLE_SECONDS = 60.0
+"""After this time without use, a connection is closed, so that a serverless database can sleep."""
+
 
 @dataclass(frozen=True, slots=True)
 class Target:
