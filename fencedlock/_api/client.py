@@ -54,7 +54,7 @@ MAX_FLOOR = 2**52
 class Recipe(NamedTuple):
     """What another process needs in order to create the same client.
 
-    A pickled lock or client contains the recipe, including any password in the URL.
+    A pickled lock or client contains the recipe, including any password.
     """
 
     make: Callable[..., Client]

@@ -23,6 +23,7 @@ from fencedlock._core.checks import (
     checked_seconds,
     refuse_unknown,
 )
+from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
@@ -78,6 +79,7 @@ class Settings(TypedDict, total=False):
     lock_delay: float | None
     quarantine: float | None
     max_connections: int | None
+    password: str | Callable[[], str] | None
 
 
 def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
@@ -104,7 +106,7 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     PostgreSQL, add ``?sslmode=verify-full``. You can also write ``valkey`` instead of ``redis``,
     with either server. Percent-encode special characters in user names, passwords and options.
 
-    Every setting except the callbacks can also go in the URL, as in
+    Every setting except the functions can also go in the URL, as in
     ``redis://host/0?ttl=10&namespace=shop``. A keyword argument overrides the URL, unless its value
     is None. See :doc:`/reference/settings` for all URL options and environment variables.
 
@@ -165,6 +167,10 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             slow request holds up a renewal. Each further connection lets one more request run
             concurrently. With 2, waiters poll. Not supported on other servers. See
             :ref:`postgresql-connections`.
+        password: The password, or a function without arguments that returns it. Use a function for
+            passwords that expire, such as IAM tokens. It is called in a background thread for each
+            new connection, or on etcd for each login. Overrides the password in the URL, and needs
+            a Redis, etcd or PostgreSQL URL. Defaults to None. See :ref:`expiring-passwords`.
 
     Returns:
         A new client.
@@ -223,12 +229,13 @@ def _connect(
         if value is None and text:
             value = text if name == "namespace" else _value_of(text)
         settings[name] = default if value is None else checked(name, value)
+    password = given.get("password")
     recipe = None
     if address is not None:
         recipe = Recipe(
             unpickle_client,
             str.__str__(target),
-            {**settings, **callbacks._asdict()},
+            {**settings, **callbacks._asdict(), "password": password},
             origin or secrets.token_hex(16),
         )
     client = Client(
@@ -243,6 +250,7 @@ def _connect(
                 settings["lock_delay"],
                 settings["quarantine"],
                 settings["max_connections"],
+                None if password in (None, "") else Password(password),
             ),
         ),
         namespace=settings["namespace"],

@@ -27,6 +27,9 @@ def backend_factory(target: object, settings: BackendSettings) -> BackendFactory
     """
     if not isinstance(target, Address):
         settings.refuse_max_connections()
+        settings.refuse_password(
+            "a client object", "pass a URL instead, or give the credentials to that client"
+        )
         return _from_client(target, settings)
     if target.scheme not in _SCHEMES:
         raise ConfigurationError(

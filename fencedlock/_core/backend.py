@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.diagnosis import Diagnosis
+from fencedlock._core.passwords import Password
 from fencedlock._core.responses import (
     ClaimResponse,
     ReleaseResponse,
@@ -328,6 +329,8 @@ class BackendSettings(NamedTuple):
     """How long a server of a quorum is ignored after a restart. None means ``ttl_seconds``."""
     max_connections: int | None = None
     """The most connections to PostgreSQL, or None for the default."""
+    password: Password | None = None
+    """What replaces the password in the URL."""
 
     def refuse_replicas(self, server: str) -> None:
         """Raise ConfigurationError if ``min_replicas`` is set. ``server`` names the backend."""
@@ -351,6 +354,11 @@ class BackendSettings(NamedTuple):
                 "max_connections applies only to PostgreSQL: remove it from the arguments and from "
                 "the URL"
             )
+
+    def refuse_password(self, target: str, advice: str = "remove the argument") -> None:
+        """Raise ConfigurationError if ``password`` is set. ``target`` names what takes none."""
+        if self.password is not None:
+            raise ConfigurationError(f"password does not apply to {target}: {advice}")
 
     def refuse_quarantine(self) -> None:
         """Raise ConfigurationError if ``quarantine`` is set. Only a quorum supports it."""

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -139,7 +140,7 @@ class EtcdServer(ServerProcess):
     def connections(self) -> calls.Connections:
         return calls.Connections(Settings((self.endpoint,)))
 
-    def ctl(self, *arguments: str, user: str | None = None) -> str:
+    def ctl(self, *arguments: str, user: str | None = None, stdin: str = "") -> str:
         command = [
             find_etcd(self.kind, "etcdctl"),
             f"--endpoints={self.scheme}://{self.endpoint}",
@@ -150,9 +151,10 @@ class EtcdServer(ServerProcess):
         if user is not None:
             command.append(f"--user={user}")
         environment = os.environ | {"ETCDCTL_API": "3"}
-        done = subprocess.run(command, capture_output=True, text=True, env=environment)
+        run = partial(subprocess.run, command, input=stdin, capture_output=True, text=True)
+        done = run(env=environment)
         while "invalid auth token" in done.stderr:  # it has expired between login and command
-            done = subprocess.run(command, capture_output=True, text=True, env=environment)
+            done = run(env=environment)
         # On a busy machine, etcdctl may send a command again that was carried out, and says so.
         was_repeated = "retrying" in done.stderr and "already exists" in done.stderr
         is_done = done.returncode == 0 or was_repeated

@@ -13,6 +13,7 @@ from fencedlock._backends.etcd.connections import Connections, ReadyConnections,
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._backends.urls import Address
 from fencedlock._core.backend import BackendFactory, BackendSettings
+from fencedlock._core.passwords import Password
 from fencedlock._errors import ConfigurationError
 
 ETCD_PORT = 2379
@@ -29,7 +30,8 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
             packages for etcd are not installed.
     """
     settings.refuse_quarantine()
-    return _factory(partial(Connections, settings_of(address), Contact()), settings)
+    own = settings_of(address, settings.password)
+    return _factory(partial(Connections, own, Contact()), settings)
 
 
 def accepts(client: object) -> bool:
@@ -52,11 +54,11 @@ def _factory(connect: Callable[[], Connections], settings: BackendSettings) -> B
     return lambda _client_id: EtcdBackend(connect(), settings)
 
 
-def settings_of(address: Address) -> Settings:
+def settings_of(address: Address, password: Password | None = None) -> Settings:
     """Return the connection settings in an ``etcd://`` or ``etcds://`` URL.
 
     Examples are ``etcd://user:password@host:2379,host2:2379`` and
-    ``etcds://host?ca=file&cert=file&key=file``.
+    ``etcds://host?ca=file&cert=file&key=file``. ``password`` replaces the one in the URL.
 
     Raises:
         ConfigurationError: The URL is invalid, or the packages for etcd are not installed.
@@ -69,9 +71,10 @@ def settings_of(address: Address) -> Settings:
         )
     if address.path.strip("/"):
         raise address.error("must not have a path: to set a prefix for the keys, use namespace=")
-    if bool(address.user) != bool(address.password):
+    if bool(address.user) != bool(password or address.password):
         raise address.error(
-            "must have both a user and a password, or neither: write etcd://user:password@host"
+            "must have both a user and a password, or neither: write etcd://user:password@host, "
+            "or pass etcd://user@host and password="
         )
     tls = address.scheme == "etcds"
     address.refuse_other_options(
@@ -88,6 +91,5 @@ def settings_of(address: Address) -> Settings:
         if not Path(path).is_file():
             raise address.error(f"has a {name}= option whose file was not found: check the path")
     endpoints = tuple(str(host._replace(port=host.port or ETCD_PORT)) for host in address.hosts)
-    return Settings(
-        endpoints, tls, user=address.user or None, password=address.password or None, **files
-    )
+    secret = password or address.password or None
+    return Settings(endpoints, tls, user=address.user or None, password=secret, **files)

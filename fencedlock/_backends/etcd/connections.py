@@ -34,6 +34,7 @@ from fencedlock._backends.etcd.message_types import (
 )
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.settings import Settings
+from fencedlock._core.passwords import Password
 from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
@@ -562,7 +563,7 @@ class Connections:
         def log_in() -> str | None:
             if self._auth_token is None:  # otherwise another thread has logged in meanwhile
                 request = messages().AuthenticateRequest(
-                    name=self._settings.user, password=self._settings.password
+                    name=self._settings.user, password=self._password(_rest(give_up_at))
                 )
                 self._auth_token = self._call_endpoint(
                     index, AUTHENTICATE, request, _rest(give_up_at), metadata=()
@@ -570,6 +571,12 @@ class Connections:
             return self._auth_token
 
         return call_under(self._authenticating, timeout_seconds, "another thread to log in", log_in)
+
+    def _password(self, timeout_seconds: float) -> str | None:
+        source = self._settings.password
+        if isinstance(source, Password):
+            return source.get(timeout_seconds, was_reached=self._contact.is_made)
+        return source
 
     def _forget_token(self, expired: str | None) -> None:
         with self._mutex:

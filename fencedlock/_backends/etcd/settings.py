@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from fencedlock._core.passwords import Password
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -19,4 +21,4 @@ class Settings:
     key: str | None = None
     """The file of the private key for ``cert``."""
     user: str | None = field(default=None, repr=False)
-    password: str | None = field(default=None, repr=False)
+    password: str | Password | None = field(default=None, repr=False)

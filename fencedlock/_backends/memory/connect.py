@@ -19,5 +19,6 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
     settings.refuse_quarantine()
     address.refuse_other_options((), "memory:// accepts only")
     settings.refuse_replicas("memory://")
+    settings.refuse_password("memory://")
     store_name = f"{address.hosts}{address.path}"
     return lambda _client_id: MemoryBackend(store_name, settings)

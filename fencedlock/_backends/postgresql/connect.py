@@ -41,9 +41,12 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
         raise address.error("has an invalid durable= option: write durable=true or durable=false")
     listen_url = options.pop("listen_url", "")
     target = _target(replace(address, options=options), keywords, settings)
+    target = replace(target, password=settings.password)
     listen_target = target
     if listen_url:
         listen_target = _target(_listen_address(address, listen_url), keywords, settings)
+        if "password" not in listen_target.parameters:
+            listen_target = replace(listen_target, password=settings.password)
     own = Settings(target, listen_target, is_durable, _max_connections(settings, listen_url))
     contact = Contact()
     return lambda _client_id: PostgreSQLBackend(own, settings, contact)

@@ -112,12 +112,12 @@ class Connection:
         """Connect, and make sure that locks can work on the server.
 
         The parameter ``connect_timeout`` limits the handshake with each host, and
-        ``timeout_seconds`` limits the first query.
+        ``timeout_seconds`` limits the wait for the password and the first query.
 
         Raises:
             BackendError: There is no connection, or the server is unsuitable.
         """
-        parameters: dict[str, Any] = dict(target.parameters)
+        parameters = _parameters(target, timeout_seconds, was_reached=was_reached)
         connect = partial(_PsycopgConnection.connect, autocommit=True, **parameters)
         try:
             opened = call_without_blocking_eventlet(connect)
@@ -335,6 +335,18 @@ class Connection:
             nothing = os.open(os.devnull, os.O_RDWR)
             os.dup2(nothing, self._socket, inheritable=False)
             os.close(nothing)
+
+
+def _parameters(target: Target, timeout_seconds: float, *, was_reached: bool) -> dict[str, Any]:
+    """Return the parameters of libpq for a new connection, with the current password."""
+    if target.password is None:
+        return dict(target.parameters)
+    try:
+        password = target.password.get(timeout_seconds, was_reached=was_reached)
+    except BackendError as error:
+        error.record_attempt(sent=False)
+        raise
+    return {**target.parameters, "password": password}
 
 
 def _send_cancellation(cancellation: pq.abc.PGcancelConn, until: float) -> None:

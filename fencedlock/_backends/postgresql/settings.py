@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from fencedlock._core.passwords import Password
+
 MIN_CONNECTIONS = 2
 """One connection for requests, and one for the renewals that a slow request would hold up."""
 
@@ -23,6 +25,8 @@ class Target:
     """The URL without credentials, for messages."""
     parameters: Mapping[str, str] = field(repr=False)
     """The connection parameters of libpq."""
+    password: Password | None = None
+    """What replaces the password among the parameters."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,7 +80,7 @@ def single_server_backend(
     For ``contact``, see :class:`Connector`.
     """
     make_connector = SentinelConnector if is_sentinel_client(client) else Connector
-    connector = make_connector(client, contact)
+    connector = make_connector(client, contact, settings.password)
     timeout_seconds = min(
         settings.socket_timeout_seconds,
         connector.socket_timeout_seconds or settings.socket_timeout_seconds,
@@ -93,7 +93,7 @@ def _cluster(seeds: ClusterSeeds, settings: BackendSettings) -> BackendFactory:
     from fencedlock._backends.redis.cluster.backend import ClusterBackend
     from fencedlock._backends.redis.cluster.topology import ClusterNodes
 
-    nodes = ClusterNodes(seeds.endpoints, seeds.make_client, seeds.remap)
+    nodes = ClusterNodes(seeds.endpoints, seeds.make_client, seeds.remap, settings.password)
     for endpoint in seeds.endpoints:
         nodes.connector_of(endpoint)  # raises ConfigurationError now instead of at the first use
     return partial(ClusterBackend, nodes, settings)
@@ -110,7 +110,7 @@ def _quorum(clients: Sequence[RedisClient], settings: BackendSettings) -> Backen
     settings.refuse_replicas("a quorum")
     if settings.lock_delay_seconds:
         QuorumBackend.capabilities.require(Feature.LOCK_DELAY, "lock_delay")
-    connectors = [Connector(client, Contact()) for client in clients]
+    connectors = [Connector(client, Contact(), settings.password) for client in clients]
     servers = Counter([connector.where for connector in connectors])
     server, count = servers.most_common(1)[0]
     if count > 1:

@@ -35,6 +35,7 @@ from fencedlock._backends.redis.refusals import (
 )
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import BoundedSocket, Wire
+from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
 from fencedlock._errors import (
     BackendError,
@@ -89,10 +90,14 @@ class Connector:
     Args:
         client: The client of redis-py or valkey-py.
         contact: Whether the server has ever responded. Without it, the address is taken as right.
+        password: What replaces the client's password.
     """
 
-    def __init__(self, client: object, contact: Contact | None = None) -> None:
+    def __init__(
+        self, client: object, contact: Contact | None = None, password: Password | None = None
+    ) -> None:
         self._client = client
+        self._password = password
         self._contact = contact or Contact(is_made=True)
         self._lacked_tls = False
         connection_class = getattr(self._pool, "connection_class", None)
@@ -153,10 +158,13 @@ class Connector:
 
         The caller translates an error with :meth:`connecting_error`.
         """
+        deadline = Deadline(timeout_seconds)
+        if self._password is not None:
+            wire.use_password(self._password.get(timeout_seconds, was_reached=self._contact.is_made))
+            timeout_seconds = _rest(deadline)
         if self._contact.is_made:
             wire.open(timeout_seconds)
             return
-        deadline = Deadline(timeout_seconds)
         if self._uses_tls:
             self._open_first_with_tls(wire, deadline)
         else:

@@ -15,6 +15,7 @@ from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.first_connection import NO_REPLY
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
+from fencedlock._core.passwords import Password
 from fencedlock._errors import (
     BackendMisconfiguredError,
     BackendUnavailableError,
@@ -245,8 +246,11 @@ class Sentinels:
 class SentinelConnector(Connector):
     """Opens connections to the master that the sentinels name, and verifies its role."""
 
-    def __init__(self, client: RedisClient, contact: Contact | None = None) -> None:
-        super().__init__(client)  # A master that the sentinels name can only be failing over.
+    def __init__(
+        self, client: RedisClient, contact: Contact | None = None, password: Password | None = None
+    ) -> None:
+        # A master that the sentinels name can only be failing over.
+        super().__init__(client, password=password)
         self.sentinels: Sentinels = Sentinels(client, self._package, contact or self._contact)
 
     def __call__(self) -> ClientConnection:

@@ -141,6 +141,10 @@ class Wire:
         If the connection breaks after that, the server may have closed it while it was idle.
         """
 
+    def use_password(self, password: str) -> None:
+        """Set the password with which :meth:`open` authenticates."""
+        self._connection.password = password
+
     def open(self, timeout_seconds: float) -> None:
         """Connect, authenticate and select the database within the timeout.
 

@@ -17,6 +17,7 @@ from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.redis_py import ClientConnection, parse_cluster_errors
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import Wire
+from fencedlock._core.passwords import Password
 from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import Deadline
 
@@ -47,8 +48,9 @@ class NodeConnector(Connector):
         contact: Contact,
         endpoint: Endpoint,
         reached_at: Callable[[Endpoint], Endpoint],
+        password: Password | None,
     ) -> None:
-        super().__init__(client, contact)
+        super().__init__(client, contact, password)
         self._place = endpoint
         self._reached_at = reached_at
 

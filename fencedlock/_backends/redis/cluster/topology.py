@@ -19,6 +19,7 @@ from fencedlock._backends.redis.cluster.subscribers import Subscribers
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._core.backend import BackendSettings
+from fencedlock._core.passwords import Password
 from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex
@@ -41,7 +42,9 @@ class ClusterNodes:
         first: Sequence[Endpoint],
         client_of: Callable[[Endpoint], RedisClient],
         reached_at: Callable[[Endpoint], Endpoint] | None = None,
+        password: Password | None = None,
     ) -> None:
+        self._password = password
         self.first: tuple[Endpoint, ...] = tuple(first)
         self._client_of = client_of
         self._contact = Contact()
@@ -51,7 +54,8 @@ class ClusterNodes:
 
     def connector_of(self, endpoint: Endpoint) -> Connector:
         """Return a connector for the node at this address."""
-        return NodeConnector(self._client_of(endpoint), self._contact, endpoint, self.reached_at)
+        client = self._client_of(endpoint)
+        return NodeConnector(client, self._contact, endpoint, self.reached_at, self._password)
 
 
 class _SlotRange(NamedTuple):
