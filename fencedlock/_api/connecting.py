@@ -23,6 +23,7 @@ from fencedlock._core.checks import (
     checked_seconds,
     refuse_unknown,
 )
+from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
 from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
@@ -34,6 +35,9 @@ URL_VARIABLE = "FENCEDLOCK_URL"
 MIN_TIMEOUT_SECONDS = 0.001
 MAX_SECONDS = 10 * 365 * 86400
 """The most that any setting in seconds can be: ten years."""
+
+MAX_CONNECTIONS = 100
+"""The highest value of ``max_connections``."""
 
 MAX_UNPICKLED = 32
 """The number of clients made for unpickled locks that are kept when no handle uses them."""
@@ -74,6 +78,8 @@ class Settings(TypedDict, total=False):
     min_replicas: int | None
     lock_delay: float | None
     quarantine: float | None
+    max_connections: int | None
+    password: str | Callable[[], str] | None
 
 
 def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
@@ -100,7 +106,7 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     PostgreSQL, add ``?sslmode=verify-full``. You can also write ``valkey`` instead of ``redis``,
     with either server. Percent-encode special characters in user names, passwords and options.
 
-    Every setting except the callbacks can also go in the URL, as in
+    Every setting except the functions can also go in the URL, as in
     ``redis://host/0?ttl=10&namespace=shop``. A keyword argument overrides the URL, unless its value
     is None. See :doc:`/reference/settings` for all URL options and environment variables.
 
@@ -156,6 +162,15 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             longer than the quarantine is rejected. Give every client a quarantine of at least the
             longest ``ttl`` that any client uses. Defaults to ``ttl``. 0 disables the quarantine,
             which is safe only for servers that never lose data.
+        max_connections: The most connections that the client keeps to PostgreSQL, at least 2.
+            Defaults to 3: one for requests, one for notifications, and one that is opened only if a
+            slow request holds up a renewal. Each further connection lets one more request run
+            concurrently. With 2, waiters poll. Not supported on other servers. See
+            :ref:`postgresql-connections`.
+        password: The password, or a function without arguments that returns it. Use a function for
+            passwords that expire, such as IAM tokens. It is called in a background thread for each
+            new connection, or on etcd for each login. Overrides the password in the URL, and needs
+            a Redis, etcd or PostgreSQL URL. Defaults to None. See :ref:`expiring-passwords`.
 
     Returns:
         A new client.
@@ -214,12 +229,13 @@ def _connect(
         if value is None and text:
             value = text if name == "namespace" else _value_of(text)
         settings[name] = default if value is None else checked(name, value)
+    password = given.get("password")
     recipe = None
     if address is not None:
         recipe = Recipe(
             unpickle_client,
             str.__str__(target),
-            {**settings, **callbacks._asdict()},
+            {**settings, **callbacks._asdict(), "password": password},
             origin or secrets.token_hex(16),
         )
     client = Client(
@@ -233,6 +249,8 @@ def _connect(
                 settings["min_replicas"],
                 settings["lock_delay"],
                 settings["quarantine"],
+                settings["max_connections"],
+                None if password in (None, "") else Password(password),
             ),
         ),
         namespace=settings["namespace"],
@@ -403,6 +421,14 @@ def _checked_count(name: str, value: Any) -> int:
     return value
 
 
+def _checked_connections(name: str, value: Any) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or value > MAX_CONNECTIONS:
+        raise ConfigurationError(
+            f"{name} must be a whole number, at most {MAX_CONNECTIONS}, not {value!r}"
+        )
+    return value
+
+
 def _from(min_seconds: float, max_seconds: float) -> Callable[[str, Any], float]:
     return lambda name, value: checked_seconds(name, value, min_seconds, max_seconds)
 
@@ -416,5 +442,6 @@ _SETTINGS: dict[str, tuple[Any, Callable[[str, Any], Any]]] = {
     "min_replicas": (0, _checked_count),
     "lock_delay": (0.0, _from(0.0, MAX_TTL_SECONDS)),
     "quarantine": (None, _from(0.0, MAX_TTL_SECONDS)),
+    "max_connections": (None, _checked_connections),
 }
 """The default value of each setting, and the function that checks another one."""
