@@ -5,14 +5,7 @@ from __future__ import annotations
 from collections.abc import Coroutine, Mapping
 from typing import Any, ClassVar, overload
 
-from sqlalchemy import (
-    BigInteger,
-    Column,
-    Connection,
-    MetaData,
-    String,
-    Table,
-)
+from sqlalchemy import Connection, MetaData
 from sqlalchemy.dialects import registry
 from sqlalchemy.engine import Dialect
 from sqlalchemy.exc import NoSuchModuleError
@@ -22,11 +15,12 @@ from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import checked_resource, parts_of
 from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
-from fencedlock.fencing._portable import MAX_PORTABLE_CHARACTERS, PortableFence
+from fencedlock.fencing._portable import PortableFence
 from fencedlock.fencing._sqlalchemy_events import (
     guard_transaction,
 )
 from fencedlock.fencing._sqlalchemy_sessions import Asynchronous, Synchronous, call_with_connection
+from fencedlock.fencing._sqlalchemy_table import fence_table
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
@@ -46,12 +40,18 @@ class SQLAlchemyFence:
     Args:
         table: The name of the fence table. It may include the schema, as in ``"app.fences"``.
             Defaults to ``"fences"``.
+        metadata: Your application's ``MetaData``, such as ``Base.metadata``. The fence adds its
+            table, so that ``create_all()`` and Alembic's autogenerate create the table and never
+            drop it. If ``table`` has no schema, the table is in the schema of the metadata. By
+            default, the table belongs to no metadata.
         strict: If true, :meth:`check` raises ConfigurationError if the transaction has already used
             a table. See :class:`~fencedlock.fencing.sql.SQLFence` for the limits. Defaults to
             False.
 
     Raises:
-        ConfigurationError: ``table`` is not a valid table name.
+        ConfigurationError: ``table`` is not a valid table name, or ``metadata`` has another kind of
+            table with that name.
+        TypeError: ``metadata`` is not a ``MetaData``.
 
     Example:
         >>> from sqlalchemy import create_engine, text
@@ -75,18 +75,26 @@ class SQLAlchemyFence:
     }
     """The dedicated fence for each dialect that has one."""
 
-    def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
-        self.strict: bool = strict
-        self.table: str = table
+    def __init__(
+        self, table: str = "fences", *, metadata: MetaData | None = None, strict: bool = False
+    ) -> None:
+        if isinstance(table, MetaData) or not isinstance(metadata, MetaData | None):
+            raise TypeError(
+                "SQLAlchemyFence takes a MetaData as the keyword argument metadata: use "
+                "SQLAlchemyFence(metadata=Base.metadata)"
+            )
         parts_of(table)  # This raises for an invalid name.
+        self.strict: bool = strict
+        self.table: str = table if metadata is None else fence_table(table, metadata).fullname
 
     def __repr__(self) -> str:
         return f"SQLAlchemyFence({self.table!r})"
 
     def ddl(self, dialect: str) -> str:
-        """Return the statement that creates the fence table, for use in a migration.
+        """Return the statement that creates the fence table, for a migration in plain SQL.
 
-        With Alembic, call ``op.execute(fence.ddl(op.get_bind().dialect.name))``.
+        With Alembic, pass ``metadata`` to the fence instead. Autogenerate drops every table that
+        is not in your metadata.
 
         Args:
             dialect: The name of a SQLAlchemy dialect, such as ``"postgresql"``.
@@ -105,7 +113,7 @@ class SQLAlchemyFence:
             raise ConfigurationError(
                 f"SQLAlchemy has no dialect {dialect!r}: pass the value of connection.dialect.name"
             ) from error
-        statement = CreateTable(self._portable_table(), if_not_exists=True)
+        statement = CreateTable(fence_table(self.table, MetaData()), if_not_exists=True)
         return str(statement.compile(dialect=loaded)).strip()
 
     @overload
@@ -193,7 +201,7 @@ class SQLAlchemyFence:
     def _create(self, connection: Connection) -> None:
         fence = self._fence_for(connection.dialect)
         if isinstance(fence, PortableFence):
-            self._portable_table().create(connection, checkfirst=True)
+            fence_table(self.table, MetaData()).create(connection, checkfirst=True)
         else:
             fence.run(SQLAlchemyDriver(connection, fence.driver_of), fence.create_steps())
 
@@ -202,14 +210,3 @@ class SQLAlchemyFence:
         if native is None:
             return PortableFence(self.table, dialect.identifier_preparer.quote, strict=self.strict)
         return native(self.table, strict=self.strict)
-
-    def _portable_table(self) -> Table:
-        schema, _, name = self.table.rpartition(".")
-        return Table(
-            name,
-            MetaData(),
-            Column("resource", String(MAX_PORTABLE_CHARACTERS), primary_key=True),
-            Column("token", BigInteger, nullable=False),
-            Column("lock_name", String(MAX_PORTABLE_CHARACTERS)),
-            schema=schema or None,
-        )

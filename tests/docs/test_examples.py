@@ -10,11 +10,13 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import pytest
 
 from tests.docs.pages import DOCS, TIMEOUT_SECONDS, Addresses, blocks_of, named_block, run_page
+from tests.support.postgresql_servers import any_postgresql
 
 EXAMPLES = DOCS / "examples"
 
@@ -42,8 +44,8 @@ def run_example(url: str, tmp_path: Path) -> Callable[..., str]:
         if not name.startswith(("FENCEDLOCK_", "PYTEST_"))
     }
 
-    def run(block: str, *options: str) -> str:
-        page = EXAMPLES / f"{block.removeprefix('run-')}.rst"
+    def run(block: str, *options: str, **variables: str) -> str:
+        page = EXAMPLES / f"{block.partition('-')[2]}.rst"
         python, *arguments = shlex.split(named_block(page, block))
         assert python == "python"
         done = subprocess.run(
@@ -51,7 +53,7 @@ def run_example(url: str, tmp_path: Path) -> Callable[..., str]:
             capture_output=True,
             text=True,
             cwd=tmp_path,
-            env={**environment, "FENCEDLOCK_URL": url},
+            env={**environment, "FENCEDLOCK_URL": url, **variables},
             timeout=TIMEOUT_SECONDS,
         )
         assert done.returncode == 0, done.stdout + done.stderr
@@ -86,6 +88,26 @@ def test_the_workers_of_xdist_share_one_database(
     options = [f"--fencedlock-url={url}", f"--basetemp={folder}"]
     assert " 6 passed" in run_example("run-shared-test-database", *options)
     assert len({path.resolve() for path in folder.rglob("shop.db")}) == 1
+
+
+def test_the_fastapi_service_is_tested_beside_its_development_database(
+    run_example: Callable[..., str], own_server: Callable[..., Any]
+) -> None:
+    server = own_server(any_postgresql())
+    server.sql("CREATE DATABASE shop")
+    url = server.url.replace("postgresql:", "postgresql+psycopg:").removesuffix("postgres") + "shop"
+    run_example("migrate-fastapi-orders", DATABASE_URL=url)
+    # The server now refuses and logs every attempt to use the development database.
+    server.sql("ALTER DATABASE shop ALLOW_CONNECTIONS false")
+    databases = server.sql("SELECT datname FROM pg_database ORDER BY 1")
+
+    output = run_example("run-fastapi-orders", "-v", DATABASE_URL=url)
+
+    passed = dict(re.findall(r"\[(gw\d)\].* PASSED \S+::(\w+)", output))
+    assert passed.keys() == {"gw0", "gw1"}
+    assert " 5 passed" in output
+    assert server.sql("SELECT datname FROM pg_database ORDER BY 1") == databases
+    assert "not currently accepting connections" not in (server.folder / "log").read_text()
 
 
 def test_the_tutorial_prints_what_it_shows(url: str, tmp_path: Path) -> None:
