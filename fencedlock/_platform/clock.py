@@ -25,6 +25,20 @@ performance counter. Times of different hosts are never compared.
 """
 
 
+def _read_system_clock() -> float:
+    if sys.platform != "win32" and hasattr(time, "clock_gettime"):
+        return time.clock_gettime(time.CLOCK_REALTIME)  # freezegun does not replace this function.
+    return time.time()
+
+
+_EPOCH_SECONDS = _read_system_clock() - now_seconds()
+
+
+def steady_unix_seconds() -> float:
+    """Return the Unix time, as it would be if nobody had set or mocked a clock since the import."""
+    return _EPOCH_SECONDS + now_seconds()
+
+
 class Deadline:
     """A point in time by which a series of waits must have finished."""
 

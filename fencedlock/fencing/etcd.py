@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, cast
+from typing import Any
 
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
 from fencedlock._backends.etcd import messages
 from fencedlock._backends.etcd.backend import EtcdBackend
-from fencedlock._backends.etcd.connections import TXN, ReadyConnections, is_ready_client
-from fencedlock._backends.etcd.lock import EtcdLock
+from fencedlock._backends.etcd.connections import RANGE, TXN, ReadyConnections, is_ready_client
+from fencedlock._backends.memory.backend import MemoryBackend
+from fencedlock._backends.memory.store import is_held_in_memory
 from fencedlock._core.backend import BackendSettings
 from fencedlock._errors import (
     BackendError,
@@ -26,6 +27,11 @@ from fencedlock.fencing._checks import accepted, checked_resource, count_refusal
 
 __all__ = ["EtcdFence"]
 
+# A lock of memory:// has no key in etcd. These stand for its key and that key's create_revision,
+# which is 0 for a key that does not exist.
+_ALWAYS = (b"fencedlock: no such key", 0)
+_NEVER = (b"fencedlock: no such key", 1)
+
 
 class EtcdFence:
     """A fence for data in the same etcd cluster as the locks.
@@ -34,6 +40,9 @@ class EtcdFence:
     seen a higher token. This fence rejects a token as soon as its lock is released or lost, because
     etcd checks the lock's own key as part of your transaction. The idea comes from
     ``Mutex.IsOwner()`` in etcd's Go client.
+
+    In tests, the fence accepts the tokens of ``memory://`` locks while they are held. If ``client``
+    is itself connected to ``memory://``, the keys are kept in memory, and no etcd is needed.
 
     See :doc:`/fencing/etcd` for examples.
 
@@ -62,16 +71,31 @@ class EtcdFence:
             backend = EtcdBackend(
                 ReadyConnections(client, os.getpid()), BackendSettings(namespace, self._timeout)
             )
-            self._backend: Callable[[], EtcdBackend] = lambda: backend
-        elif isinstance(client, Client) and isinstance(state_of(client).backend, EtcdBackend):
-            state = state_of(client)
-            # Read the backend on every use, because a forked child has a new backend.
-            self._backend = lambda: cast("EtcdBackend", state.backend)
+            self._backend: Callable[[], EtcdBackend | MemoryBackend] = lambda: backend
         else:
-            raise ConfigurationError(
-                "EtcdFence needs a client from fencedlock.connect('etcd://host') or "
-                f"etcd3.client(), not {client!r:.80}"
-            )
+            _backend_of(client)
+            # Read the backend on every use, because a forked child has a new backend.
+            self._backend = lambda: _backend_of(client)
+
+    def get(self, key: str | bytes) -> bytes | None:
+        """Read a key. If you read while you hold the lock, no other holder can change the key.
+
+        Args:
+            key: The key to read. Text is encoded as UTF-8.
+
+        Returns:
+            The value, or None if the key does not exist.
+
+        Raises:
+            BackendError: The request to etcd failed.
+            TypeError: ``key`` has the wrong type.
+        """
+        backend = self._backend()
+        if isinstance(backend, MemoryBackend):
+            return backend.store.read(_bytes(key))
+        request = messages.messages().RangeRequest(key=_bytes(key))
+        found = backend.connections.call(RANGE, request, self._timeout).kvs
+        return bytes(found[0].value) if found else None
 
     def compare(self, token: FencingToken) -> Any:
         """Return an etcd3 comparison that is true while the lock is held with this token.
@@ -122,18 +146,31 @@ class EtcdFence:
             ConfigurationError: There is nothing to put or delete.
             TypeError: An argument has the wrong type.
         """
-        writes = (put or {}).items()
-        operations = [messages.put(_bytes(key), _bytes(value)) for key, value in writes]
-        operations += [messages.delete(_bytes(key)) for key in delete]
-        if not operations:
+        checked_resource(token, None)
+        values = {_bytes(key): _bytes(value) for key, value in (put or {}).items()}
+        deleted = [_bytes(key) for key in delete]
+        if not values and not deleted:
             raise ConfigurationError("the transaction has nothing to write: pass put= or delete=")
+        backend = self._backend()
+        if isinstance(backend, MemoryBackend):
+            revision = backend.store.write(token, {**values, **dict.fromkeys(deleted)})
+        else:
+            operations = [messages.put(key, value) for key, value in values.items()]
+            operations += [messages.delete(key) for key in deleted]
+            revision = self._send(backend, token, operations)
+        if revision is None:
+            raise self.stale(token)
+        accepted(token)
+        return revision
+
+    def _send(self, backend: EtcdBackend, token: FencingToken, operations: list[Any]) -> int | None:
+        """Run a transaction on etcd. Return its revision, or None if the token is stale."""
         holder = self._holder_of(token)
-        connections = self._bind(token.lock).session.connections
         while True:
             key, revision = holder
             is_held = messages.created_at(revision, key)
             request = messages.messages().TxnRequest(compare=[is_held], success=operations)
-            response, sent = connections.call_counted(TXN, request, self._timeout)
+            response, sent = backend.connections.call_counted(TXN, request, self._timeout)
             if response.succeeded or sent > 1:
                 break
             holder = self._holder_of(token)  # Another reader may still hold this token.
@@ -147,10 +184,7 @@ class EtcdFence:
                 lock=token.lock,
                 token=token,
             )
-        if not response.succeeded:
-            raise self.stale(token)
-        accepted(token)
-        return int(response.header.revision)
+        return int(response.header.revision) if response.succeeded else None
 
     def stale(self, token: FencingToken) -> StaleTokenError:
         """Create the error to raise after a transaction with :meth:`compare` has failed.
@@ -166,7 +200,8 @@ class EtcdFence:
         count_refusal(token)
         current = None
         try:
-            current = self._bind(token.lock).inspect(self._timeout).token
+            lock = self._backend().bind_lock(split_slot(token.lock).name)
+            current = lock.inspect(self._timeout).token
         except BackendError:
             pass
         since = "nobody holds it now" if current is None else f"token {current} holds it now"
@@ -179,14 +214,16 @@ class EtcdFence:
             token=token,
         )
 
-    def _bind(self, name: str) -> EtcdLock:
-        return self._backend().bind_lock(split_slot(name).name)
-
     def _holder_of(self, token: FencingToken) -> tuple[bytes, int]:
         """Return the key that the hold of this token created, and its ``create_revision``."""
         checked_resource(token, None)
         name, slot = split_slot(token.lock)
-        view = self._bind(name).holders(self._timeout)
+        backend = self._backend()
+        if isinstance(backend, MemoryBackend):
+            return _ALWAYS if backend.store.is_held_with(token) else _NEVER
+        if is_held_in_memory(token):
+            return _ALWAYS
+        view = backend.bind_lock(name).holders(self._timeout)
         if slot is None and not view.holders:
             return view.key_of(token.value)
         holders = [
@@ -200,6 +237,16 @@ class EtcdFence:
         here = {hold.claim_id for _, hold in holds_named(name)}
         holders.sort(key=lambda each: (each.owner in own, each.owner in here))
         return view.key_of(holders[-1].grant if holders else 0)
+
+
+def _backend_of(client: object) -> EtcdBackend | MemoryBackend:
+    backend = state_of(client).backend if isinstance(client, Client) else None
+    if not isinstance(backend, EtcdBackend | MemoryBackend):
+        raise ConfigurationError(
+            "EtcdFence needs a client from fencedlock.connect('etcd://host') or "
+            f"etcd3.client(), not {client!r:.80}"
+        )
+    return backend
 
 
 def _bytes(text: str | bytes) -> bytes:

@@ -171,6 +171,24 @@ def test_the_compare_in_a_transaction_of_etcd3(
     assert etcd.get(key)[0] == b"1"
 
 
+def test_keys_are_read_back(client: fencedlock.Client, name: str) -> None:
+    fence = EtcdFence(client)
+    with client.Lock(name) as token:
+        fence.transaction(token, put={name: ""})
+    assert (fence.get(name), fence.get(f"{name}/missing")) == (b"", None)
+
+
+@pytest.mark.parametrize("fence_in_memory", [False, True])
+def test_the_compare_for_a_lock_in_memory(
+    etcd_server: EtcdServer, connect: Connect, name: str, fence_in_memory: bool
+) -> None:
+    etcd, client = ready_client(etcd_server), connect("memory://")
+    fence = EtcdFence(client if fence_in_memory else etcd)
+    with client.Lock(name) as token:
+        assert etcd.transaction(compare=[fence.compare(token)], success=[], failure=[])[0]
+    assert not etcd.transaction(compare=[fence.compare(token)], success=[], failure=[])[0]
+
+
 def test_a_write_whose_response_was_lost_is_not_called_stale(
     etcd_server: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:

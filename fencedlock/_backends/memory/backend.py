@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fencedlock._backends.memory.diagnose import MemoryDiagnosis
 from fencedlock._backends.memory.lock import MemoryLock, Session
 from fencedlock._backends.memory.loop_calls import MemoryLoopCalls
-from fencedlock._backends.memory.store import open_store
+from fencedlock._backends.memory.store import Store, open_store
 from fencedlock._core.backend import Backend, BackendSettings
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.checks import checked_name
@@ -36,12 +36,12 @@ class MemoryBackend(Backend):
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = settings.lock_delay_seconds
         self.max_lease_seconds: float = math.inf
-        self._store = open_store(store_name, settings.namespace)
+        self.store: Store = open_store(store_name, settings.namespace)
         self._session = Session(settings.lock_delay_seconds)
 
     def bind_lock(self, name: str) -> MemoryLock:
         checked_name(name)
-        return MemoryLock(name, self._store.lock(name), self._session)
+        return MemoryLock(name, self.store.lock(name), self._session)
 
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
@@ -55,7 +55,7 @@ class MemoryBackend(Backend):
         return [self.bind_lock(hold.bound.name).renew(hold) for hold in holds]
 
     def lock_names(self, prefix: str) -> Iterator[str]:
-        return iter(self._store.names(prefix))
+        return iter(self.store.names(prefix))
 
     def calls_of_loop(
         self, loop: AbstractEventLoop, client_id: str, threads: Executor

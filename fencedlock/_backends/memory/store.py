@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -28,9 +28,10 @@ from fencedlock._core.shared_locks import (
     may_overtake,
     refusal,
 )
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.clock import now_seconds, steady_unix_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import in_child, unlock_in_child
+from fencedlock._token import FencingToken, split_slot
 
 POLL_SECONDS = 0.05
 """How often a waiter checks whether the holder's thread has ended or its time is up."""
@@ -240,6 +241,17 @@ class StoredLock:
             depth = sum([grant.depth for grant in self.grants.values()])
         return replace(info, kind="lock", count=depth, _holders=())
 
+    def is_held_with(self, token: int, slot: int | None) -> bool:
+        """Return True if a holder or a detached hold has this token, and this slot if any."""
+        now = now_seconds()
+        with _mutex:
+            holders = [
+                grant.holder(owner)
+                for owner, grant in self.grants.items()
+                if grant.until == math.inf or (owner.startswith(DETACHED) and grant.until > now)
+            ]
+        return any(each.token == token and slot in (each.slots or [None]) for each in holders)
+
     def force_release(self, token: int) -> list[Claim]:
         """End the grant with this token. Return the claims whose grants have ended."""
         with _mutex:
@@ -306,8 +318,8 @@ class StoredLock:
 
     def _grant(self, claim: Claim) -> None:
         # Tokens follow the clock, so a fence that outlives this process accepts those of the next.
-        since = time.time()
-        token = max(self._issued + 1, int(since * 1e6))
+        # A test that freezes time.time() must not move them.
+        token = max(self._issued + 1, int(steady_unix_seconds() * 1e6))
         self._issued = token
         request = claim.permit_request
         if request is None:
@@ -323,7 +335,7 @@ class StoredLock:
             abandoned = self._abandoned
         self.queue.pop(claim.id, None)
         self.grants[claim.id] = _Grant(
-            claim, allocation, token, since, abandoned, permits, claim.lease_seconds
+            claim, allocation, token, time.time(), abandoned, permits, claim.lease_seconds
         )
 
     def _allocate(self, request: PermitRequest) -> Allocation:
@@ -346,10 +358,15 @@ class StoredLock:
 
 
 class Store:
-    """The locks of one URL and namespace. They are only ever added, which needs no mutex."""
+    """The locks of one URL and namespace, and the keys that ``EtcdFence`` writes beside them.
+
+    Locks are only ever added, which needs no mutex. The module's mutex guards the keys.
+    """
 
     def __init__(self) -> None:
         self._locks: dict[str, StoredLock] = {}
+        self._values: dict[bytes, bytes | None] = {}
+        self._revision = 0
 
     def lock(self, name: str) -> StoredLock:
         """Return the state of a name, and create it at the first use."""
@@ -358,6 +375,25 @@ class Store:
     def names(self, prefix: str) -> list[str]:
         """Return the names with this prefix that have been used."""
         return [name for name in list(self._locks) if name.startswith(prefix)]
+
+    def is_held_with(self, token: FencingToken) -> bool:
+        """Return True if the token's lock is held with this token."""
+        name, slot = split_slot(token.lock)
+        return name in self._locks and self._locks[name].is_held_with(token.value, slot)
+
+    def read(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None if it has none."""
+        with _mutex:
+            return self._values.get(key)
+
+    def write(self, token: FencingToken, values: Mapping[bytes, bytes | None]) -> int | None:
+        """Set keys, or delete them with None. Return the revision, or None for a stale token."""
+        with _mutex:
+            if not self.is_held_with(token):
+                return None
+            self._values.update(values)
+            self._revision += 1
+            return self._revision
 
 
 _stores: dict[tuple[str, str], Store] = {}
@@ -368,3 +404,8 @@ in_child("mutexes", _stores.clear)
 def open_store(store_name: str, namespace: str) -> Store:
     """Return the store that all clients with this name and namespace share in this process."""
     return _stores.setdefault((store_name, namespace), Store())
+
+
+def is_held_in_memory(token: FencingToken) -> bool:
+    """Return True if the token holds its lock in any store of this process."""
+    return any(store.is_held_with(token) for store in list(_stores.values()))
