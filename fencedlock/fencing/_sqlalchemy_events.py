@@ -20,17 +20,40 @@ from sqlalchemy.orm import Session, SessionTransaction
 from fencedlock._errors import ConfigurationError
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 
-_guards: weakref.WeakKeyDictionary[Transaction, FrameworkGuard] = weakref.WeakKeyDictionary()
+_Guards: TypeAlias = "weakref.WeakKeyDictionary[Transaction, FrameworkGuard]"
+"""Maps a transaction or a savepoint to the guard of a check that lasts until its end."""
+
+
+_guards: weakref.WeakKeyDictionary[Transaction, _Guards] = weakref.WeakKeyDictionary()
 """The guards of the SQLite transactions that have passed a check."""
 
 
 _listened_to: weakref.WeakSet[Connection] = weakref.WeakSet()
 
 
+_session_savepoints: weakref.WeakSet[Transaction] = weakref.WeakSet()
+"""The savepoints that stand for a session's whole transaction, as in SQLAlchemy's test recipe."""
+
+
+@event.listens_for(Session, "after_begin")
+def _note_savepoint(session: Session, begun: SessionTransaction, connection: Connection) -> None:
+    savepoint = connection.get_nested_transaction()
+    is_own = session.join_transaction_mode in ("create_savepoint", "conditional_savepoint")
+    if savepoint is not None and is_own and begun.parent is None:
+        _session_savepoints.add(savepoint)
+
+
+def is_in_inner_savepoint(connection: Connection) -> bool:
+    """Return True if the connection is in a savepoint that can end before its caller commits."""
+    savepoint = connection.get_nested_transaction()
+    return savepoint is not None and savepoint not in _session_savepoints
+
+
 def guard_transaction(connection: Connection, guard: FrameworkGuard) -> None:
     transaction = connection.get_transaction()
     assert transaction is not None
-    _guards[transaction] = guard
+    guards = _guards.setdefault(transaction, weakref.WeakKeyDictionary())
+    guards[connection.get_nested_transaction() or transaction] = guard
     if connection not in _listened_to:
         event.listen(connection, "before_cursor_execute", _notify_guard, named=True)
         event.listen(connection, "commit", _notify_guard, named=True)
@@ -39,8 +62,11 @@ def guard_transaction(connection: Connection, guard: FrameworkGuard) -> None:
 
 def _notify_guard(conn: Connection, statement: str = "COMMIT", **_: object) -> None:
     transaction = conn.get_transaction()
-    if transaction is not None and transaction in _guards:
-        _guards[transaction].before_statement(statement)
+    if transaction is None or transaction not in _guards:
+        return
+    for checked, guard in list(_guards[transaction].items()):
+        if checked is transaction or checked.is_active:
+            guard.before_statement(statement)
 
 
 _Marks: TypeAlias = "weakref.WeakKeyDictionary[SessionTransaction, weakref.ref[SessionTransaction]]"

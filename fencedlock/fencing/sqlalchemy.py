@@ -16,9 +16,7 @@ from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import checked_resource, parts_of
 from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
 from fencedlock.fencing._portable import PortableFence
-from fencedlock.fencing._sqlalchemy_events import (
-    guard_transaction,
-)
+from fencedlock.fencing._sqlalchemy_events import guard_transaction, is_in_inner_savepoint
 from fencedlock.fencing._sqlalchemy_sessions import Asynchronous, Synchronous, call_with_connection
 from fencedlock.fencing._sqlalchemy_table import fence_table
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
@@ -175,8 +173,8 @@ class SQLAlchemyFence:
         Raises:
             StaleTokenError: The resource has seen a higher token. Roll back the transaction.
             ConfigurationError: You changed objects in the session before the transaction's first
-                check, or the check is inside a savepoint on SQLite. Also raised in the same cases
-                as in ``SQLFence.check``.
+                check, or the check is inside ``begin_nested()`` on SQLite. Also raised in the same
+                cases as in ``SQLFence.check``.
             TypeError: ``session`` or ``token`` has the wrong type.
         """
         name = checked_resource(token, resource)
@@ -186,7 +184,7 @@ class SQLAlchemyFence:
 
     def _check(self, connection: Connection, token: FencingToken, resource: str) -> None:
         fence = self._fence_for(connection.dialect)
-        if connection.dialect.name == "sqlite" and connection.in_nested_transaction():
+        if connection.dialect.name == "sqlite" and is_in_inner_savepoint(connection):
             # With sqlite3, the savepoint itself may have begun the transaction, in which case
             # releasing the savepoint commits.
             raise ConfigurationError(

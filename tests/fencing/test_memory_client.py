@@ -12,7 +12,7 @@ import pytest
 from fastapi.responses import Response
 from freezegun import freeze_time
 
-from fencedlock import FencingToken, StaleTokenError
+from fencedlock import Client, FencingToken, StaleTokenError
 from fencedlock.fencing.etcd import EtcdFence
 from fencedlock.fencing.http import HEADER, ASGIFencing, WSGIFencing, raise_if_stale
 from fencedlock.fencing.memory import MonotonicFence
@@ -79,6 +79,7 @@ def test_a_fence_accepts_new_tokens_and_refuses_stale_ones(
     kind: str, request: pytest.FixtureRequest, connect: Connect, name: str
 ) -> None:
     """The fence outlives each store of locks, as a table outlives a test or a test run."""
+    client: Client
     with ExitStack() as stack:
         write = open_fence(kind, request.getfixturevalue, lambda: client, stack)
         for number in range(2):

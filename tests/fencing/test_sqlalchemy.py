@@ -229,6 +229,36 @@ class TestConnection:
                 FENCE.check(wrong, NEW)  # type: ignore[call-overload]
 
 
+@pytest.mark.parametrize("kind", ["postgresql", "mysql", "sqlite", "sqlite without BEGIN"])
+def test_sessions_inside_the_transaction_of_a_test(
+    new_database: Callable[[str], Database], kind: str
+) -> None:
+    dialect = kind.partition(" ")[0]
+    driver = {"postgresql": "psycopg", "mysql": "pymysql", "sqlite": "pysqlite"}[dialect]
+    engine = create_engine(sqlalchemy_url(dialect, new_database(dialect), driver))
+    with engine.begin() as connection:
+        FENCE.create(connection)
+    with engine.connect() as connection, connection.begin() as outer:
+        if kind == "sqlite":
+            connection.execute(text("BEGIN"))
+        session = Session(connection, join_transaction_mode="create_savepoint")
+        for token in (OLD, NEW, NEW):
+            with session.begin():
+                FENCE.check(session, token)
+        with pytest.raises(StaleTokenError), session.begin():
+            FENCE.check(session, OLD)
+        if dialect == "sqlite":
+            with session.begin(), session.begin_nested():
+                with pytest.raises(ConfigurationError, match="outermost transaction"):
+                    FENCE.check(session, NEW)
+            FENCE.check(session, NEW)
+            connection.connection.rollback()  # as SQLite does by itself after some errors
+            with pytest.raises(ConfigurationError, match="has ended"):
+                session.execute(text("DELETE FROM fences"))
+        outer.rollback()
+    engine.dispose()
+
+
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_protection_is_installed_by_sqlalchemy_too(
     engine: Engine, database: Database, driver: str
