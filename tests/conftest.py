@@ -16,6 +16,7 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._api import connecting
 from fencedlock.testing import shared_fixture
 from tests.support.any_server import any_kind_of, end_server, make_server, shared_server
 from tests.support.contenders import Contender
@@ -106,6 +107,16 @@ def family(request: pytest.FixtureRequest) -> str:
 def new_server(family: str, own_server: Callable[..., LockServer]) -> NewServer:
     """Makes servers for this test alone. The test runs once with each family of servers."""
     return lambda: own_server(any_kind_of(family))
+
+
+@pytest.fixture(autouse=True)
+def _same_default_client() -> Iterator[None]:
+    """Undoes a test's configure(). Closing the client is not enough, because it is reopened."""
+    client = connecting._default
+    reconnect = connecting._reconnect
+    yield
+    connecting._default = client
+    connecting._reconnect = reconnect
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -52,6 +52,19 @@ class TestDefault:
         with both:
             assert client.RLock(name).owned()
 
+    @pytest.mark.parametrize("target", ["memory://first", None])
+    def test_a_closed_one_is_reopened_as_it_was_configured(
+        self, target: str | None, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("FENCEDLOCK_URL", "memory://first")
+        client = fencedlock.configure(target, namespace="shop", ttl=7)
+        monkeypatch.setenv("FENCEDLOCK_URL", "memory://second")
+        for _ in range(2):
+            fencedlock.default_client().close()
+            reopened = fencedlock.default_client()
+            assert (reopened.closed, reopened.realm) == (False, client.realm)
+            assert reopened._state.ttl == 7
+
     def test_connect_without_a_target(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", "redis://host")
         monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")

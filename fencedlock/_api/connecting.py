@@ -9,6 +9,7 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypedDict, Unpack
 
 from fencedlock._api.base_client import find_default_client_by, state_of
@@ -39,13 +40,15 @@ MAX_UNPICKLED = 32
 """The number of clients made for unpickled locks that are kept when no handle uses them."""
 
 _mutex = make_mutex()
-"""Guards ``_default``, ``_by_origin``, ``_connected_here`` and ``_unpickled``, for all threads.
+"""Guards the changes of the variables below, for all threads.
 
 It must be reentrant: :func:`default_client` and :func:`unpickle_client` hold it while they create a
 client, which takes it again to register that client.
 """
 unlock_in_child(_mutex)
 _default: Client | None = None
+_reconnect: Callable[[], Client] | None = None
+"""Repeats the last call of :func:`configure`. None if there was no such call."""
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
 """The clients of this process that can be pickled, by origin.
 
@@ -284,9 +287,8 @@ def unpickle_client(
 
 def _own_client_like(unpickled: Client, lock_name: str) -> Client:
     """Return the best of this process's own clients for an unpickled lock, or ``unpickled``."""
-    if os.environ.get(URL_VARIABLE):
-        with suppress(ConfigurationError):
-            default_client()  # the locks of this process would make it at their first use
+    with suppress(ConfigurationError):
+        default_client()  # the locks of this process would make it at their next use
     own = [each for each in _connected_here if not each.closed and _can_replace(each, unpickled)]
 
     def preference(client: Client) -> tuple[bool, bool]:
@@ -343,7 +345,11 @@ def configure(
     client = connect(target, **settings)
     if exit_on_sigterm:
         _exit_on_shutdown_signals()
-    return _become_default(client)
+    if target is not None:
+        return _become_default(client, partial(_connect, target, settings))
+    environment = dict(os.environ)  # a later change must not move the locks to another server
+    url = environment[URL_VARIABLE]
+    return _become_default(client, partial(_connect, url, settings, environment=environment))
 
 
 def _exit_on_shutdown_signals() -> None:
@@ -358,9 +364,10 @@ def _exit_on_shutdown_signals() -> None:
                 ) from None
 
 
-def _become_default(client: Client) -> Client:
-    global _default
+def _become_default(client: Client, reconnect: Callable[[], Client] | None) -> Client:
+    global _default, _reconnect
     with _mutex:
+        _reconnect = reconnect
         _default = client
     return client
 
@@ -369,19 +376,22 @@ def default_client() -> Client:
     """Return the client that locks use when they are created without ``client=``.
 
     Returns:
-        The client from the most recent call of :func:`configure`. If there is no such client, or it
-        was closed, a new default client is created from the environment variable
-        ``FENCEDLOCK_URL``.
+        The client from the most recent call of :func:`configure`. If that client was closed, a new
+        default client is created with the same target and settings. If :func:`configure` was never
+        called, the default client is created from the environment variable ``FENCEDLOCK_URL``.
 
     Raises:
-        ConfigurationError: There is no open default client, and ``FENCEDLOCK_URL`` is not set. The
-            library never falls back to a local server, because each host would then silently get
-            its own separate locks.
+        ConfigurationError: :func:`configure` was never called, and ``FENCEDLOCK_URL`` is not set.
+            The library never falls back to a local server, because each host would then silently
+            get its own separate locks.
     """
+    client = _default
+    if client is not None and not client.closed:
+        return client  # without the mutex, because every outermost acquisition comes here
     with _mutex:
         if _default is not None and not _default.closed:
             return _default
-        return _become_default(connect())
+        return _become_default((_reconnect or connect)(), _reconnect)
 
 
 find_default_client_by(default_client)

@@ -12,6 +12,7 @@ import inspect
 import sys
 import uuid
 from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -25,8 +26,8 @@ _IS_SUPPORTED = hasattr(pytest, "StashKey") and (
     "wrapper" in inspect.signature(pytest.hookimpl.__call__).parameters
 )
 
-_clients: dict[pytest.Config, Client] = {}
-"""The value of ``fencedlock_client`` while it is set up. Only that fixture changes it."""
+_restore_default: dict[pytest.Config, Callable[[], object]] = {}
+"""Makes ``fencedlock_client`` the default client again. Only that fixture changes the entries."""
 
 
 def _wrapper(*, tryfirst: bool = False) -> Callable[[Callable[..., object]], Any]:
@@ -114,10 +115,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             f"{pytest.__version__} and its version of pluggy: upgrade to pytest 8 or newer",
             pytrace=False,
         )
-    if item.config in _clients and "fencedlock_client" in getattr(item, "fixturenames", ()):
-        from fencedlock._api.connecting import _become_default
-
-        _become_default(_clients[item.config])  # another test may have configured its own
+    if item.config in _restore_default and "fencedlock_client" in getattr(item, "fixturenames", ()):
+        _restore_default[item.config]()  # another test may have configured its own
     if _is_used():
         _run(item.config).set_up(item)
 
@@ -166,7 +165,7 @@ def fencedlock_client(
     fencedlock_url: str, fencedlock_namespace: str, pytestconfig: pytest.Config
 ) -> Iterator[Client]:
     """A connected client, which is also the default client of this process and its children."""
-    from fencedlock._api.connecting import configure
+    from fencedlock._api.connecting import _become_default, configure, connect
     from fencedlock.testing._option import naming_the_option
 
     with naming_the_option():
@@ -176,5 +175,6 @@ def fencedlock_client(
         options = [each for each in query.split("&") if each and not each.startswith("namespace=")]
         options.append(f"namespace={quote(fencedlock_namespace)}")
         patch.setenv("FENCEDLOCK_URL", f"{server}?{'&'.join(options)}")
-        patch.setitem(_clients, pytestconfig, client)
+        reconnect = partial(connect, fencedlock_url, namespace=fencedlock_namespace)
+        patch.setitem(_restore_default, pytestconfig, partial(_become_default, client, reconnect))
         yield client
