@@ -114,7 +114,9 @@ def _same_default_client() -> Iterator[None]:
     """Undoes a test's configure(). Closing the client is not enough, because it is reopened."""
     client = connecting._default
     reconnect = connecting._reconnect
+    followers = connecting._followers.copy()
     yield
+    connecting._followers[:] = followers
     connecting._default = client
     connecting._reconnect = reconnect
 

@@ -270,6 +270,14 @@ class Run:
         handle_of(term).adopted_by_run()
         self._term = term
 
+    def raise_if_closed(self, spec: LockSpec) -> None:
+        """Raise AcquireCancelledError if the client of the latest term is closed.
+
+        Closing the default client must end the run, although the next term would reopen it.
+        """
+        entry = spec.bind().entry if self._term is None else handle_of(self._term).settings.entry
+        raise_if_client_closed(entry.state, spec.name)
+
     def stop(self) -> None:
         """End the campaign or the pause, or ask the leader's function to return."""
         self.stopped.set()
@@ -323,10 +331,6 @@ class Candidacy(Generic[_Term]):
                 lock=self._spec.name,
                 owner=info.owner,
             )
-
-    def raise_if_closed(self) -> None:
-        """Raise AcquireCancelledError if the client is closed."""
-        raise_if_client_closed(self._spec.bind().entry.state, self._spec.name)
 
     @contextmanager
     def running(self) -> Iterator[Run]:

@@ -547,7 +547,9 @@ class Client(BaseClient):
         - A holder loses its lock. ``on_lost`` is called, and the holder's ``release()`` raises
           :class:`LockLostError`.
         - A waiting ``acquire()`` raises :class:`AcquireCancelledError`.
-        - Any later ``acquire()`` raises :class:`ConfigurationError`.
+        - Any later ``acquire()`` raises :class:`ConfigurationError` if the lock was created with
+          this client. Locks that were created without ``client=`` keep working, because
+          :func:`default_client` replaces a closed default client.
 
         If the server does not respond, the call returns after at most 5 seconds. Closing a client a
         second time does nothing.

@@ -7,13 +7,14 @@ import secrets
 import signal
 import sys
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypedDict, Unpack
+from typing import Any, TypedDict, Unpack, cast
 
 from fencedlock._api.base_client import find_default_client_by, state_of
 from fencedlock._api.client import Client, Recipe
+from fencedlock._api.route import route_of
 from fencedlock._backends.registry import backend_factory
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
@@ -29,6 +30,8 @@ from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import SHUTDOWN_SIGNALS, unlock_in_child
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.statistics import Statistics
+from fencedlock._token import split_slot
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 
@@ -49,6 +52,8 @@ unlock_in_child(_mutex)
 _default: Client | None = None
 _reconnect: Callable[[], Client] | None = None
 """Repeats the last call of :func:`configure`. None if there was no such call."""
+_followers: list[Callable[[Client], None]] = []
+"""The functions to call with a client before it becomes the default client."""
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
 """The clients of this process that can be pickled, by origin.
 
@@ -317,8 +322,11 @@ def configure(
     """Create a client and make it the default client of this process.
 
     Locks that are created without ``client=`` use the default client. You can create locks before
-    you call this function, for example at import time. A lock that has already been used keeps its
-    previous client.
+    you call this function, for example at import time.
+
+    If you call this function again, those locks move to the new client and use its settings. A lock
+    that this process holds or waits for stays with the previous client until it is no longer in
+    use. The previous client is not closed. See :ref:`changing-the-default-client`.
 
     Args:
         target: The server's URL, or an existing Redis or etcd client. See :func:`connect`. Defaults
@@ -367,6 +375,8 @@ def _exit_on_shutdown_signals() -> None:
 def _become_default(client: Client, reconnect: Callable[[], Client] | None) -> Client:
     global _default, _reconnect
     with _mutex:
+        for follow in _followers:
+            follow(client)
         _reconnect = reconnect
         _default = client
     return client
@@ -395,6 +405,39 @@ def default_client() -> Client:
 
 
 find_default_client_by(default_client)
+
+
+def default_client_for(lock: str) -> Client:
+    """Return the client that a token's lock uses now, if it was created without ``client=``.
+
+    While this process holds the lock, that can be an earlier default client.
+    """
+    return cast("Client", route_of(split_slot(lock).name).follow())
+
+
+def follow_statistics(
+    client: Client | None, groups: Iterable[str], use: Callable[[Statistics], object]
+) -> None:
+    """Call ``use`` with the statistics of a client, or else once with those of each default client.
+
+    Raises:
+        ConfigurationError: The statistics were already enabled with different groups.
+    """
+    if client is not None:
+        use(client.statistics(groups))
+        return
+    with _mutex:
+        first = default_client().statistics(groups)
+        seen = weakref.WeakSet([first])
+        use(first)
+
+        def follow(default: Client) -> None:
+            statistics = state_of(default).enable_statistics(first.groups).public
+            if statistics not in seen:  # the pytest plugin restores its client before each test
+                seen.add(statistics)
+                use(statistics)
+
+        _followers.append(follow)
 
 
 def _value_of(text: str) -> Any:

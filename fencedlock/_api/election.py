@@ -291,6 +291,7 @@ class Election(BaseElection[Term]):
         retries = Retries(self.name)
         while not run.stopped.is_set():
             try:
+                run.raise_if_closed(self._spec)
                 term = Term(self._spec, self.candidate)
                 run.adopt(term)
                 self._campaign(term, -1, run.cancellation)
@@ -298,7 +299,7 @@ class Election(BaseElection[Term]):
             except FencedLockError as error:
                 if run.stopped.is_set():
                     break
-                self._candidacy.raise_if_closed()
+                run.raise_if_closed(self._spec)
                 if not can_pass(error):
                     raise
                 run.stopped.wait(retries.failed(error))
@@ -355,7 +356,10 @@ class Election(BaseElection[Term]):
         seconds = checked_interval(interval)
         retries = Retries(self.name)
         known = object()
+        state = self._spec.bind().entry.state
         while True:
+            state.raise_if_closed()  # or else the next request would reopen the default client
+            state = self._spec.bind().entry.state
             try:
                 leader = self.leader()
             except BackendError as error:

@@ -8,6 +8,8 @@ handle from :func:`handle_of`. The two subclasses differ in who owns a hold:
 
 A handle refers to its lock only weakly, so both are collected as soon as the user drops the lock.
 Code that needs a lock to stay alive has to keep the lock, and not just its handle.
+
+A lock that was created without a client moves with the route of its name (see ``route.py``).
 """
 
 from __future__ import annotations
@@ -15,11 +17,13 @@ from __future__ import annotations
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from fencedlock._api.arguments import FOR_EVER
 from fencedlock._api.base_client import BaseClient
+from fencedlock._api.route import Route
 from fencedlock._api.spec import Binding, LockSpec
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep, checked_ttl
@@ -37,10 +41,12 @@ from fencedlock._errors import (
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime.acquiring import no_such_hold
 from fencedlock._runtime.blocking import acquire
 from fencedlock._runtime.callbacks import Callbacks
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import CROWD
+from fencedlock._runtime.detaching import detached_by
 from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import acquire_nested, release, release_nested, renew, set_depth
 from fencedlock._runtime.loss import raise_if_lost, report_lost
@@ -62,14 +68,14 @@ _REFUSED = -1
 _RELEASED = LeaseState.RELEASED  # looking up a member of an enum is slow
 
 
-class _SettingsAtFirstUse:
-    """Creates ``Handle.settings`` on demand, because a default client may be configured late.
+class _SettingsOnDemand:
+    """Finds ``Handle.settings`` for a lock that was created without a client.
 
-    The instance attribute then hides this descriptor, so later lookups cost no call.
+    An instance attribute hides this descriptor where possible, so that lookups cost no call.
     """
 
     def __get__(self, handle: Handle | None, _cls: type) -> object:
-        return self if handle is None else handle.bind()
+        return self if handle is None else handle.find_settings()
 
 
 class _TaskStatement(NamedTuple):
@@ -82,8 +88,8 @@ class _TaskStatement(NamedTuple):
 class Handle:
     """Finds the caller's hold of one lock object, and explains it if there is none.
 
-    :meth:`bind` sets :attr:`settings` and :attr:`is_bound` once, under ``STATE_MUTEX``. The tasks
-    that enter and leave the lock change the list of statements, in single operations and without a
+    :meth:`bind` replaces the settings when the lock moves, under ``STATE_MUTEX``. The tasks that
+    enter and leave the lock change the list of statements, in single operations and without a
     mutex. The holds themselves belong to the runtime.
 
     Args:
@@ -92,29 +98,97 @@ class Handle:
         permit_request: What to request instead of the default of the lock's kind.
     """
 
-    settings: HandleSettings = cast("HandleSettings", _SettingsAtFirstUse())
-    is_bound: bool = False
+    settings: HandleSettings = cast("HandleSettings", _SettingsOnDemand())
+    _current: HandleSettings | None = None
+    """The settings for the client to which the handle has moved last."""
 
     def __init__(
         self, lock: object, spec: LockSpec, permit_request: PermitRequest | None = None
     ) -> None:
         self.spec: LockSpec = spec
         self.name: str = spec.name
+        self.route: Route | None = spec.route
         self.permit_request: PermitRequest | None = permit_request or spec.kind.permit_request
         self._lock = weakref.ref(lock)
         self._task_statements: list[_TaskStatement] = []
         if spec.binding is not None:
-            self.settings = self._settings_for(spec.binding)
-            self.is_bound = True
+            self._use(self._settings_for(spec.binding))
 
-    def bind(self) -> HandleSettings:
-        """Use the default client from now on, and return the settings."""
-        settings = self._settings_for(self.spec.bind())
-        with STATE_MUTEX:  # several threads may use the lock for the first time
-            if not self.is_bound:
-                self.settings = settings
-                self.is_bound = True
+    # --- following the default client
+
+    @property
+    def is_bound(self) -> bool:
+        """False for a lock without a client that has never been used."""
+        return self._current is not None
+
+    def find_settings(self) -> HandleSettings:
+        """Return :attr:`settings`, if they are not stored in the instance."""
+        return self.bind()
+
+    def bind(self, pin: object = None) -> HandleSettings:
+        """Move to the client to use now, and return its settings. See :meth:`Route.follow`."""
+        binding = self.spec.bind(pin)
+        former = self._current
+        if former is not None and former.entry is binding.entry:
+            return former
+        assert self.route is not None
+        settings = self._settings_for(binding)
+        if former is not None:
+            self._leave_behind(former)
+            settings.inherit(former)
+        with STATE_MUTEX:
+            if self._current is former and (former is None or self.route.client is binding.client):
+                self._use(settings)
+                return settings
+        return self.bind(pin)  # another thread has moved the handle or its route
+
+    def _use(self, settings: HandleSettings) -> None:
+        """Make these the current settings."""
+        self._current = settings
+        self.settings = settings
+
+    def _leave_behind(self, former: HandleSettings) -> None:
+        """Make sure that whoever has lost a hold of the former client can still release it."""
+        raise NotImplementedError
+
+    def settings_of(self, _hold: Hold, /) -> HandleSettings:
+        """Return the settings with which to release the caller's hold."""
         return self.settings
+
+    @contextmanager
+    def pinned(self) -> Iterator[HandleSettings]:
+        """Keep the lock with one client during the acquisition of a task."""
+        pin = object()
+        try:
+            yield self.bind(pin)
+        finally:
+            self.unpin(pin)
+
+    def unpin(self, pin: object) -> None:
+        """Let the lock move again after :meth:`bind`. Safe to repeat."""
+        if self.route is not None:
+            self.route.pins.pop(pin, None)
+
+    def _acquire_pinned(
+        self, owner: Owner, timeout_seconds: float, cancel: Cancellation | None, detached: str = ""
+    ) -> bool:
+        """Block until the lock is acquired. This twin of :meth:`pinned` is safe from interrupts."""
+        route = self.route
+        if route is None:
+            return acquire(self.settings, owner, timeout_seconds, cancel, detached)
+        pins = route.pins
+        pin = object()
+        try:
+            route.follow(pin)
+            settings = self._current
+            if settings is None or settings.state is not route.state:
+                settings = self.bind()
+            if owner.thread is not None and owner.id in settings.entry.holds and not detached:
+                return self.acquire(timeout_seconds, cancel)  # it is nested in the new client
+            return acquire(settings, owner, timeout_seconds, cancel, detached)
+        finally:
+            if pin in pins:
+                del pins[pin]
 
     def _settings_for(self, binding: Binding) -> HandleSettings:
         return HandleSettings(
@@ -235,12 +309,13 @@ class Handle:
     def enter_thread(self) -> FencingToken:
         """Record that a ``with`` statement has entered the caller's hold, and return its token."""
         owner = self.owner()
-        hold = self.settings.entry.holds.get(owner.id) or self.own_hold()
+        settings = self.settings
+        hold = settings.entry.holds.get(owner.id) or self.own_hold()
         token = hold.fencing_token
         caller = owner if isinstance(owner, Caller) else current_owner()
         statement = caller.take_statement()
         if statement is not None:
-            statement.entered(hold)
+            statement.entered(hold, settings.state.scheduler.dropped)
         return token
 
     def enter_task(self) -> FencingToken:
@@ -325,6 +400,7 @@ class Handle:
 
     def raise_if_not_attachable(self) -> None:
         """Raise an error on a quorum, or if the caller already has a hold, even a lost one."""
+        self.bind()
         self.refuse_unless_plain(Feature.DETACH, "attach()")
         hold = self.hold()
         if hold is not None:
@@ -335,6 +411,16 @@ class Handle:
             )
 
     # --- requests to the server, which block the calling thread
+
+    def acquire(self, timeout_seconds: float, cancel: Cancellation | None) -> bool:
+        """Block until the lock is acquired. Return False if the time runs out."""
+        raise NotImplementedError
+
+    def attach(self, secret: str) -> None:
+        """Make the caller the holder of the hold that was detached with this secret."""
+        self.raise_if_not_attachable()
+        if not self._acquire_pinned(self.acquiring_owner(), FOR_EVER, None, detached_by(secret)):
+            raise no_such_hold(self.settings)
 
     def timeout_error(self, timeout: float, words: str = "") -> AcquireTimeoutError:
         """Return the error for a lock that was not free in time. Asks the server who holds it."""
@@ -372,13 +458,13 @@ class Handle:
         """Release the caller's hold for ``Condition.wait``, and return the depth that it had."""
         hold = self.own_hold("cannot release un-acquired lock")
         depth = hold.depth
-        release(self.settings, hold)
+        release(self.settings_of(hold), hold)
         return depth
 
     def restore_levels(self, depth: int) -> None:
         """Acquire the lock again after ``Condition.wait``, with its earlier depth."""
+        self._acquire_pinned(self.owner(), FOR_EVER, None)
         settings = self.settings
-        acquire(settings, self.owner(), FOR_EVER, None)
         hold = self.own_hold()
         settings.entry.entered.set((hold.claim.id, depth))
         set_depth(settings.state, hold, depth)
@@ -396,6 +482,42 @@ class CallerOwned(Handle):
 
     owner = staticmethod(current_owner)
 
+    _former: tuple[HandleSettings, ...] = ()
+    """The settings for earlier clients, in which callers still have lost holds."""
+
+    def find_settings(self) -> HandleSettings:
+        """Return the settings for the client in which the caller has a lost hold, if it has one."""
+        assert self.route is not None
+        if self._current is None:
+            return self.bind()
+        for former in self._former:
+            hold = former.entry.holds.get(self.owner().id)
+            if hold is not None and self.route.covers(former.state, hold):
+                return former
+        with STATE_MUTEX:
+            self._use(self._current)
+        return self._current
+
+    def _use(self, settings: HandleSettings) -> None:
+        self._current = settings
+        if self._former:
+            self._former = tuple([each for each in self._former if each.entry.holds])
+        if self._former:
+            vars(self).pop("settings", None)  # they now depend on the caller
+        else:
+            self.settings = settings
+
+    def _leave_behind(self, former: HandleSettings) -> None:
+        with STATE_MUTEX:
+            self._former = tuple({*self._former, former})
+
+    def hold(self) -> Hold | None:
+        hold = super().hold()
+        if self.route is None or (hold and self.route.covers(self.settings.state, hold)):
+            return hold
+        self.bind()  # the caller may hold the lock through another object, in a newer client
+        return super().hold()
+
     def acquire(self, timeout_seconds: float, cancel: Cancellation | None) -> bool:
         """Add a level to the caller's hold, or else block until the lock is acquired."""
         if not initialized[0]:
@@ -403,6 +525,8 @@ class CallerOwned(Handle):
         owner = self.owner()
         settings = self.settings
         hold = settings.entry.holds.get(owner.id)
+        if self.route is not None and not (hold and self.route.covers(settings.state, hold)):
+            return self._acquire_pinned(owner, timeout_seconds, cancel)
         if hold is not None and hold.state is not _RELEASED:
             if not settings.entry.is_callers(hold):
                 return self.refuse_other_work(hold, timeout_seconds)
@@ -435,6 +559,7 @@ class CallerOwned(Handle):
         hold = settings.entry.holds.get(self.owner().id)
         if hold is None:
             hold = self.own_hold("cannot release un-acquired lock")
+            settings = self.settings
         claim_id, own_depth = settings.entry.entered.get()
         if own_depth == _REFUSED and claim_id == hold.claim.id:
             raise NotOwnedError(f"can't release lock {self.name!r}: {_OTHER_WORK}", lock=self.name)
@@ -454,12 +579,26 @@ class ObjectOwned(Handle):
     """The handle of a lock that owns its hold itself, so that any thread or task may release it."""
 
     _owner_class: type[HandleOwner] = HandleOwner
+    _former: Mapping[Hold, HandleSettings] = {}
+    """The settings for the superseded holds that were acquired through earlier clients."""
 
     def __init__(
         self, lock: object, spec: LockSpec, permit_request: PermitRequest | None = None
     ) -> None:
         self._owner = self._owner_class(self)  # first, because __del__ needs it once it is bound
         super().__init__(lock, spec, permit_request)
+
+    def _leave_behind(self, former: HandleSettings) -> None:
+        hold = former.entry.holds.get(self._owner.id)
+        if hold is not None and (former.state.closed or not hold.is_active()):
+            former.set_aside(hold)
+            hold.drop_with_owner()
+        with STATE_MUTEX:
+            lost = [*former.superseded.values(), *([hold] if hold else [])]
+            self._former = {each: self._former.get(each, former) for each in lost}
+
+    def settings_of(self, hold: Hold, /) -> HandleSettings:
+        return self._former.get(hold) or self.settings
 
     def owner(self) -> HandleOwner:
         return self._owner
@@ -487,12 +626,15 @@ class ObjectOwned(Handle):
         """Block until the lock is acquired."""
         if not initialized[0]:
             reset_if_forked()
+        if self.route is not None:
+            return self._acquire_pinned(self._owner.here(), timeout_seconds, cancel)
         return acquire(self.settings, self._owner.here(), timeout_seconds, cancel)
 
     def release(self, keep: float) -> None:
         """Release the hold, and block for the response."""
         keep_seconds = 0.0 if keep == 0 else self.checked_keep(keep)
-        release(self.settings, self.begin_release(), keep_seconds)
+        hold = self.begin_release()
+        release(self.settings_of(hold), hold, keep_seconds)
 
     def begin_release(self) -> Hold:
         """Return the hold that the caller releases now, or raise NotOwnedError."""
@@ -527,9 +669,9 @@ class ObjectOwned(Handle):
         return True
 
     def __del__(self) -> None:
-        if not self.is_bound or not initialized[0]:
+        settings = self._current
+        if settings is None or not initialized[0]:
             return
-        settings = self.settings
         hold = settings.entry.holds.get(self._owner.id)
         if hold is not None and hold.is_active():
             settings.state.scheduler.dropped(Collected([hold]))

@@ -98,8 +98,8 @@ class Ledger(Generic[_Permit]):
         self._of_hold: dict[Hold, int] = {}
         self._swept_length = 0
         """How many entries were left when those of interrupted statements were last dropped."""
-        self._losses_seen = -1
-        """The client's count of lost holds at the last search that found no lost entry."""
+        self._losses_seen: tuple[str, int] | None = None
+        """The client's id and count of lost holds at the last search that found no lost entry."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -114,7 +114,7 @@ class Ledger(Generic[_Permit]):
             self._of_caller.setdefault(caller, {}).update(dict.fromkeys(added))
             self._of_hold[hold] = max(added)
             if hold.reason:
-                self._losses_seen = -1
+                self._losses_seen = None
 
     def take(
         self, count: int, *, allow_surplus: bool, ends_statement: bool, entered: Hold | None
@@ -184,7 +184,8 @@ class Ledger(Generic[_Permit]):
 
     def _has_lost(self) -> bool:
         oldest = next(iter(self._entries.values()))
-        losses = handle_of(oldest.permit).settings.state.losses
+        state = handle_of(oldest.permit).settings.state
+        losses = (state.client_id, state.losses)
         if losses != self._losses_seen:
             if [each for each in list(self._entries.values()) if each.hold.reason]:
                 return True

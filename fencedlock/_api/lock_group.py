@@ -81,6 +81,8 @@ class LockGroup(Generic[_Lock]):
         self._locks = locks
         self._plain = plain
         self.in_order: list[_Lock] = _sorted(locks)
+        self._following = [handle_of(lock) for lock in locks if handle_of(lock).route is not None]
+        """The handles of the locks that follow the default client."""
         self._busy = self.in_order[0]
         """The lock that was last found busy."""
 
@@ -92,6 +94,16 @@ class LockGroup(Generic[_Lock]):
     def busy(self) -> _Lock:
         """The lock that was last found busy."""
         return self._busy
+
+    def pin(self, pin: object) -> None:
+        """Keep each lock with the client that it should use now, until :meth:`unpin`."""
+        for handle in self._following:
+            handle.bind(pin)
+
+    def unpin(self, pin: object) -> None:
+        """Undo :meth:`pin`, even if that was cut short. Safe to repeat."""
+        for handle in self._following:
+            handle.unpin(pin)
 
     def held_before(self) -> list[HeldBefore]:
         """Return what the caller holds of each lock now, with its depth.

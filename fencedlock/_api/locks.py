@@ -21,7 +21,6 @@ from fencedlock._api.statement import (
     leave_condition,
 )
 from fencedlock._core.info import LockInfo
-from fencedlock._runtime.blocking import attach
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.detaching import detach
@@ -93,6 +92,7 @@ class BlockingLock(WithStatement, BaseLock):
         Raises:
             BackendError: The server returned an error or did not respond.
         """
+        self._handle.bind()
         return self._handle.hold_in_process() is not None or self.info().locked
 
     def info(self) -> LockInfo:
@@ -180,7 +180,7 @@ class BlockingLock(WithStatement, BaseLock):
             True
         """
         lease = self._handle.to_detach(ttl)
-        return detach(self._handle.settings.state, lease.hold, lease.seconds)
+        return detach(self._handle.settings_of(lease.hold).state, lease.hold, lease.seconds)
 
     def attach(self, secret: str) -> None:
         """Take over a detached lock, keeping its fencing token.
@@ -201,9 +201,7 @@ class BlockingLock(WithStatement, BaseLock):
             AcquireCancelledError: The client was closed during the call.
             TypeError: ``secret`` is not a string.
         """
-        handle = self._handle
-        handle.raise_if_not_attachable()
-        attach(handle.settings, handle.acquiring_owner(), secret)
+        self._handle.attach(secret)
 
     def attaching(self, secret: str, *, or_acquire_within: float | None = None) -> Attaching:
         """Take over a detached lock in a ``with`` statement.
@@ -266,7 +264,8 @@ class RLock(BlockingLock):
         name: The name of the lock, such as ``"orders/42"``. Processes that use the same name share
             the lock. At most 4096 bytes in UTF-8.
         client: The client of the lock server. Defaults to the result of :func:`default_client`,
-            which is looked up when the lock is first used.
+            which is looked up at each outermost acquisition. See
+            :ref:`changing-the-default-client`.
         ttl: The length of the :term:`lease` in seconds, at least 0.1. A background thread renews
             the lease while the lock is held. If the process dies, others wait at most this long.
             Defaults to the client's ``ttl``, which is 30 unless you change it.

@@ -316,14 +316,18 @@ class MultiLock(BaseMultiLock[BlockingLock]):
             FencedLockError: Any error that :meth:`RLock.acquire` raises.
         """
         deadline = now_seconds() + seconds_to_wait(blocking, timeout)
+        pin = object()
         while True:
             before = self._group.held_before()
             try:
+                self._group.pin(pin)
                 result = self._attempt_all(deadline, cancel)
+                self._group.unpin(pin)
                 if result is AttemptResult.ACQUIRED:
                     return True
                 self._roll_back_to(before, deadline)
-            except BaseException:  # perhaps an interrupt of the line above
+            except BaseException:  # perhaps an interrupt of the lines above
+                self._group.unpin(pin)
                 self._roll_back_to(before, deadline)
                 raise
             if result is AttemptResult.TIMED_OUT:

@@ -83,7 +83,7 @@ class Sides:
         """Return the caller's read hold, unless the caller also writes."""
         if self._write.hold() is not None:
             return None
-        return self._read.settings.entry.holds.get(self._write.owner().id)
+        return self._read.hold()
 
 
 class ReadLock(FairLock):
@@ -119,7 +119,7 @@ class ReadLock(FairLock):
         """
         # The server lets the writer's thread read, but that thread may be serving another request.
         handle = self._handle
-        writers = handle.settings.state.entries.get((handle.name, WRITER.mode))
+        writers = handle.bind().state.entries.get((handle.name, WRITER.mode))
         hold = writers.holds.get(current_owner().id) if writers and writers.holds else None
         if writers and hold and not writers.is_callers(hold):
             return handle.refuse_other_work(hold, seconds_to_wait(blocking, timeout))

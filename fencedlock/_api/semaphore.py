@@ -318,7 +318,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
             watch = caller.take_statement()
             if watch is not None and (exit_ := watch()) is not None:
                 statement.ends_with(exit_)
-                watch.entered(hold)
+                watch.entered(hold, handle_of(permit).settings.state.scheduler.dropped)
         except BaseException:  # an interrupt, after which Python does not call __exit__
             statement.interrupted()
             with suppress(NotOwnedError):

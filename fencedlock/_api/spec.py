@@ -6,13 +6,13 @@ import inspect
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple, Protocol, Self, TypedDict
 
-from fencedlock._api.base_client import BaseClient, ClientForLock, find_default_client, state_of
+from fencedlock._api.base_client import BaseClient, ClientForLock, state_of
+from fencedlock._api.route import Route, route_of
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import MIN_TTL_SECONDS, checked_max_hold, checked_name, checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import ConfigurationError
-from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.callbacks import (
     Callbacks,
@@ -91,8 +91,8 @@ class LockSpec:
 
     The permits of a semaphore share its spec, and so do the terms of an election.
 
-    Only :attr:`binding` ever changes. A spec that was created without a client is bound to the
-    default client at its first use, by any thread, once and under ``STATE_MUTEX``.
+    Only :attr:`binding` ever changes. If the spec was created without a client, any thread replaces
+    the binding after the :attr:`route` has moved, under ``STATE_MUTEX``.
 
     Raises:
         ConfigurationError: An argument is not valid, or the client is closed.
@@ -118,15 +118,21 @@ class LockSpec:
         self.callbacks: Callbacks = callbacks.checked()
         self.max_hold: float | None = checked_max_hold(max_hold, self.ttl or MIN_TTL_SECONDS)
         self.binding: Binding | None = None if client is None else self._binding_to(client)
+        self.route: Route | None = route_of(self.name) if client is None else None
 
-    def bind(self) -> Binding:
-        """Return the binding. A spec that has no client yet takes the default client."""
-        if self.binding is None:
-            reset_if_forked()
-            binding = self._binding_to(find_default_client())
-            with STATE_MUTEX:  # several threads may use the lock for the first time
-                self.binding = self.binding or binding
-        return self.binding
+    def bind(self, pin: object = None) -> Binding:
+        """Return the binding to the client to use now. For ``pin``, see :meth:`Route.follow`."""
+        if self.route is None:
+            assert self.binding is not None
+            return self.binding
+        client = self.route.follow(pin)
+        binding = self.binding
+        if binding is None or binding.client is not client:
+            binding = self._binding_to(client)
+            with STATE_MUTEX:
+                if self.route.client is client:  # another thread may have moved it again
+                    self.binding = binding
+        return binding
 
     def _binding_to(self, client: BaseClient) -> Binding:
         state = state_of(client)

@@ -50,9 +50,16 @@ class ExitWatch(Dropped):
 
     __slots__ = ("hold",)
 
-    def entered(self, hold: Hold) -> None:
-        if self() is not None:  # otherwise this belongs to an earlier statement
+    def entered(self, hold: Hold, dropped: Callable[[Dropped], None]) -> None:
+        exit_ = self()
+        if exit_ is None:
+            return  # this belongs to an earlier statement
+        if self.__callback__ is dropped:
             self.hold = hold
+        else:  # the lock has moved to another client since its __exit__ was looked up
+            watch = ExitWatch(exit_, dropped)
+            watch.hold = hold
+            exit_.args[0][:] = [watch]
 
     def take_hold(self) -> Hold | None:
         hold = self.hold

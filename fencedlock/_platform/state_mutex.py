@@ -12,7 +12,7 @@ STATE_MUTEX = make_mutex()
 - the queues of cohorts and windows;
 - the queue of callbacks, so that callbacks run in the order of the state changes;
 - the counters of statistics;
-- the permits that a semaphore has handed out, and the binding of a lock to the default client.
+- the permits that a semaphore has handed out, and the client of a lock that has none of its own.
 
 Never wait, take another mutex or call user code while holding it. It is reentrant, because the
 garbage collector may run a destructor that uses a lock while the mutex is held.

@@ -43,7 +43,6 @@ from fencedlock._runtime.acquiring import (
     before_request,
     enter,
     log_holder,
-    no_such_hold,
     raise_if_client_closed,
     record_failure,
     record_response,
@@ -54,7 +53,6 @@ from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscrib
 from fencedlock._runtime.client_state import ClientState, LockEntry
 from fencedlock._runtime.cohort import CHECK_SECONDS, FIRST_CHECK_SECONDS
 from fencedlock._runtime.deadlocks import raise_if_deadlocked, raise_if_held_by_another_client
-from fencedlock._runtime.detaching import detached_by
 from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.takeover import take_over
@@ -142,12 +140,6 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
                 return False
             take_over(state, claim.bound)
         raise_if_ended(state, entry.name, cancel)
-
-
-def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
-    """Make ``owner`` the holder of the hold that was detached with this secret."""
-    if not acquire(settings, owner, math.inf, None, detached_by(secret)):
-        raise no_such_hold(settings)
 
 
 def send_request(state: ClientState, claim: Claim, join: bool, timeout_seconds: float) -> Outcome:

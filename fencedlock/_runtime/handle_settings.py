@@ -19,8 +19,9 @@ class HandleSettings:
     They are kept in a separate object because handles have several classes, and CPython slows down
     when the same code meets objects of different classes in turn.
 
-    The settings never change. :attr:`latest` and :attr:`superseded` are changed by whichever thread
-    acquires or releases through the handle, in single operations without a mutex.
+    The settings never change, so a handle that moves to another client gets a new object.
+    :attr:`latest` and :attr:`superseded` are changed by whichever thread acquires or releases
+    through the handle, in single operations without a mutex.
     """
 
     __slots__ = (
@@ -72,6 +73,11 @@ class HandleSettings:
         If the handle still has a ``previous`` hold, that hold must have been lost. It is kept, so
         that whoever acquired it gets an error instead of releasing the new hold.
         """
+        self.set_aside(previous)
+        self.superseded.pop(acquirer.id, None)
+
+    def set_aside(self, previous: Hold | None) -> None:
+        """Keep a lost hold, if there is one, only for the thread or task that has acquired it."""
         if (
             previous is not None
             and previous.acquirer is not None
@@ -82,7 +88,11 @@ class HandleSettings:
                 if hold.acquirer is None or not hold.acquirer.alive():
                     self.superseded.pop(acquirer_id, None)
             self.superseded[previous.acquirer.id] = previous
-        self.superseded.pop(acquirer.id, None)
+
+    def inherit(self, former: HandleSettings) -> None:
+        """Take over the holds that the handle remembers from the client that it used before."""
+        self.latest = former.latest
+        self.superseded = former.superseded
 
     def forget_superseded(self, hold: Hold) -> bool:
         """Record that a hold is being released. Return True if it had been superseded."""

@@ -62,8 +62,8 @@ class Dropped(weakref.ref[partial[None]]):
     hold: Hold | None
     """The hold that the statement has entered and not yet left. The runtime only reads it."""
 
-    def entered(self, hold: Hold) -> None:
-        """Record the hold that the statement has entered."""
+    def entered(self, hold: Hold, dropped: Callable[[Dropped], None]) -> None:
+        """Record the hold that the statement has entered, and the way to the hold's heartbeat."""
         raise NotImplementedError
 
     def take_hold(self) -> Hold | None:

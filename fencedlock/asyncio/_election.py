@@ -253,13 +253,14 @@ class Election(BaseElection[Term]):
         retries = Retries(self.name)
         while not run.stopped.is_set():
             try:
+                run.raise_if_closed(self._spec)
                 term = self.campaign()
                 run.adopt(term)
                 return await term
             except FencedLockError as error:
                 if run.stopped.is_set():
                     break
-                self._candidacy.raise_if_closed()
+                run.raise_if_closed(self._spec)
                 if not can_pass(error):
                     raise
                 await asyncio.sleep(retries.failed(error))
@@ -309,7 +310,10 @@ class Election(BaseElection[Term]):
         seconds = checked_interval(interval)
         retries = Retries(self.name)
         known = object()
+        state = self._spec.bind().entry.state
         while True:
+            state.raise_if_closed()  # or else the next request would reopen the default client
+            state = self._spec.bind().entry.state
             try:
                 leader = await self.leader()
             except BackendError as error:

@@ -69,7 +69,7 @@ def session_or_none(state: ClientState) -> Session | None:
 def end_hold(handle: Handle, hold: Hold, keep: float) -> Release:
     """Begin the last release of a hold."""
     keep_seconds = 0.0 if keep == 0 else handle.checked_keep(keep)
-    state = handle.settings.state
+    state = handle.settings_of(hold).state
     return release(state, session_or_none(state), hold, keep_seconds)
 
 

@@ -17,6 +17,8 @@ from fencedlock._core.leases import LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._errors import FencedLockError
 from fencedlock._platform.process import initialized, reset_if_forked
+from fencedlock._runtime.acquiring import no_such_hold
+from fencedlock._runtime.detaching import detached_by
 from fencedlock._runtime.holding import acquire_nested, renew
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import (
@@ -29,7 +31,6 @@ from fencedlock.asyncio._handles import (
 from fencedlock.asyncio._operations import (
     Release,
     acquire,
-    attach,
     detach,
     release_nested,
 )
@@ -135,6 +136,7 @@ class TaskLock(BaseLock):
         return AwaitableResult(self._locked())
 
     async def _locked(self) -> bool:
+        self._handle.bind()
         return self._handle.hold_in_process() is not None or (await self.info()).locked
 
     def info(self) -> AwaitableResult[LockInfo]:
@@ -199,7 +201,8 @@ class TaskLock(BaseLock):
                 in the background.
         """
         lease = self._handle.to_detach(ttl)
-        return AwaitableResult(detach(self._handle.settings.state, lease.hold, lease.seconds))
+        state = self._handle.settings_of(lease.hold).state
+        return AwaitableResult(detach(state, lease.hold, lease.seconds))
 
     def attach(self, secret: str) -> Coroutine[Any, Any, None]:
         """Take over a detached lock, keeping its fencing token.
@@ -234,7 +237,9 @@ class TaskLock(BaseLock):
         if owner is None:
             raise_if_task_would_end(handle, self._attach)
         handle.raise_if_not_attachable()
-        await attach(handle.settings, owner or handle.owner(), secret)
+        with handle.pinned() as settings:
+            if not await acquire(settings, owner or handle.owner(), FOR_EVER, detached_by(secret)):
+                raise no_such_hold(settings)
 
     def attaching(self, secret: str, *, or_acquire_within: float | None = None) -> Attaching:
         """Take over a detached lock in an ``async with`` statement.
@@ -349,6 +354,12 @@ class RLock(TaskLock):
     async def _acquire(self, owner: Owner, timeout_seconds: float) -> bool:
         settings = self._handle.settings
         hold = settings.entry.holds.get(owner.id)
+        route = self._handle.route
+        if route is not None and not (hold and route.covers(settings.state, hold)):
+            with self._handle.pinned() as settings:
+                hold = settings.entry.holds.get(owner.id)  # it may be nested in a newer client
+                if hold is None:
+                    return await acquire(settings, owner, timeout_seconds)
         if hold is not None and hold.state is not LeaseState.RELEASED:
             acquire_nested(settings.state, hold)
             return True
@@ -489,7 +500,11 @@ class Lock(TaskLock):
         return self._acquire(timeout_seconds)
 
     async def _acquire(self, timeout_seconds: float) -> bool:
-        return await acquire(self._handle.settings, self._handle.acquiring_owner(), timeout_seconds)
+        handle = self._handle
+        if handle.route is None:
+            return await acquire(handle.settings, handle.acquiring_owner(), timeout_seconds)
+        with handle.pinned() as settings:
+            return await acquire(settings, handle.acquiring_owner(), timeout_seconds)
 
     def release(self, *, keep: float = 0.0) -> Release:
         """Release the lock, from any task.

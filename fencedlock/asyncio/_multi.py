@@ -102,9 +102,11 @@ class MultiLock(BaseMultiLock[TaskLock]):
 
     async def _acquire_with_retries(self, deadline: float) -> bool:
         """Repeat the attempt until all locks are held or the deadline has passed."""
+        pin = object()
         while True:
             before = self._group.held_before()
             try:
+                self._group.pin(pin)
                 result = await self._attempt_all(deadline)
                 if result is AttemptResult.ACQUIRED:
                     return True
@@ -112,6 +114,8 @@ class MultiLock(BaseMultiLock[TaskLock]):
             except BaseException:
                 self._roll_back_to(before)
                 raise
+            finally:
+                self._group.unpin(pin)
             if result is AttemptResult.TIMED_OUT:
                 return False
 

@@ -7,7 +7,6 @@ The functions here are the twins of those for threads in ``_runtime/blocking.py`
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Generator
 from functools import partial
 from typing import Any, NoReturn
@@ -42,7 +41,6 @@ from fencedlock._runtime.acquiring import (
     before_request,
     enter,
     log_holder,
-    no_such_hold,
     raise_if_client_closed,
     record_failure,
     record_response,
@@ -51,7 +49,7 @@ from fencedlock._runtime.acquiring import (
 from fencedlock._runtime.bulk import Attempt, Releases, Tried, Wanted
 from fencedlock._runtime.client_state import ClientState, LockEntry
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
-from fencedlock._runtime.detaching import detached_by, detaching
+from fencedlock._runtime.detaching import detaching
 from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import (
     end_here,
@@ -133,12 +131,6 @@ async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
                 return False
             await session.in_thread(claim.bound, take_over, state, claim.bound)
         raise_if_client_closed(state, entry.name)
-
-
-async def attach(settings: HandleSettings, owner: Owner, secret: str) -> None:
-    """Make ``owner`` the holder of the hold that was detached with this secret."""
-    if not await acquire(settings, owner, math.inf, detached_by(secret)):
-        raise no_such_hold(settings)
 
 
 def _begin_waiting(session: Session, claim: Claim) -> TaskWakeup:

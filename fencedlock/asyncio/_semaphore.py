@@ -212,7 +212,7 @@ class Semaphore(BaseSemaphore[Permit]):
     def _release(self, returned: Returned[Permit]) -> Awaitable[None]:
         releases = [permit.release() for permit in returned.whole]
         if returned.partly:
-            entry = self._spec.bind().entry
+            entry = handle_of(returned.partly[0]).settings.entry
             session = session_or_none(entry.state)
             outcome = Release(session)
             releases.append(outcome)

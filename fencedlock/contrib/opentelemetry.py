@@ -9,8 +9,8 @@ from typing import Any
 from opentelemetry import metrics, trace
 
 from fencedlock._api.client import Client
-from fencedlock._api.connecting import default_client
-from fencedlock.statistics import METRICS, Event
+from fencedlock._api.connecting import follow_statistics
+from fencedlock.statistics import METRICS, Event, Statistics
 
 __all__ = ["instrument"]
 
@@ -33,8 +33,8 @@ def instrument(
     ``.sum``.
 
     Args:
-        client: The client whose locks are measured. Defaults to the client set by
-            :func:`fencedlock.configure`.
+        client: The client whose locks are measured. Defaults to the default client. When that is
+            replaced, the new default client is measured, and its counts start at zero.
         groups: Patterns for lock names, such as ``"orders/*"``. The first pattern that matches a
             lock's name becomes the value of the ``group`` label. By default, all locks are in the
             group ``other``.
@@ -48,7 +48,7 @@ def instrument(
         >>> from fencedlock.contrib.opentelemetry import instrument
         >>> instrument(groups=["orders/*"])
     """
-    statistics = (client or default_client()).statistics(groups)
+    statistics: Statistics
     meter = metrics.get_meter("fencedlock", meter_provider=meter_provider)
     tracer = trace.get_tracer("fencedlock", tracer_provider=tracer_provider)
 
@@ -73,6 +73,12 @@ def instrument(
             )
             span.end(int(event.at * 1e9))
 
+    def measure(latest: Statistics) -> None:
+        nonlocal statistics
+        statistics = latest
+        statistics.observe(add_span)
+
+    follow_statistics(client, groups, measure)
     for name, (kind, text) in METRICS.items():
         create: Any = (
             meter.create_observable_gauge if kind == "gauge" else meter.create_observable_counter
@@ -81,4 +87,3 @@ def instrument(
         for suffix in (".count", ".sum") if kind == "histogram" else ("",):
             unit = "s" if short != name and suffix != ".count" else ""
             create(f"fencedlock.{short}{suffix}", [partial(read, name, suffix)], unit, text)
-    statistics.observe(add_span)

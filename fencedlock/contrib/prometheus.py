@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from prometheus_client import Metric, registry, values
 
 from fencedlock._api.client import Client
-from fencedlock._api.connecting import default_client
+from fencedlock._api.connecting import follow_statistics
 from fencedlock._platform import interrupts
 from fencedlock._platform.process import around_fork, in_child, reset_if_forked
 from fencedlock._platform.threads import Worker
@@ -43,8 +43,8 @@ class Collector(registry.Collector):
     ``MultiProcessCollector`` adds them up.
 
     Args:
-        client: The client whose locks are measured. Defaults to the client set by
-            :func:`fencedlock.configure`.
+        client: The client whose locks are measured. Defaults to the default client. When that is
+            replaced, the new default client is measured, and its counts start at zero.
         groups: Patterns for lock names, such as ``"orders/*"``. The first pattern that matches a
             lock's name becomes the value of the ``group`` label. By default, all locks are in the
             group ``other``.
@@ -63,10 +63,13 @@ class Collector(registry.Collector):
     """
 
     def __init__(self, client: Client | None = None, *, groups: Iterable[str] = ()) -> None:
-        self._statistics = (client or default_client()).statistics(groups)
         self._is_multiprocess = values.ValueClass is not values.MutexValue
+        follow_statistics(client, groups, self._measure)
+
+    def _measure(self, statistics: Statistics) -> None:
+        self._statistics = statistics
         if self._is_multiprocess:
-            _files.add(self._statistics)
+            _files.add(statistics)
 
     def flush(self) -> None:
         """Write the counts now, if prometheus_client is in multiprocess mode.

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, cast
+from typing import Any
 
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
+from fencedlock._api.connecting import default_client_for
 from fencedlock._backends.etcd import messages
 from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._backends.etcd.connections import TXN, ReadyConnections, is_ready_client
@@ -39,7 +40,8 @@ class EtcdFence:
 
     Args:
         client: A :class:`fencedlock.Client` that is connected to ``etcd://``, or an
-            ``etcd3.client()``.
+            ``etcd3.client()``. Defaults to the client that the token's lock uses if it was created
+            without ``client=``.
         namespace: The namespace of the locks. It is used only with an ``etcd3.client()``. Defaults
             to ``"fencedlock"``.
         timeout: The timeout of each request in seconds, at most 3600. Defaults to 5.
@@ -48,7 +50,9 @@ class EtcdFence:
         ConfigurationError: ``client`` or ``timeout`` is not valid.
     """
 
-    def __init__(self, client: Any, *, namespace: str = "fencedlock", timeout: float = 5.0) -> None:
+    def __init__(
+        self, client: Any = None, *, namespace: str = "fencedlock", timeout: float = 5.0
+    ) -> None:
         if (
             isinstance(timeout, bool)
             or not isinstance(timeout, int | float)
@@ -62,16 +66,13 @@ class EtcdFence:
             backend = EtcdBackend(
                 ReadyConnections(client, os.getpid()), BackendSettings(namespace, self._timeout)
             )
-            self._backend: Callable[[], EtcdBackend] = lambda: backend
-        elif isinstance(client, Client) and isinstance(state_of(client).backend, EtcdBackend):
-            state = state_of(client)
-            # Read the backend on every use, because a forked child has a new backend.
-            self._backend = lambda: cast("EtcdBackend", state.backend)
+            self._backend: Callable[[str], EtcdBackend] = lambda _name: backend
+        elif client is None:
+            self._backend = lambda name: _backend_of(default_client_for(name))
         else:
-            raise ConfigurationError(
-                "EtcdFence needs a client from fencedlock.connect('etcd://host') or "
-                f"etcd3.client(), not {client!r:.80}"
-            )
+            _backend_of(client)
+            # Read the backend on every use, because a forked child has a new backend.
+            self._backend = lambda _name: _backend_of(client)
 
     def compare(self, token: FencingToken) -> Any:
         """Return an etcd3 comparison that is true while the lock is held with this token.
@@ -180,7 +181,7 @@ class EtcdFence:
         )
 
     def _bind(self, name: str) -> EtcdLock:
-        return self._backend().bind_lock(split_slot(name).name)
+        return self._backend(name).bind_lock(split_slot(name).name)
 
     def _holder_of(self, token: FencingToken) -> tuple[bytes, int]:
         """Return the key that the hold of this token created, and its ``create_revision``."""
@@ -200,6 +201,16 @@ class EtcdFence:
         here = {hold.claim_id for _, hold in holds_named(name)}
         holders.sort(key=lambda each: (each.owner in own, each.owner in here))
         return view.key_of(holders[-1].grant if holders else 0)
+
+
+def _backend_of(client: object) -> EtcdBackend:
+    backend = state_of(client).backend if isinstance(client, Client) else None
+    if not isinstance(backend, EtcdBackend):
+        raise ConfigurationError(
+            "EtcdFence needs a client from fencedlock.connect('etcd://host') or "
+            f"etcd3.client(), not {client!r:.80}"
+        )
+    return backend
 
 
 def _bytes(text: str | bytes) -> bytes:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast, overload
 
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
-from fencedlock._api.connecting import default_client
+from fencedlock._api.connecting import default_client_for
 from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.open_checks import record_check
 from fencedlock._backends.postgresql.schema import DDL, GRANTS
@@ -404,7 +404,7 @@ class PostgreSQLLockFence(_OnPostgreSQL):
     Args:
         client: The client of your locks, which must be connected to ``postgresql://``. The fence
             takes the namespace from the client, and sends no requests through it. Defaults to
-            the default client at the time of each check.
+            the client that the token's lock uses if it was created without ``client=``.
 
     Raises:
         ConfigurationError: ``client`` is not a client for PostgreSQL.
@@ -495,7 +495,7 @@ class PostgreSQLLockFence(_OnPostgreSQL):
                 not belong to a supported driver.
         """
         require_token(token)
-        key = _backend_of(self._client or _default_client()).bind_lock(token.lock).key
+        key = _backend_of(self._client or _default_client(token)).bind_lock(token.lock).key
         return self._apply(
             connection, lambda driver: _check_steps(driver, token, key), is_check=True
         )
@@ -598,9 +598,9 @@ def _stale(token: FencingToken, key: str, detail: str) -> StaleTokenError:
     )
 
 
-def _default_client() -> Client:
+def _default_client(token: FencingToken) -> Client:
     try:
-        return default_client()
+        return default_client_for(token.lock)
     except ConfigurationError as error:
         raise ConfigurationError(
             "PostgreSQLLockFence needs the client of your locks, and there is no default client: "

@@ -9,7 +9,6 @@ from typing import Any, Protocol
 
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.client import Client
-from fencedlock._api.connecting import default_client
 from fencedlock._api.election import BaseElection
 from fencedlock._api.handle import ObjectOwned, handle_of
 from fencedlock._api.locks import Lock
@@ -138,7 +137,7 @@ def hold_elsewhere(
         False
     """
     if isinstance(lock, str):
-        lock = (client or default_client()).Lock(lock)
+        lock = Lock(lock, client=client)
     elif isinstance(lock, BaseSemaphore):
         lock = lock.permit(limit_of(lock))
     if isinstance(lock, BaseElection | BaseRWLock):

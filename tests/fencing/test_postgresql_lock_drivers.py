@@ -358,10 +358,10 @@ def test_the_default_client_gives_the_namespace(
     with backend.connect(autocommit=False) as db:
         with pytest.raises(ConfigurationError, match=r"use PostgreSQLLockFence\(client\)"):
             fence.check(db, FencingToken(name, 5))
-        with fencedlock.configure(backend.url, namespace="default"):
-            with fencedlock.Lock(name) as token:
-                fence.check(db, token)
-            assert not fencedlock.Lock(name).acquire(blocking=False)
+        with fencedlock.configure(backend.url, namespace="default") as first:
+            with fencedlock.Lock(name) as token, fencedlock.configure(backend.url):
+                fence.check(db, token)  # with the client of the hold
+            assert not first.Lock(name).acquire(blocking=False)
 
 
 def test_wrong_arguments_are_explained(fence: PostgreSQLLockFence, connect: Connect) -> None:

@@ -1,0 +1,102 @@
+"""Which client the locks of one name use, if they were created without ``client=``.
+
+They follow the default client, but only while the name is not in use. Otherwise one thread could
+hold the lock on the old server while another thread acquires it on the new server.
+
+The choice is made for a name, and not for a lock object, because all lock objects of one name are
+one lock. For example, ``@exclusive`` creates a new lock object for each call.
+"""
+
+from __future__ import annotations
+
+import weakref
+
+from fencedlock._api.base_client import BaseClient, find_default_client, state_of
+from fencedlock._core.claims import Hold
+from fencedlock._platform.process import in_child, initialized, reset_if_forked
+from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime.client_state import ClientState
+
+
+class Route:
+    """The client of one name. All specs of that name that have no client of their own share it.
+
+    :attr:`client` and :attr:`state` change together, under ``STATE_MUTEX``.
+    """
+
+    __slots__ = ("__weakref__", "_name", "client", "pins", "state")
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.client: BaseClient | None = None
+        self.state: ClientState | None = None
+        self.pins: dict[object, None] = {}
+        """A key for each acquisition in progress, which keeps the route from moving.
+
+        :meth:`follow` adds the key. The acquisition deletes it when it has its hold or has failed.
+        It does so with a ``del`` statement, because a signal handler could interrupt a call.
+        """
+
+    def follow(self, pin: object = None) -> BaseClient:
+        """Move to the default client unless the name is in use, and return the client to use.
+
+        Args:
+            pin: A key to add to :attr:`pins` in the same step.
+
+        Raises:
+            ConfigurationError: There is no default client.
+        """
+        if not initialized[0]:
+            reset_if_forked()
+        default = find_default_client()
+        with STATE_MUTEX:
+            if self.client is not default and not self._is_in_use():
+                self.state = state_of(default)
+                self.client = default
+            if pin is not None:
+                self.pins[pin] = None
+            assert self.client is not None
+            return self.client
+
+    def covers(self, state: ClientState, hold: Hold) -> bool:
+        """Return False for a valid hold in a client that the route has left.
+
+        Only a lock that was given this client can have acquired such a hold. To reenter it would
+        not exclude the locks that use the route.
+        """
+        return state is self.state or state.closed or not hold.is_active()
+
+    def _is_in_use(self) -> bool:
+        """Return True if this process waits for the name, or holds it with a valid lease.
+
+        A lost hold does not count, because it excludes nobody and may never be released.
+        """
+        state = self.state
+        if state is None or state.closed:
+            return False
+        if self.pins:  # first, because an acquisition adds its hold before it deletes its pin
+            return True
+        entries = state.entries_of(self._name)
+        holds = [hold for each in entries for hold in each.holds.copy().values()]
+        return any(hold.is_active() and hold.owner.alive() for hold in holds)
+
+
+_routes: weakref.WeakValueDictionary[str, Route] = weakref.WeakValueDictionary()
+"""The routes by name. Any thread adds to them, under ``STATE_MUTEX``."""
+
+
+def route_of(name: str) -> Route:
+    """Return the route of a name. It lasts for as long as somebody refers to it."""
+    reset_if_forked()
+    created = Route(name)
+    with STATE_MUTEX:
+        return _routes.setdefault(name, created)
+
+
+def _forget_pins() -> None:
+    """In a forked child, forget the acquisitions of the parent's threads."""
+    for route in list(_routes.values()):
+        route.pins.clear()
+
+
+in_child("clients", _forget_pins)
