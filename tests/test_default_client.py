@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import pickle
 import subprocess
 import sys
@@ -11,15 +12,18 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
 
 import fencedlock
+from fencedlock._api import connecting
 from fencedlock._platform.process import CAN_FORK
+from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock.testing import hold_elsewhere, lose
 from tests.support.fixture_types import ServerOf
+from tests.support.interrupts import Handler, Interrupt, TimeLimit
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
@@ -384,6 +388,64 @@ def test_threads_exclude_each_other_while_the_default_changes(
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(work, range(4)))
+
+
+@pytest.mark.parametrize("kind", ["Lock", "RLock", "MultiLock"])
+def test_a_change_at_each_place_of_an_acquisition(
+    configure: Configure, kind: str, name: str
+) -> None:
+    lock = LOCKS[kind](fencedlock, name)
+    rival = fencedlock.Lock(name)
+    mutex: Any = STATE_MUTEX
+    holders: list[Any] = []
+    first = configure()
+    second = configure()
+
+    def try_it(candidate: Any) -> None:
+        if candidate.acquire(False):
+            holders.append(candidate)
+
+    def change() -> None:
+        if not mutex._is_owned():  # or else another thread would have to wait
+            connecting._become_default(second, None)
+            try_it(rival)
+
+    for number in itertools.count(1):
+        handler = Handler(number, change)
+        connecting._become_default(first, None)
+        handler.run(lambda: try_it(lock))
+        assert len(holders) == 1, handler.where
+        holders.pop().release()
+        if not handler.came:
+            break
+    assert number > 50
+
+
+@pytest.mark.parametrize("kind", ["Lock", "RLock"])
+def test_an_interrupt_at_each_place_of_a_move(kind: str, name: str) -> None:
+    lock = LOCKS[kind](fencedlock, name)
+    clients = [fencedlock.configure(f"memory://{each}") for each in "ab"]
+    # These keep a move from running a destructor, in which Python would ignore the interrupt.
+    _kept = [each.Lock(name) for each in clients]
+
+    def use() -> None:
+        with lock:
+            pass
+
+    for number in itertools.count(1):
+        connecting._become_default(clients[0], None)
+        interrupt = Interrupt(number, TimeLimit)
+        with suppress(TimeLimit):
+            interrupt.run(use)
+        eventually(lambda: not list(clients[0].locks(name)))
+        connecting._become_default(clients[1], None)
+        with lock:
+            assert is_held(clients[1], name), interrupt.where
+        if not interrupt.came:
+            break
+    assert number > 50
+    for client in clients:
+        client.close()
 
 
 def test_the_etcd_fence_uses_the_client_of_the_hold(
