@@ -7,12 +7,14 @@ import secrets
 import signal
 import sys
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, TypedDict, Unpack
+from functools import partial
+from typing import Any, TypedDict, Unpack, cast
 
 from fencedlock._api.base_client import find_default_client_by, state_of
 from fencedlock._api.client import Client, Recipe
+from fencedlock._api.route import route_of
 from fencedlock._backends.registry import backend_factory
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
@@ -29,6 +31,8 @@ from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import SHUTDOWN_SIGNALS, unlock_in_child
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.statistics import Statistics
+from fencedlock._token import split_slot
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 
@@ -43,13 +47,17 @@ MAX_UNPICKLED = 32
 """The number of clients made for unpickled locks that are kept when no handle uses them."""
 
 _mutex = make_mutex()
-"""Guards ``_default``, ``_by_origin``, ``_connected_here`` and ``_unpickled``, for all threads.
+"""Guards the changes of the variables below, for all threads.
 
 It must be reentrant: :func:`default_client` and :func:`unpickle_client` hold it while they create a
 client, which takes it again to register that client.
 """
 unlock_in_child(_mutex)
 _default: Client | None = None
+_reconnect: Callable[[], Client] | None = None
+"""Repeats the last call of :func:`configure`. None if there was no such call."""
+_followers: list[Callable[[Client], None]] = []
+"""The functions to call with a client before it becomes the default client."""
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
 """The clients of this process that can be pickled, by origin.
 
@@ -302,9 +310,8 @@ def unpickle_client(
 
 def _own_client_like(unpickled: Client, lock_name: str) -> Client:
     """Return the best of this process's own clients for an unpickled lock, or ``unpickled``."""
-    if os.environ.get(URL_VARIABLE):
-        with suppress(ConfigurationError):
-            default_client()  # the locks of this process would make it at their first use
+    with suppress(ConfigurationError):
+        default_client()  # the locks of this process would make it at their next use
     own = [each for each in _connected_here if not each.closed and _can_replace(each, unpickled)]
 
     def preference(client: Client) -> tuple[bool, bool]:
@@ -333,8 +340,11 @@ def configure(
     """Create a client and make it the default client of this process.
 
     Locks that are created without ``client=`` use the default client. You can create locks before
-    you call this function, for example at import time. A lock that has already been used keeps its
-    previous client.
+    you call this function, for example at import time.
+
+    If you call this function again, those locks move to the new client and use its settings. A lock
+    that this process holds or waits for stays with the previous client until it is no longer in
+    use. The previous client is not closed. See :ref:`changing-the-default-client`.
 
     Args:
         target: The server's URL, or an existing Redis or etcd client. See :func:`connect`. Defaults
@@ -361,7 +371,11 @@ def configure(
     client = connect(target, **settings)
     if exit_on_sigterm:
         _exit_on_shutdown_signals()
-    return _become_default(client)
+    if target is not None:
+        return _become_default(client, partial(_connect, target, settings))
+    environment = dict(os.environ)  # a later change must not move the locks to another server
+    url = environment[URL_VARIABLE]
+    return _become_default(client, partial(_connect, url, settings, environment=environment))
 
 
 def _exit_on_shutdown_signals() -> None:
@@ -376,9 +390,12 @@ def _exit_on_shutdown_signals() -> None:
                 ) from None
 
 
-def _become_default(client: Client) -> Client:
-    global _default
+def _become_default(client: Client, reconnect: Callable[[], Client] | None) -> Client:
+    global _default, _reconnect
     with _mutex:
+        for follow in _followers:
+            follow(client)
+        _reconnect = reconnect
         _default = client
     return client
 
@@ -387,22 +404,58 @@ def default_client() -> Client:
     """Return the client that locks use when they are created without ``client=``.
 
     Returns:
-        The client from the most recent call of :func:`configure`. If there is no such client, or it
-        was closed, a new default client is created from the environment variable
-        ``FENCEDLOCK_URL``.
+        The client from the most recent call of :func:`configure`. If that client was closed, a new
+        default client is created with the same target and settings. If :func:`configure` was never
+        called, the default client is created from the environment variable ``FENCEDLOCK_URL``.
 
     Raises:
-        ConfigurationError: There is no open default client, and ``FENCEDLOCK_URL`` is not set. The
-            library never falls back to a local server, because each host would then silently get
-            its own separate locks.
+        ConfigurationError: :func:`configure` was never called, and ``FENCEDLOCK_URL`` is not set.
+            The library never falls back to a local server, because each host would then silently
+            get its own separate locks.
     """
+    client = _default
+    if client is not None and not client.closed:
+        return client  # without the mutex, because every outermost acquisition comes here
     with _mutex:
         if _default is not None and not _default.closed:
             return _default
-        return _become_default(connect())
+        return _become_default((_reconnect or connect)(), _reconnect)
 
 
 find_default_client_by(default_client)
+
+
+def default_client_for(lock: str) -> Client:
+    """Return the client that a token's lock uses now, if it was created without ``client=``.
+
+    While this process holds the lock, that can be an earlier default client.
+    """
+    return cast("Client", route_of(split_slot(lock).name).follow())
+
+
+def follow_statistics(
+    client: Client | None, groups: Iterable[str], use: Callable[[Statistics], object]
+) -> None:
+    """Call ``use`` with the statistics of a client, or else once with those of each default client.
+
+    Raises:
+        ConfigurationError: The statistics were already enabled with different groups.
+    """
+    if client is not None:
+        use(client.statistics(groups))
+        return
+    with _mutex:
+        first = default_client().statistics(groups)
+        seen = weakref.WeakSet([first])
+        use(first)
+
+        def follow(default: Client) -> None:
+            statistics = state_of(default).enable_statistics(first.groups).public
+            if statistics not in seen:  # the pytest plugin restores its client before each test
+                seen.add(statistics)
+                use(statistics)
+
+        _followers.append(follow)
 
 
 def _value_of(text: str) -> Any:

@@ -110,9 +110,9 @@ def check_in_memory(driver: Driver, backend: MemoryBackend, token: FencingToken)
         Gives.ROW,
     )
     _require_transaction(driver)
-    info = backend.bind_lock(token.lock).inspect(backend.request_timeout_seconds)
-    holder = None if info.owner == KEPT else info.token
-    if holder != token.value:
+    if not backend.store.is_held_with(token):
+        info = backend.bind_lock(token.lock).inspect(backend.request_timeout_seconds)
+        holder = None if info.owner == KEPT else info.token
         raise _stale(token, holder, "the fence must have the lock's client")
     yield Statement(  # for protect()
         "SELECT pg_catalog.set_config('fencedlock.passed', "

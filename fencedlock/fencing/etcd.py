@@ -8,6 +8,7 @@ from typing import Any
 
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
+from fencedlock._api.connecting import default_client, default_client_for
 from fencedlock._backends.etcd import messages
 from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._backends.etcd.connections import RANGE, TXN, ReadyConnections, is_ready_client
@@ -32,6 +33,9 @@ __all__ = ["EtcdFence"]
 _ALWAYS = (b"fencedlock: no such key", 0)
 _NEVER = (b"fencedlock: no such key", 1)
 
+_FindBackend = Callable[[str | None], EtcdBackend | MemoryBackend]
+"""Returns the backend for the lock of this name, or for no particular lock."""
+
 
 class EtcdFence:
     """A fence for data in the same etcd cluster as the locks.
@@ -48,7 +52,8 @@ class EtcdFence:
 
     Args:
         client: A :class:`fencedlock.Client` that is connected to ``etcd://``, or an
-            ``etcd3.client()``.
+            ``etcd3.client()``. Defaults to the client that the token's lock uses if it was created
+            without ``client=``.
         namespace: The namespace of the locks. It is used only with an ``etcd3.client()``. Defaults
             to ``"fencedlock"``.
         timeout: The timeout of each request in seconds, at most 3600. Defaults to 5.
@@ -57,7 +62,9 @@ class EtcdFence:
         ConfigurationError: ``client`` or ``timeout`` is not valid.
     """
 
-    def __init__(self, client: Any, *, namespace: str = "fencedlock", timeout: float = 5.0) -> None:
+    def __init__(
+        self, client: Any = None, *, namespace: str = "fencedlock", timeout: float = 5.0
+    ) -> None:
         if (
             isinstance(timeout, bool)
             or not isinstance(timeout, int | float)
@@ -71,11 +78,13 @@ class EtcdFence:
             backend = EtcdBackend(
                 ReadyConnections(client, os.getpid()), BackendSettings(namespace, self._timeout)
             )
-            self._backend: Callable[[], EtcdBackend | MemoryBackend] = lambda: backend
+            self._backend: _FindBackend = lambda _name: backend
+        elif client is None:
+            self._backend = _default_backend
         else:
             _backend_of(client)
             # Read the backend on every use, because a forked child has a new backend.
-            self._backend = lambda: _backend_of(client)
+            self._backend = lambda _name: _backend_of(client)
 
     def get(self, key: str | bytes) -> bytes | None:
         """Read a key. If you read while you hold the lock, no other holder can change the key.
@@ -90,7 +99,7 @@ class EtcdFence:
             BackendError: The request to etcd failed.
             TypeError: ``key`` has the wrong type.
         """
-        backend = self._backend()
+        backend = self._backend(None)
         if isinstance(backend, MemoryBackend):
             return backend.store.read(_bytes(key))
         request = messages.messages().RangeRequest(key=_bytes(key))
@@ -151,7 +160,7 @@ class EtcdFence:
         deleted = [_bytes(key) for key in delete]
         if not values and not deleted:
             raise ConfigurationError("the transaction has nothing to write: pass put= or delete=")
-        backend = self._backend()
+        backend = self._backend(token.lock)
         if isinstance(backend, MemoryBackend):
             revision = backend.store.write(token, {**values, **dict.fromkeys(deleted)})
         else:
@@ -200,7 +209,7 @@ class EtcdFence:
         count_refusal(token)
         current = None
         try:
-            lock = self._backend().bind_lock(split_slot(token.lock).name)
+            lock = self._backend(token.lock).bind_lock(split_slot(token.lock).name)
             current = lock.inspect(self._timeout).token
         except BackendError:
             pass
@@ -218,7 +227,7 @@ class EtcdFence:
         """Return the key that the hold of this token created, and its ``create_revision``."""
         checked_resource(token, None)
         name, slot = split_slot(token.lock)
-        backend = self._backend()
+        backend = self._backend(token.lock)
         if isinstance(backend, MemoryBackend):
             return _ALWAYS if backend.store.is_held_with(token) else _NEVER
         if is_held_in_memory(token):
@@ -237,6 +246,10 @@ class EtcdFence:
         here = {hold.claim_id for _, hold in holds_named(name)}
         holders.sort(key=lambda each: (each.owner in own, each.owner in here))
         return view.key_of(holders[-1].grant if holders else 0)
+
+
+def _default_backend(name: str | None) -> EtcdBackend | MemoryBackend:
+    return _backend_of(default_client() if name is None else default_client_for(name))
 
 
 def _backend_of(client: object) -> EtcdBackend | MemoryBackend:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast, overload
 
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
-from fencedlock._api.connecting import default_client
+from fencedlock._api.connecting import default_client_for
 from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.schema import DDL
@@ -378,7 +378,8 @@ class PostgreSQLLockFence(_OnPostgreSQL):
 
     Args:
         client: The client of your locks. It must be a client for PostgreSQL, or for ``memory://``
-            in tests. Defaults to the default client at the time of each check.
+            in tests. Defaults to the client that the token's lock uses if it was created without
+            ``client=``.
 
     Raises:
         ConfigurationError: ``client`` is a client for another kind of server.
@@ -472,7 +473,7 @@ class PostgreSQLLockFence(_OnPostgreSQL):
                 not belong to a supported driver.
         """
         require_token(token)
-        backend = _backend_of(self._client or _default_client())
+        backend = _backend_of(self._client or _default_client(token))
 
         def steps(driver: Driver, is_shared: bool) -> Steps:
             if isinstance(backend, MemoryBackend):
@@ -531,9 +532,9 @@ class PostgreSQLLockFence(_OnPostgreSQL):
         return self._run(driver, steps(driver, False))
 
 
-def _default_client() -> Client:
+def _default_client(token: FencingToken) -> Client:
     try:
-        return default_client()
+        return default_client_for(token.lock)
     except ConfigurationError as error:
         raise ConfigurationError(
             "PostgreSQLLockFence needs the client of your locks, and there is no default client: "

@@ -123,7 +123,9 @@ class Pool:
         open_connection: Opens a connection, or raises BackendError.
     """
 
-    def __init__(self, target: Target, size: int, open_connection: Callable[[], Connection]) -> None:
+    def __init__(
+        self, target: Target, size: int, open_connection: Callable[[], Connection]
+    ) -> None:
         self._target = target
         self._open_connection = open_connection
         self._mutex = make_mutex()
