@@ -14,6 +14,7 @@ from typing import Any, TypedDict, Unpack, cast
 
 from fencedlock._api.base_client import find_default_client_by, state_of
 from fencedlock._api.client import Client, Recipe
+from fencedlock._api.django_tests import close_with_test_databases
 from fencedlock._api.route import route_of
 from fencedlock._backends.registry import backend_factory
 from fencedlock._backends.urls import parsed
@@ -106,6 +107,8 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     - ``etcd://h1:2379,h2:2379``: an etcd cluster.
     - ``postgresql://user@host:5432/database``: a PostgreSQL database. The URL can have any
       connection parameter of libpq. See :doc:`/deployment/postgresql`.
+    - ``django://`` or ``django://alias``: a PostgreSQL database in Django's ``DATABASES``, or its
+      test database while tests run. See :doc:`/howto/django`.
     - ``embedded://``: a local server that starts on demand. The current user's processes on this
       host share it.
     - ``memory://`` or ``memory://name``: locks within this process only, for tests.
@@ -268,6 +271,8 @@ def _connect(
         recipe=recipe,
         takes_over=sys.platform == "linux" and not (settings["lock_delay"] or _is_memory(target)),
     )
+    if address is not None and address.scheme == "django":
+        close_with_test_databases(client)
     if recipe is not None:
         with _mutex:
             _by_origin[recipe.origin] = client

@@ -94,6 +94,7 @@ _SCHEMES: dict[str, Callable[[Address, BackendSettings], BackendFactory]] = {
     "etcd": _etcd,
     "etcds": _etcd,
     "postgresql": _postgresql,
+    "django": _postgresql,
     "embedded": _embedded,
     "memory": _memory,
 }

@@ -90,6 +90,22 @@ def test_the_workers_of_xdist_share_one_database(
     assert len({path.resolve() for path in folder.rglob("shop.db")}) == 1
 
 
+@pytest.mark.parametrize("block", ["run-django-orders", "pytest-django-orders"])
+def test_the_django_project_is_tested_beside_its_development_database(
+    block: str, run_example: Callable[..., str], own_server: Callable[..., Any]
+) -> None:
+    server = own_server(any_postgresql())
+    server.sql("CREATE DATABASE shop ALLOW_CONNECTIONS false")  # The server logs every attempt.
+    databases = server.sql("SELECT datname FROM pg_database ORDER BY 1")
+    variables = {"PGHOST": "127.0.0.1", "PGPORT": str(server.port), "PGUSER": "postgres"}
+
+    output = run_example(block, **variables)
+
+    assert ("Found 5 test(s)" if block.startswith("run") else " 5 passed in") in output
+    assert server.sql("SELECT datname FROM pg_database ORDER BY 1") == databases
+    assert "not currently accepting connections" not in (server.folder / "log").read_text()
+
+
 def test_the_fastapi_service_is_tested_beside_its_development_database(
     run_example: Callable[..., str], own_server: Callable[..., Any]
 ) -> None:

@@ -27,6 +27,7 @@ DATABASES = {
     "docs/fencing/postgresql.rst": "postgresql",
     "docs/fencing/sqlalchemy.rst": "postgresql",
     "docs/fencing/django.rst": "postgresql",
+    "docs/howto/django.rst": "postgresql",
     "docs/fencing/mysql.rst": "mysql",
     "docs/fencing/mongodb.rst": "mongodb",
     "docs/fencing/s3.rst": "s3",

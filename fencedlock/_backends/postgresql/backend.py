@@ -50,6 +50,11 @@ class PostgreSQLBackend(Backend):
         self._server = Server(own, settings, contact)
         self._pollers = Pollers()
 
+    @property
+    def has_chosen_database(self) -> bool:
+        """False until a client of ``django://`` first tries to connect."""
+        return self._server.has_chosen_database
+
     def bind_lock(self, name: str) -> PostgreSQLLock:
         return PostgreSQLLock(self._server, checked_name(name), self._pollers)
 

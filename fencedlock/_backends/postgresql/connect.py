@@ -1,4 +1,4 @@
-"""Creates the PostgreSQL backend from a ``postgresql://`` URL."""
+"""Creates the PostgreSQL backend from a ``postgresql://`` or ``django://`` URL."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ import os
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from fencedlock._backends.contact import Contact
+from fencedlock._backends.postgresql import django
 from fencedlock._backends.postgresql.settings import (
     DEFAULT_CONNECTIONS,
     MIN_CONNECTIONS,
     Settings,
     Target,
 )
-from fencedlock._backends.urls import Address, parsed
+from fencedlock._backends.urls import Address, Host, parsed
 from fencedlock._core.backend import BackendFactory, BackendSettings
+from fencedlock._core.passwords import Password
 from fencedlock._errors import ConfigurationError
 
 _BOOLEANS = {"true": True, "1": True, "on": True, "false": False, "0": False, "off": False}
@@ -40,7 +43,8 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
     if is_durable is None:
         raise address.error("has an invalid durable= option: write durable=true or durable=false")
     listen_url = options.pop("listen_url", "")
-    target = _target(replace(address, options=options), keywords, settings)
+    make_target = _django_target if address.scheme == "django" else _target
+    target = make_target(replace(address, options=options), keywords, settings)
     target = replace(target, password=settings.password)
     listen_target = target
     if listen_url:
@@ -70,7 +74,7 @@ def _max_connections(settings: BackendSettings, listen_url: str) -> int:
 def _listen_address(address: Address, listen_url: str) -> Address:
     with suppress(ConfigurationError):
         listen_address = parsed(listen_url)
-        if listen_address.scheme == address.scheme:
+        if listen_address.scheme == "postgresql":
             return listen_address
     raise address.error(
         "has an invalid listen_url= option: pass a valid postgresql:// URL, and encode it with "
@@ -86,6 +90,32 @@ def _libpq_keywords() -> set[str]:
             "PostgreSQL needs psycopg 3 and libpq: pip install 'fencedlock[postgresql]'"
         ) from error
     return {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
+
+
+def _django_target(
+    address: Address, keywords: Collection[str], settings: BackendSettings
+) -> Target:
+    """Return a target that reads Django's settings later, because they may still be loading."""
+    django.require_django()
+    (host, *others) = address.hosts
+    if others or host.port or address.user or address.password or address.path.strip("/"):
+        raise address.error("must name only the alias of a database, as in django://default")
+    address.refuse_other_options(
+        keywords, "django:// accepts the parameters of libpq, durable=, listen_url= and"
+    )
+    read = partial(django.connection_parameters, host.name or "default", keywords)
+
+    def resolve() -> Target:
+        parameters = read()
+        password = settings.password
+        if password is None and "password" in parameters and "password" not in address.options:
+            # A database backend for IAM makes a new password for each connection.
+            password = Password(lambda: read()["password"])
+        options = parameters | address.options
+        real = Address("postgresql", (Host("", None),), "", user="", password="", options=options)
+        return replace(_target(real, keywords, settings), password=password)
+
+    return Target(address.shown, {}, resolve=resolve)
 
 
 def _target(address: Address, keywords: Collection[str], settings: BackendSettings) -> Target:

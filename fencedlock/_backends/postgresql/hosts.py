@@ -55,19 +55,33 @@ class Hosts:
     def __init__(
         self, target: Target, timeout_seconds: float, on_switch: Callable[[Target], object]
     ) -> None:
-        self._order = _split(target)
-        self.are_several: bool = len(self._order) > 1
+        self._resolve = target.resolve
+        self._order = [] if target.resolve else _split(target)
         self._current: Target | None = None
         self._demoted: Target | None = None
         self._timeout_seconds = timeout_seconds
         self._on_switch = on_switch
+
+    @property
+    def are_known(self) -> bool:
+        """False until the first connection to a target that has to be resolved."""
+        return bool(self._order)
+
+    @property
+    def are_several(self) -> bool:
+        """True if the database has more than one host."""
+        return len(self._order) > 1
 
     def connect(self, *, was_reached: bool) -> Connection:
         """Return a connection to the primary.
 
         Raises:
             BackendError: No host is a primary that can be reached.
+            ConfigurationError: The target can't be resolved.
         """
+        if self._resolve is not None and not self._order:
+            resolved = _split(self._resolve())
+            self._order = self._order or resolved  # Another thread may have been faster.
         if not self.are_several:
             return Connection.open(self._order[0], self._timeout_seconds, was_reached=was_reached)
         connection = self._race(was_reached=was_reached)

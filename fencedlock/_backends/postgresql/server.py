@@ -80,6 +80,11 @@ class Server:
         """Set the function that makes the heartbeat trim the pool by a given time."""
         self._maintain_by = maintain_by
 
+    @property
+    def has_chosen_database(self) -> bool:
+        """False until a client of ``django://`` first tries to connect."""
+        return self._hosts.are_known
+
     def inherit(self, parent: Server) -> None:
         """In a forked child, continue with the floors of the parent process."""
         self.floors = parent.floors.inherited()

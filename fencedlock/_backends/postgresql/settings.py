@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from fencedlock._core.passwords import Password
@@ -27,6 +27,8 @@ class Target:
     """The connection parameters of libpq."""
     password: Password | None = None
     """What replaces the password among the parameters."""
+    resolve: Callable[[], Target] | None = None
+    """Returns the real target, if that is not known until the first connection."""
 
 
 @dataclass(frozen=True, slots=True)

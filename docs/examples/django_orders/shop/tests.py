@@ -1,0 +1,51 @@
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+from django.core.management import call_command
+from django.db import connection
+from django.test import Client, TestCase, TransactionTestCase
+from fencedlock.testing import hold_elsewhere, lose
+
+from shop import views
+from shop.models import Order
+
+
+def pay(amount):
+    return Client().post("/orders/7/pay", {"amount": amount})
+
+
+class PaymentTests(TestCase):
+    def test_payments_add_up(self):
+        assert pay(30).json() == {"paid": 30}
+        assert pay(12).json() == {"paid": 42}
+
+    def test_a_busy_order_is_not_paid(self):
+        with hold_elsewhere("orders/7"):
+            assert pay(30).status_code == 423
+
+    def test_a_stale_write_is_refused(self):
+        add_payment = views.add_payment
+
+        def after_a_pause(*arguments):
+            lose("orders/7")
+            return add_payment(*arguments)
+
+        with mock.patch.object(views, "add_payment", after_a_pause):
+            assert pay(30).status_code == 409
+        assert not Order.objects.exists()
+
+    def test_the_migrations_are_complete(self):
+        call_command("makemigrations", check=True, verbosity=0)
+
+
+class ConcurrentPaymentTests(TransactionTestCase):
+    def test_no_payment_is_lost(self):
+        def request(amount):
+            try:
+                return pay(amount).status_code
+            finally:
+                connection.close()
+
+        with ThreadPoolExecutor(4) as threads:
+            statuses = list(threads.map(request, [1] * 20))
+        assert Order.objects.get().paid == statuses.count(200) > 0

@@ -1,0 +1,175 @@
+"""``django://`` follows Django's databases. The example project covers the ordinary test runs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+import fencedlock
+from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
+
+pytest.importorskip("django")
+psycopg = pytest.importorskip("psycopg", exc_type=ImportError)
+
+
+@pytest.fixture
+def server_kind() -> str:
+    return any_postgresql()
+
+
+class Project:
+    """A Django project with a development database of its own."""
+
+    def __init__(self, server: PostgreSQLLockServer, folder: Path) -> None:
+        self.server = server
+        self.folder = folder
+        self.name = f"shop_{uuid4().hex[:8]}"
+        server.sql(f"CREATE DATABASE {self.name}")
+        self.database: dict[str, object] = {
+            "ENGINE": "django.db.backends.postgresql",
+            "NAME": self.name,
+            "USER": "postgres",
+            "HOST": "127.0.0.1",
+            "PORT": server.port,
+        }
+
+    def run(self, code: str, *command: str, url: str = "django://") -> str:
+        """Save the code as the app ``shop``, and run a command of Django."""
+        (self.folder / "shop").mkdir()
+        (self.folder / "shop" / "__init__.py").touch()
+        (self.folder / "shop" / "models.py").write_text(PRELUDE + code)
+        (self.folder / "settings.py").write_text(
+            f"import fencedlock\nfencedlock.configure({url!r})\nINSTALLED_APPS = ['shop']\n"
+            f"DATABASES = {{'default': {self.database!r}, 'lite': {SQLITE!r}}}\n"
+        )
+        done = subprocess.run(
+            [sys.executable, "-m", "django", *command, "--settings", "settings"],
+            capture_output=True,
+            text=True,
+            cwd=self.folder,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def lock_keys(self) -> list[str]:
+        """Return the keys of the locks that were taken in the development database."""
+        with self.server.connect(dbname=self.name) as db:
+            if db.execute("SELECT to_regnamespace('fencedlock')").fetchall() == [(None,)]:
+                return []
+            return [key for (key,) in db.execute("SELECT key FROM fencedlock.locks")]
+
+
+SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+
+PRELUDE = """
+import fencedlock, fencedlock.asyncio
+from asgiref.sync import sync_to_async
+from django.db import connection, transaction
+from django.db.models.signals import post_migrate
+from django.test import SimpleTestCase, TestCase
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
+
+LOCK, FENCE = fencedlock.RLock("orders"), PostgreSQLLockFence()
+
+def pay(**_):
+    with LOCK.within(30) as token, transaction.atomic():
+        FENCE.check("default", token)
+"""
+
+
+@pytest.fixture
+def project(backend: PostgreSQLLockServer, tmp_path: Path) -> Project:
+    return Project(backend, tmp_path)
+
+
+TESTS = """
+with fencedlock.RLock("at startup"), LOCK:  # before there is a test database
+    pass
+post_migrate.connect(pay)  # before the test database is copied
+
+class Twice(TestCase):
+    setUpTestData = staticmethod(pay)
+
+    def test_twice(self):
+        pay(), pay()
+
+    async def test_in_a_task(self):
+        for _ in range(2):
+            async with fencedlock.asyncio.Lock("orders").within(30) as token:
+                await sync_to_async(FENCE.check)("default", token)
+
+class Untidy(TestCase):
+    def test_leaking(self):
+        pay()
+        Untidy.leaked = fencedlock.Lock("leaked")
+        Untidy.leaked.acquire()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", ["1", "2"])
+def test_locks_move_to_the_test_database_and_let_it_be_copied_and_dropped(
+    processes: str, project: Project
+) -> None:
+    project.database["TEST"] = {"NAME": f"{project.name}_scratch"}
+    output = project.run(TESTS, "test", "shop.models", "--parallel", processes)
+    assert "Ran 3 tests" in output
+    assert sorted(project.lock_keys()) == ["fencedlock/at startup", "fencedlock/orders"]
+    query = "SELECT datname FROM pg_database WHERE starts_with(datname, %s)"
+    assert project.server.sql(query, [project.name]) == [(project.name,)]
+
+
+WITHOUT_DATABASE = """
+class Simple(SimpleTestCase):
+    def test_refused(self):
+        with self.assertRaisesRegex(fencedlock.ConfigurationError, "has no test database"):
+            LOCK.acquire()
+        fencedlock.configure("memory://")
+        with LOCK:
+            pass
+"""
+
+
+@pytest.mark.slow
+def test_a_test_without_a_database_does_not_lock_the_real_one(project: Project) -> None:
+    assert "Ran 1 test" in project.run(WITHOUT_DATABASE, "test", "shop.models")
+    assert project.lock_keys() == []
+
+
+IN_PRODUCTION = """
+import pickle
+pay()
+with pickle.loads(pickle.dumps(LOCK)):
+    pass
+print("role", connection.cursor().execute(
+    "SELECT nspowner::regrole::text FROM pg_namespace WHERE nspname = 'fencedlock'"
+).fetchone()[0])
+for url in ("django://nowhere", "django://lite"):
+    try:
+        fencedlock.connect(url).ping()
+    except fencedlock.ConfigurationError as error:
+        print(error)
+"""
+
+
+@pytest.mark.slow
+def test_the_options_of_django_apply_and_wrong_aliases_are_explained(project: Project) -> None:
+    project.server.sql(f"CREATE ROLE {project.name} SUPERUSER")
+    project.database["PASSWORD"] = "unused"
+    project.database["OPTIONS"] = {"assume_role": project.name, "server_side_binding": True}
+    output = project.run(IN_PRODUCTION, "check", url="django://default?ttl=600&sslmode=disable")
+    assert f"role {project.name}" in output
+    assert "'nowhere', which is not in DATABASES: use one of default, lite" in output
+    assert "'lite' is SQLite: use the URL of a lock server" in output
+    assert project.lock_keys() == ["fencedlock/orders"]
+
+
+@pytest.mark.parametrize("url", ["django://app:secret@db", "django://db:5432", "django://db/shop"])
+def test_a_url_with_more_than_an_alias_is_refused(url: str) -> None:
+    with pytest.raises(fencedlock.ConfigurationError, match="only the alias") as caught:
+        fencedlock.connect(url)
+    assert "secret" not in str(caught.value)
