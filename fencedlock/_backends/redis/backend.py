@@ -153,7 +153,7 @@ class RedisBackend(RedisServer, Backend):
         found = self._clock_warnings(timeout_seconds / 4)
         with suppress(BackendUnavailableError):
             settings = ServerSettings(self.connections, self.connector.where, timeout_seconds / 4)
-            found += settings.dangers(needs_disk=self.needs_disk)
+            found += settings.dangers()
         return found
 
     def _clock_warnings(self, timeout_seconds: float) -> list[str]:

@@ -54,26 +54,24 @@ class ServerSettings:
         value = self.info.get("aof_enabled") or self.get("appendonly")
         return None if value is None else value in ("1", "yes")
 
-    def dangers(self, *, needs_disk: bool) -> list[str]:
-        """Return the grave findings, which every process logs. A stock server has none.
+    def dangers(self) -> list[str]:
+        """Return the grave findings, which every process logs. A stock server has none."""
+        policy = self._eviction_policy()
+        if policy in (None, "noeviction"):
+            return []
+        # Every key of a lock has a TTL, so the volatile policies evict it too.
+        danger = (
+            f"{self._server} may evict a held lock when memory runs out, which lets a second "
+            f"process acquire it: set maxmemory-policy to noeviction (it is {policy})"
+        )
+        return [danger]
+
+    def risks(self, *, needs_disk: bool, min_replicas: int) -> list[str]:
+        """Return all findings, including those that :meth:`dangers` returns.
 
         ``needs_disk`` is False for a server that may lose its data in a restart without harm.
         """
-        dangers = []
-        policy = self._eviction_policy()
-        if policy not in (None, "noeviction"):
-            # Every key of a lock has a TTL, so the volatile policies evict it too.
-            dangers.append(
-                f"{self._server} may evict a held lock when memory runs out, which lets a second "
-                f"process acquire it: set maxmemory-policy to noeviction (it is {policy})"
-            )
-        if needs_disk and self._is_append_only() is False and not self.get("save"):
-            dangers.append(self._without_log())
-        return dangers
-
-    def risks(self, *, needs_disk: bool, min_replicas: int) -> list[str]:
-        """Return all findings, including those that :meth:`dangers` returns."""
-        risks = self.dangers(needs_disk=False)
+        risks = self.dangers()
         if self._eviction_policy() is None:
             risks.append(self._unchecked("may evict held locks", "maxmemory-policy is noeviction"))
         if needs_disk:

@@ -251,14 +251,14 @@ def test_a_subscriber_that_is_at_another_server_is_found_out_though_the_first_re
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The connections of calls are closed, but the connection of the subscriber is not."""
-    first, second = own_server(), own_server()
+    first, second = own_server(maxmemory_policy="allkeys-lru"), own_server()
     wire = proxy(first)
     # The check of the server's settings may take a quarter of this time for each request.
     remote = connect(wire.url, ttl=60, socket_timeout=2)
     with remote.RLock("x"):
         remote._state.listen(5)
     # The check of the server's settings has ended, and has given its connection back.
-    eventually(lambda: "appendonly" in caplog.text)
+    eventually(lambda: "noeviction" in caplog.text)
     connections: Any = remote._state.backend.connections  # type: ignore[attr-defined]
     # A connection that is in use now would still lead to the first server.
     eventually(lambda: len(connections._idle) == sum(map(is_alive, connections._known)))

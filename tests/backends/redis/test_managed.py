@@ -326,8 +326,13 @@ def test_without_config_the_settings_are_read_from_info(
     client = connect(url)
     for text in (doctor_warnings(client), "\n".join(client._state.backend.check_settings(20))):
         assert text.count("(it is volatile-lru)") == 1
-        assert text.count("set appendonly to yes") == 1
         assert "could not check" not in text
+    assert doctor_warnings(client).count("set appendonly to yes") == 1
+
+
+def test_only_the_doctor_warns_of_a_missing_append_only_file(client: fencedlock.Client) -> None:
+    assert client._state.backend.check_settings(20) == []
+    assert "has no append-only file" in doctor_warnings(client)
 
 
 def test_an_unconfigured_process_names_the_library_and_the_server(own_server: NewRedis) -> None:
