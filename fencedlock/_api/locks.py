@@ -269,12 +269,13 @@ class RLock(BlockingLock):
             which is looked up when the lock is first used.
         ttl: The length of the :term:`lease` in seconds, at least 0.1. A background thread renews
             the lease while the lock is held. If the process dies, others wait at most this long.
-            Defaults to the client's ``ttl``, which is 30 unless you change it.
+            Defaults to the client's ``ttl``, which is 30 unless you change it, or to ``max_hold``
+            if that is shorter.
         max_hold: The maximum time to hold the lock, in seconds. The lease expires after this time,
-            so a thread that hangs loses the lock. Must be at least ``ttl``. If it equals ``ttl``,
-            the lease is never renewed in the background. The holder can still extend the lease
-            beyond ``max_hold``, by calling :meth:`renew` or by making a nested call of
-            :meth:`acquire`. Defaults to no limit.
+            so a thread that hangs loses the lock. Must be at least ``ttl``, if you pass both. If it
+            equals the length of the lease, the lease is never renewed in the background. The holder
+            can still extend the lease beyond ``max_hold``, by calling :meth:`renew` or by making a
+            nested call of :meth:`acquire`. Defaults to no limit.
         on_lost: Called as ``on_lost(lock, reason)`` if the lease is lost. ``reason`` is a message
             that explains why. Defaults to the client's callback.
         on_at_risk: Called as ``on_at_risk(lock, remaining)`` when a renewal fails. The lease

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypedDict
 
 from fencedlock._api.base_client import BaseClient, ClientForLock, find_default_client, state_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import MIN_TTL_SECONDS, checked_max_hold, checked_name, checked_ttl
+from fencedlock._core.checks import checked_max_hold, checked_name, checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import ConfigurationError
@@ -116,7 +116,7 @@ class LockSpec:
         self.name: str = checked_name(name)
         self.ttl: float | None = None if ttl is None else checked_ttl(ttl)
         self.callbacks: Callbacks = callbacks.checked()
-        self.max_hold: float | None = checked_max_hold(max_hold, self.ttl or MIN_TTL_SECONDS)
+        self.max_hold: float | None = checked_max_hold(max_hold, self.ttl)
         self.binding: Binding | None = None if client is None else self._binding_to(client)
 
     def bind(self) -> Binding:
@@ -130,15 +130,14 @@ class LockSpec:
 
     def _binding_to(self, client: BaseClient) -> Binding:
         state = state_of(client)
-        lease_seconds = self.ttl or state.ttl
+        lease_seconds = self.ttl or min(state.ttl, self.max_hold or state.ttl)
         state.raise_if_forgotten(lease_seconds)
-        max_hold_seconds = checked_max_hold(self.max_hold, lease_seconds)
         if self.kind.permit_request is not None:
             state.backend.capabilities.require(
                 Feature.SHARED_LOCKS, f"{self.kind.permit_request.kind}s"
             )
         entry = state.entry(self.name, self.kind.mode)
-        return Binding(client, entry, lease_seconds, max_hold_seconds)
+        return Binding(client, entry, lease_seconds, self.max_hold)
 
     def options(self, cls: type) -> dict[str, Any]:
         """Return the :class:`LockOptions` with which ``cls`` creates the same lock again.

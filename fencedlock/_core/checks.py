@@ -95,11 +95,17 @@ def checked_seconds(name: str, seconds: float, least: float, most: float) -> flo
     return float(seconds)
 
 
-def checked_max_hold(max_hold: float | None, lease_seconds: float) -> float | None:
-    """Validate how long a hold may be renewed: at least one lease, or None for no limit."""
+def checked_max_hold(max_hold: float | None, ttl: float | None) -> float | None:
+    """Validate how long a hold may be renewed. ``ttl`` is the lock's own, if it has one."""
     if max_hold is None:
         return None
-    return checked_seconds("max_hold", max_hold, lease_seconds, MAX_TTL_SECONDS)
+    seconds = checked_seconds("max_hold", max_hold, MIN_TTL_SECONDS, MAX_TTL_SECONDS)
+    if ttl is not None and seconds < ttl:
+        raise ConfigurationError(
+            f"max_hold ({seconds:g} s) must not be shorter than the lock's ttl ({ttl:g} s): leave "
+            "out ttl, or lower it"
+        )
+    return seconds
 
 
 def checked_keep(keep: float, setting: str = "keep") -> float:

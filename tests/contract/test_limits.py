@@ -83,10 +83,14 @@ class TestMaxHold:
             time.sleep(1.5)
         assert later > token
 
-    @pytest.mark.parametrize("wrong", [0.5, -1, "1", True, float("nan")])
+    @pytest.mark.parametrize("wrong", [0, -1, "1", True, float("nan")])
     def test_a_wrong_one_is_refused(self, client: fencedlock.Client, name: str, wrong: Any) -> None:
         with pytest.raises(fencedlock.ConfigurationError, match="max_hold must be a number"):
             client.RLock(name, ttl=1, max_hold=wrong)
+
+    def test_one_below_the_locks_own_ttl_is_refused(self) -> None:
+        with pytest.raises(fencedlock.ConfigurationError, match="leave out ttl"):
+            fencedlock.RLock("x", ttl=20, max_hold=10)
 
 
 class TestWithin:

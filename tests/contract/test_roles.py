@@ -104,6 +104,12 @@ def test_max_hold_ends_a_hold(role: str, actor: NewActor, name: str) -> None:
         holder.do(held.release)
 
 
+def test_max_hold_shortens_the_clients_ttl(role: str, actor: NewActor, name: str) -> None:
+    holder = actor(ttl=3600)
+    held = holder.take(role, name, max_hold=600)
+    assert 300 < holder.do(held.remaining) <= 600
+
+
 def _hold(url: str, role: str, name: str, settings: dict[str, Any]) -> None:
     holder = Actor("thread", fencedlock.connect(url, **settings))
     _held = holder.take(role, name)
