@@ -9,6 +9,7 @@ pytest, and must do nothing until it is used.
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 import uuid
 from collections.abc import Callable, Generator, Iterator
@@ -28,6 +29,9 @@ _IS_SUPPORTED = hasattr(pytest, "StashKey") and (
 _clients: dict[pytest.Config, Client] = {}
 """The value of ``fencedlock_client`` while it is set up. Only that fixture changes it."""
 
+_ignored_variable: set[pytest.Config] = set()
+"""The runs that have used another lock server than the one in ``FENCEDLOCK_URL``."""
+
 
 def _wrapper(*, tryfirst: bool = False) -> Callable[[Callable[..., object]], Any]:
     """Declare a hook wrapper, or omit the hook if pluggy is too old to support wrappers."""
@@ -44,6 +48,12 @@ def _run(config: pytest.Config) -> Run:
 
 def _is_used() -> bool:
     return _IS_SUPPORTED and "fencedlock.testing._run" in sys.modules
+
+
+def _note_ignored_variable(config: pytest.Config) -> None:
+    if os.environ.get("FENCEDLOCK_URL", "") not in ("", config.option.fencedlock_url):
+        _ignored_variable.add(config)
+        getattr(config, "workeroutput", {})["fencedlock_ignored_variable"] = True
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -141,11 +151,31 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     """Leave the run."""
     if _is_used():
         _run(session.config).close()
+        _note_ignored_variable(session.config)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    """Find out whether an xdist worker has ignored ``FENCEDLOCK_URL``."""
+    if getattr(node, "workeroutput", {}).get("fencedlock_ignored_variable"):
+        _ignored_variable.add(node.config)
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Say that ``FENCEDLOCK_URL`` was ignored. A warning would fail suites that forbid warnings."""
+    if terminalreporter.config in _ignored_variable:
+        _ignored_variable.remove(terminalreporter.config)
+        terminalreporter.write_line(
+            "fencedlock: the pytest plugin ignored FENCEDLOCK_URL, in case it names a production "
+            'server. To use that server, pass --fencedlock-url="$FENCEDLOCK_URL"',
+            yellow=True,
+        )
 
 
 @pytest.fixture(scope="session")
 def fencedlock_url(pytestconfig: pytest.Config) -> str:
     """The URL of the lock server, as set by ``--fencedlock-url``."""
+    _note_ignored_variable(pytestconfig)
     return str(pytestconfig.option.fencedlock_url)
 
 

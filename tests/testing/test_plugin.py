@@ -534,3 +534,27 @@ def test_on_postgresql_only_the_tests_that_share_are_refused(postgresql_suite: S
     )
     assert " 1 passed, 3 errors" in said
     assert said.count("PostgreSQL does not support shared=, permits= and one_of(): use") >= 3
+
+
+MARKED = "@pytest.mark.fencedlock('db')\ndef test_it(): pass"
+WITH_CLIENT = "def test_it(fencedlock_client): pass"
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "is_ignored"),
+    [
+        ("--fencedlock-url=memory://", WITH_CLIENT, True),
+        pytest.param("-n1", MARKED, True, marks=pytest.mark.slow),
+        ("--fencedlock-url=memory://S3cret", WITH_CLIENT, False),
+        ("", "def test_it(): pass", False),
+    ],
+    ids=["client", "xdist", "same", "unused"],
+)
+def test_the_plugin_says_that_it_ignores_the_variable(
+    options: str, code: str, is_ignored: bool, suite: Suite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FENCEDLOCK_URL", "memory://S3cret")
+    said = suite.run(f"-q -Werror {options}", code)
+    assert "1 passed" in said
+    assert said.count("ignored FENCEDLOCK_URL") == is_ignored
+    assert "S3cret" not in said
