@@ -14,6 +14,7 @@ from typing import Any, TypedDict, Unpack
 from fencedlock._api.base_client import find_default_client_by, state_of
 from fencedlock._api.client import Client, Recipe
 from fencedlock._backends.registry import backend_factory
+from fencedlock._backends.url_objects import unwrapped
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import (
@@ -105,7 +106,9 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     is None. See :doc:`/reference/settings` for all URL options and environment variables.
 
     Args:
-        target: A URL, or one of these existing client objects:
+        target: A URL. It can be a string, a ``URL`` of SQLAlchemy such as ``engine.url``, or a
+            pydantic type such as ``PostgresDsn``, ``RedisDsn`` or ``SecretStr``. You can also pass
+            one of these existing client objects:
 
             - a ``redis.Redis``, ``valkey.Valkey`` or ``redis.cluster.RedisCluster``
             - the result of ``sentinel.master_for("service")``
@@ -174,7 +177,7 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     """
     refuse_unknown("connect", settings, Settings.__annotations__, {})
     if target is not None:
-        return _connect(target, settings)
+        return _connect(unwrapped(target), settings)
     url = os.environ.get(URL_VARIABLE)
     if not url:
         local = "memory://" if sys.platform == "win32" else "embedded://"
@@ -218,7 +221,7 @@ def _connect(
     if address is not None:
         recipe = Recipe(
             unpickle_client,
-            str.__str__(target),
+            target,
             {**settings, **callbacks._asdict()},
             origin or secrets.token_hex(16),
         )

@@ -22,7 +22,7 @@ _URL = re.compile(
 _LIBPQ_URL = re.compile(
     # libpq also allows ? and # in a password, and @ and # in the value of an option. It would take
     # host?password=a@b for a login and the host b, so a login must not look like a query.
-    r"(postgres[a-z0-9+]*)://(?![^/]*\?[a-z_]{3,}=[^/]*@)(?:([^/]*)@)?([^/?@]*)(/[^?@]*)?"
+    r"(postgres[\w+-]*)://(?![^/]*\?[a-z_]{3,}=[^/]*@)(?:([^/]*)@)?([^/?@]*)(/[^?@]*)?"
     r"(?:\?(?![^=]*@)(.*))?",
     re.IGNORECASE,
 )
@@ -36,6 +36,15 @@ _LIBPQ_HOST = re.compile(
     re.IGNORECASE,
 )
 
+_SQLALCHEMY_SCHEME = re.compile(r"postgres(ql)?\+[\w-]+")
+"""Matches a scheme that names a driver, such as ``postgresql+asyncpg``."""
+
+_HOST_OPTION = re.compile(r"(\[.+\]|[^:]*):([0-9]*)")
+"""Matches the value of a ``host=`` option that includes a port."""
+
+_MASKS = ("***", "**********")
+"""What ``str()`` shows instead of the password, in SQLAlchemy and in pydantic."""
+
 _SECRET_OPTION = re.compile(r".*(password|secret)|scram_.*_key|listen_url")
 """Matches the options whose values are never shown. ``listen_url`` is parsed as a URL itself."""
 
@@ -44,6 +53,9 @@ _CREDENTIALS = re.compile(r"(pass[a-z]*|pwd)\s*=|://.*@", re.IGNORECASE | re.DOT
 
 _PLACE_OPTIONS = ("db", "host", "hostaddr", "port", "dbname", "service")
 """The options that say where the locks are stored."""
+
+_HOST_LISTS = ("host", "hostaddr", "port")
+"""The options of libpq that have one value for each host."""
 
 _ALIASES = {
     "valkey": "redis",
@@ -57,10 +69,6 @@ _ALIASES = {
     "valkey+unix": "unix",
     "redis+unix": "unix",
     "postgres": "postgresql",
-    # The URLs of SQLAlchemy
-    "postgresql+asyncpg": "postgresql",
-    "postgresql+psycopg": "postgresql",
-    "postgresql+psycopg2": "postgresql",
 }
 """Other spellings of schemes. The backends only see the scheme that an alias stands for."""
 
@@ -142,13 +150,15 @@ class Address:
         """
         for name in self.options:
             if name not in known:
-                # Any other name may be the end of an unencoded password, so hide it.
-                is_harmless = re.fullmatch("[a-z_]+", name) and not self.has_secret_query
-                shown = f" {name}=" if is_harmless else ""
                 raise self.error(
-                    f"has the unknown option{shown} in its query: {takes} the settings of "
-                    "fencedlock.connect(), such as ttl="
+                    f"has the unknown option{self.shown_option(name)} in its query: {takes} the "
+                    "settings of fencedlock.connect(), such as ttl="
                 )
+
+    def shown_option(self, name: str) -> str:
+        """Return ``" name="``, or nothing if the name may be the end of an unencoded password."""
+        is_harmless = re.fullmatch("[a-z_]+", name) and not self.has_secret_query
+        return f" {name}=" if is_harmless else ""
 
 
 def parsed(url: str) -> Address:
@@ -164,8 +174,9 @@ def parsed(url: str) -> Address:
         raise _invalid(is_libpq=is_libpq) if "://" in url else _missing_scheme(url)
     scheme, login, hosts, path, query = found.groups("")
     scheme = scheme.lower()
-    if is_libpq:
-        query = query.replace("+", "%2B")  # For libpq, a plus sign is not a space.
+    names_driver = _SQLALCHEMY_SCHEME.fullmatch(scheme) is not None
+    if is_libpq and not names_driver:
+        query = query.replace("+", "%2B")  # A plus sign is a space for SQLAlchemy, but not libpq.
     user, _, password = login.partition(":")
     if _has_misplaced_password(login, hosts, path, query, is_libpq=is_libpq):
         raise ConfigurationError(
@@ -173,16 +184,55 @@ def parsed(url: str) -> Address:
             "user:password@, and the options as ?name=value&name=value. Percent-encode special "
             "characters within each part with urllib.parse.quote(text, safe='')"
         )
-    return Address(
-        _ALIASES.get(scheme, scheme),
+    if password in _MASKS:
+        raise ConfigurationError(
+            "the URL of the lock server has asterisks instead of its password, because str() "
+            "hides the password of SQLAlchemy's URL and pydantic's SecretStr: pass the URL object "
+            "itself, or use get_secret_value(). If this is the real password, write each * as %2A"
+        )
+    usual_scheme = "postgresql" if names_driver else _ALIASES.get(scheme, scheme)
+    address = Address(
+        usual_scheme,
         tuple([_host(host, is_libpq=is_libpq) for host in hosts.split(",")]),
         unquote(path),
         unquote(user),
         unquote(password),
-        dict(parse_qsl(query, keep_blank_values=True)),
-        alias=scheme if scheme in _ALIASES else "",
+        options={},
+        alias="" if scheme == usual_scheme else scheme,
         has_secret_query=re.search("password|secret|@", query) is not None,
     )
+    return replace(address, options=_options(address, query))
+
+
+def _options(address: Address, query: str) -> dict[str, str]:
+    """Return the options in a query, or raise ConfigurationError if one has two values."""
+    values: dict[str, list[str]] = {}
+    for name, value in parse_qsl(query, keep_blank_values=True):
+        values.setdefault(name, []).append(value)
+    if address.scheme == "postgresql":
+        values |= _host_lists(address, values)
+    for name, given in values.items():
+        if len(set(given)) > 1:
+            raise address.error(
+                f"repeats the option{address.shown_option(name)} with different values: keep only "
+                "one of them"
+            )
+    return {name: given[0] for name, given in values.items()}
+
+
+def _host_lists(address: Address, values: dict[str, list[str]]) -> dict[str, list[str]]:
+    """Translate SQLAlchemy's ``host=a:1&host=b:2`` to libpq's ``host=a,b&port=1,2``."""
+    lists = {name: ",".join(values[name]) for name in _HOST_LISTS if name in values}
+    hosts = lists.get("host", "").split(",")
+    is_one_folder = len(hosts) == 1 and hosts[0].startswith("/")  # Its name may contain a colon.
+    matches = [_HOST_OPTION.fullmatch(host) for host in hosts]
+    if any(matches) and not is_one_folder:
+        if "port" in lists:
+            raise address.error("has a port both in host= and in port=: remove port=")
+        pairs = zip(matches, hosts, strict=True)
+        lists["host"] = ",".join([found[1].strip("[]") if found else host for found, host in pairs])
+        lists["port"] = ",".join([found[2] if found else "" for found in matches])
+    return {name: [joined] for name, joined in lists.items()}
 
 
 def _has_misplaced_password(

@@ -28,6 +28,7 @@ from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd.connect import settings_of
 from fencedlock._backends.redis.clients import client_of
 from fencedlock._backends.redis.scripts import scripts_of
+from fencedlock._backends.registry import _SCHEMES
 from fencedlock._backends.urls import Host, parsed, without_password
 from fencedlock._cli import main
 from tests.support.fixture_types import Connect, NewRedis
@@ -532,6 +533,20 @@ def test_what_is_no_url_and_no_client_is_told_what_to_pass(target: Any) -> None:
     ) as caught:
         fencedlock.connect(target)
     assert SECRET not in everything_told(caught.value)
+
+
+@pytest.mark.parametrize("scheme", _SCHEMES)
+def test_a_repeated_option_is_refused(scheme: str) -> None:
+    with pytest.raises(fencedlock.ConfigurationError, match="repeats the option namespace= "):
+        fencedlock.connect(f"{scheme}://h?namespace=a&ttl=5&n%61mespace=b")
+    for query in ("password=S3cret&password=x", "password=x&S3cret=1&S3cret=2"):
+        with pytest.raises(fencedlock.ConfigurationError, match="repeats the option") as caught:
+            fencedlock.connect(f"{scheme}://h?{query}")
+        assert SECRET not in everything_told(caught.value)
+
+
+def test_an_option_may_be_repeated_with_the_same_value() -> None:
+    assert parsed("redis://h?ttl=5&ttl=5").options == {"ttl": "5"}
 
 
 def test_text_of_another_class_is_a_url(connect: Connect) -> None:

@@ -16,6 +16,12 @@ from fencedlock._errors import ConfigurationError
 
 _BOOLEANS = {"true": True, "1": True, "on": True, "false": False, "0": False, "off": False}
 
+_TLS_MODES = ("require", "verify-ca", "verify-full")
+_SSL_MODES = ("disable", "allow", "prefer", *_TLS_MODES)
+
+_DRIVER_OPTIONS = ("prepared_statement_cache_size", "statement_cache_size")
+"""Options that tune the application's asyncpg, and have no meaning for our connections."""
+
 
 def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
     """Return a function that creates the backend of one client.
@@ -68,7 +74,7 @@ def _libpq_keywords() -> set[str]:
 def _target(address: Address, keywords: Collection[str], settings: BackendSettings) -> Target:
     """Translate a URL to the parameters of libpq, whose own errors would quote the password."""
     address.refuse_other_options(
-        {*keywords, "ssl", "requiressl"},
+        {*keywords, "ssl", "requiressl", *_DRIVER_OPTIONS},
         "a PostgreSQL URL accepts the parameters of libpq, durable=, listen_url= and",
     )
     in_address = {
@@ -83,16 +89,38 @@ def _target(address: Address, keywords: Collection[str], settings: BackendSettin
         "connect_timeout": str(math.ceil(settings.socket_timeout_seconds)),
         **{name: value for name, value in in_address.items() if value.strip(",")},
     }
-    for name, value in address.options.items():  # Of two ways to set sslmode, the later one counts.
-        if name == "ssl" and value != "true":
-            raise address.error("has an invalid ssl= option: use sslmode= instead")
-        if name in ("ssl", "requiressl"):
-            parameters["sslmode"] = "require" if value in ("true", "1") else "prefer"
-        else:
-            parameters[name] = value
+    parameters |= {name: value for name, value in address.options.items() if name in keywords}
+    if sslmode := _sslmode(address):
+        parameters["sslmode"] = sslmode
     hosts = parameters.get("host", os.environ.get("PGHOST", ""))
     if "," in hosts + parameters.get("hostaddr", ""):
         parameters.setdefault("target_session_attrs", "read-write")
     if "\0" in "".join(parameters.values()):
         raise address.error("contains a NUL character: remove it")
     return Target(address.shown, parameters)
+
+
+def _sslmode(address: Address) -> str | None:
+    """Return the mode that ``sslmode=``, ``ssl=`` and ``requiressl=`` agree on, if any is given.
+
+    In asyncpg, ``ssl=`` is a mode. In libpq, ``ssl=true`` and ``requiressl=1`` only ask for TLS.
+    """
+    options = address.options
+    modes = {options["sslmode"]} if "sslmode" in options else set()
+    ssl = options.get("ssl", "").lower().replace("_", "-")
+    if ssl in _SSL_MODES:
+        modes.add(ssl)
+    elif ssl == "false":
+        modes.add("disable")
+    elif "ssl" in options and ssl != "true":
+        raise address.error(
+            f"has an invalid ssl= option: use a value of sslmode= ({', '.join(_SSL_MODES)})"
+        )
+    if ssl == "true" or options.get("requiressl") in ("1", "true"):
+        if modes.isdisjoint(_TLS_MODES):
+            modes.add("require")
+    elif "requiressl" in options and not modes:
+        modes.add("prefer")
+    if len(modes) > 1:
+        raise address.error("has options for TLS that contradict each other: keep only sslmode=")
+    return modes.pop() if modes else None

@@ -56,7 +56,8 @@ LIKE_LIBPQ = [
     "h/db?sslmode=verify-full&sslrootcert=system&channel_binding=require",
     "h/db?ssl=true",
     "h/db?ssl=true&sslmode=verify-full",
-    "h/db?sslmode=disable&ssl=true",
+    "/db?host=::1",
+    "/db?host=/cloudsql/project:1",
     "h/db?requiressl=1",
     "h/db?requiressl=0",
     "h/db?application_name=shop&connect_timeout=9&keepalives_idle=3&",
@@ -81,12 +82,44 @@ def test_a_url_means_what_it_means_to_libpq(rest: str, connect: Connect) -> None
     assert ours == expected
 
 
-@pytest.mark.parametrize("scheme", ["postgres", "postgresql+psycopg", "postgresql+asyncpg"])
+DRIVERS = ["psycopg", "psycopg_async", "psycopg2cffi", "asyncpg", "pg8000", "py-postgresql"]
+
+
+@pytest.mark.parametrize("scheme", ["postgres", *[f"postgresql+{each}" for each in DRIVERS]])
 def test_other_spellings_of_the_scheme(scheme: str, connect: Connect) -> None:
     usual = connect("postgresql://joe@h/db")
     other = connect(f"{scheme}://joe@h/db")
     assert parameters_of(other) == parameters_of(usual)
     assert other.realm == usual.realm
+
+
+@pytest.mark.parametrize(
+    ("query", "for_libpq"),
+    [
+        ("host=a:1&host=b:2", "host=a,b&port=1,2"),
+        ("host=a%3A1&host=a%3A2&host=b", "host=a,a,b&port=1,2,"),
+        ("host=a:1", "host=a&port=1"),
+        ("host=[::1]:1&host=::2&host=/run:3", "host=::1,::2,/run&port=1,,3"),
+        ("host=a&host=b&port=1", "host=a,b&port=1"),
+        ("host=a,b,c&port=1&port=1&port=2", "host=a,b,c&port=1,1,2"),
+        ("options=-c+a%3Db%2Bc", "options=-c%20a%3Db+c"),
+        *[(f"ssl={mode}", f"sslmode={mode}") for mode in ("disable", "allow", "prefer", "require")],
+        ("ssl=verify-ca", "sslmode=verify-ca"),
+        ("ssl=verify_full", "sslmode=verify-full"),
+        ("ssl=True", "sslmode=require"),
+        ("ssl=false", "sslmode=disable"),
+        ("sslmode=verify-full&ssl=true", "sslmode=verify-full"),
+        ("sslmode=verify-full&requiressl=0", "sslmode=verify-full"),
+        ("prepared_statement_cache_size=0", ""),
+    ],
+)
+def test_the_options_of_sqlalchemy_and_asyncpg(
+    query: str, for_libpq: str, connect: Connect
+) -> None:
+    ours = connect(f"postgresql+asyncpg:///db?{query}")
+    usual = connect(f"postgresql:///db?{for_libpq}")
+    assert parameters_of(ours) == parameters_of(usual)
+    assert ours.realm == usual.realm
 
 
 def test_our_own_options_do_not_reach_libpq(connect: Connect) -> None:
@@ -153,6 +186,10 @@ def test_a_client_shows_no_password(rest: str, connect: Connect) -> None:
         ("joe:S3cret%00@h/db", "NUL"),
         ("joe:S3cret@h/db?durable=maybe", "durable=true or durable=false"),
         ("joe:S3cret@h/db?ssl=S3cret", "sslmode"),
+        ("joe:S3cret@h/db?sslmode=disable&ssl=true", "contradict"),
+        ("joe:S3cret@h/db?sslmode=verify-full&ssl=require", "contradict"),
+        ("joe:S3cret@h/db?sslmode=require&sslmode=disable", "repeats the option sslmode="),
+        ("joe:S3cret@/db?host=a:1&host=b:2&port=3", "remove port="),
         ("h/db?listen_url=joe:S3cret@g", "listen_url"),
         ("h/db?listen_url=redis://joe:S3cret@g", "listen_url"),
         ("h/db?listen_url=postgresql://joe:S3cret/x@g", "listen_url"),
