@@ -8,6 +8,7 @@ import sys
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
+from datetime import timedelta
 from importlib import import_module
 from typing import (
     Any,
@@ -29,7 +30,7 @@ from fencedlock._api.locks import FairLock
 from fencedlock._api.permits import MAX_VALUE
 from fencedlock._api.semaphore import Semaphore
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import checked_keep
+from fencedlock._core.checks import checked_keep, in_seconds
 from fencedlock._errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import reset_if_forked
@@ -55,16 +56,16 @@ adds to the set and nothing iterates over it, so it has no mutex.
 class LimitOptions(TypedDict, total=False):
     """The other arguments of :func:`limited`."""
 
-    timeout: float | None
+    timeout: float | timedelta | None
     client: Client | None
-    ttl: float | None
-    max_hold: float | None
+    ttl: float | timedelta | None
+    max_hold: float | timedelta | None
 
 
 class Options(LimitOptions, total=False):
     """The other arguments of :func:`exclusive`."""
 
-    at_least: float
+    at_least: float | timedelta
 
 
 class Skipping(Protocol):
@@ -93,11 +94,11 @@ def exclusive(
     name: str,
     *,
     busy: Literal["wait", "skip", "raise", "retry"] = "wait",
-    timeout: float | None = None,
-    at_least: float = 0.0,
+    timeout: float | timedelta | None = None,
+    at_least: float | timedelta = 0.0,
     client: Client | None = None,
-    ttl: float | None = None,
-    max_hold: float | None = None,
+    ttl: float | timedelta | None = None,
+    max_hold: float | timedelta | None = None,
 ) -> Any:
     """Decorate a function so that only one call runs at a time, across all processes and hosts.
 
@@ -120,16 +121,18 @@ def exclusive(
             - ``"retry"`` retries the current Celery task, using the task's retry settings. Outside
               a Celery task, it behaves like ``"raise"``.
 
-        timeout: The maximum time to wait, in seconds. By default, ``busy="wait"`` waits forever and
-            the other modes try once.
-        at_least: Keep the lock unavailable for at least this many seconds from the start of the
-            function, even if the function returns or raises sooner. Use it so that a scheduled job
-            runs only once on hosts whose clocks differ slightly. It has no effect if the caller
-            already holds the lock. Defaults to 0.
+        timeout: The maximum time to wait, in seconds or as a ``timedelta``. By default,
+            ``busy="wait"`` waits forever and the other modes try once.
+        at_least: Keep the lock unavailable for at least this long (seconds or a ``timedelta``) from
+            the start of the function, even if the function returns or raises sooner. Use it so that
+            a scheduled job runs only once on hosts whose clocks differ slightly. It has no effect
+            if the caller already holds the lock. Defaults to 0.
         client: The client of the lock server. Defaults to the default client at the time of each
             call.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
 
     Returns:
         A decorator for a function, a method or an ``async def`` function.
@@ -185,10 +188,10 @@ def limited(
     value: int,
     *,
     busy: Literal["wait", "skip", "raise", "retry"] = "wait",
-    timeout: float | None = None,
+    timeout: float | timedelta | None = None,
     client: Client | None = None,
-    ttl: float | None = None,
-    max_hold: float | None = None,
+    ttl: float | timedelta | None = None,
+    max_hold: float | timedelta | None = None,
 ) -> Any:
     """Decorate a function so that at most ``value`` calls run at a time, across all hosts.
 
@@ -206,12 +209,14 @@ def limited(
         busy: What a call does if no permit is free when the timeout expires. The choices are
             ``"wait"`` (the default), ``"raise"``, ``"skip"`` and ``"retry"``. See
             :func:`exclusive`.
-        timeout: The maximum time to wait, in seconds. By default, ``busy="wait"`` waits forever and
-            the other modes try once.
+        timeout: The maximum time to wait, in seconds or as a ``timedelta``. By default,
+            ``busy="wait"`` waits forever and the other modes try once.
         client: The client of the lock server. Defaults to the default client at the time of each
             call.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
 
     Returns:
         A decorator for a function, a method or an ``async def`` function.
@@ -258,7 +263,7 @@ class _SharedPermit(nullcontext[None]):
 
 
 def _decorator(
-    name: str, make: Callable[[str, bool], Any], busy: str, timeout: float | None
+    name: str, make: Callable[[str, bool], Any], busy: str, timeout: float | timedelta | None
 ) -> Any:
     """Return a decorator that runs each call under the handle that ``make`` returns."""
     timeout_seconds = _checked_timeout(busy, timeout)
@@ -330,7 +335,7 @@ def _raise_if_unfinished(function: Callable[..., Any], result: Any) -> Any:
     )
 
 
-def _checked_timeout(busy: str, timeout: float | None) -> float | None:
+def _checked_timeout(busy: str, timeout: float | timedelta | None) -> float | None:
     """Return for how many seconds a call waits, None for ever. Raises ConfigurationError."""
     if busy not in _BUSY:
         raise ConfigurationError(f"busy must be one of {', '.join(_BUSY)}, not {busy!r}")
@@ -339,8 +344,10 @@ def _checked_timeout(busy: str, timeout: float | None) -> float | None:
     try:
         seconds_to_wait(True, timeout)
     except (ValueError, OverflowError, TypeError) as error:
-        raise ConfigurationError(f"timeout must be a number of seconds: {error}") from error
-    return None if timeout == -1 else timeout
+        raise ConfigurationError(
+            f"timeout must be a number of seconds or a timedelta: {error}"
+        ) from error
+    return None if timeout == -1 else in_seconds(timeout)
 
 
 class _Kept(BaseLock):
@@ -362,7 +369,7 @@ class _Kept(BaseLock):
         """Record the time from which ``at_least`` counts."""
         self._keep_until = now_seconds() + self._at_least_seconds
 
-    def _keep_seconds(self, keep: float) -> float:
+    def _keep_seconds(self, keep: float | timedelta) -> float | timedelta:
         """Return the ``keep`` for a release that was called with this value."""
         left = self._keep_until - now_seconds()
         return left if left > 0 and self.depth == 1 else keep
@@ -374,7 +381,7 @@ def _function_begins(lock: object) -> None:
 
 
 class _ThreadLock(_Kept, FairLock):
-    def release(self, *, keep: float = 0.0) -> None:
+    def release(self, *, keep: float | timedelta = 0.0) -> None:
         super().release(keep=self._keep_seconds(keep))
 
 
@@ -385,7 +392,7 @@ def _task_lock() -> type[_Kept]:
     from fencedlock.asyncio._operations import Release
 
     class TaskLock(_Kept, FairTaskLock):
-        def release(self, *, keep: float = 0.0) -> Release:
+        def release(self, *, keep: float | timedelta = 0.0) -> Release:
             return super().release(keep=self._keep_seconds(keep))
 
     return TaskLock

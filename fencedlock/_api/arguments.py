@@ -7,9 +7,10 @@ import math
 import operator
 import threading
 from collections.abc import Callable
+from datetime import timedelta
 from typing import ParamSpec
 
-from fencedlock._core.checks import refuse_unknown
+from fencedlock._core.checks import in_seconds, refuse_unknown
 from fencedlock._errors import ConfigurationError
 
 _P = ParamSpec("_P")
@@ -65,12 +66,16 @@ def explaining_arguments(
     return decorate
 
 
-def seconds_to_wait(blocking: bool, timeout: float) -> float:
+def seconds_to_wait(blocking: bool, timeout: float | timedelta) -> float:
     """Return the seconds that ``acquire`` may wait, which are infinite for a timeout of -1.
 
     The checks and the texts of their errors are those of ``threading.RLock.acquire``.
     """
-    if not isinstance(timeout, float):
+    if isinstance(timeout, timedelta):
+        timeout = timeout.total_seconds()
+        if timeout < 0:  # Only the number -1 means no limit. A timedelta may be computed.
+            raise ValueError("timeout value must be a non-negative number")
+    elif not isinstance(timeout, float):
         timeout = operator.index(timeout)
     if math.isnan(timeout):
         raise ValueError("Invalid value NaN (not a number)")
@@ -85,6 +90,14 @@ def seconds_to_wait(blocking: bool, timeout: float) -> float:
     if not blocking:
         return 0.0
     return FOR_EVER if timeout == -1 else float(timeout)
+
+
+def lock_timeout(timeout: float | timedelta | None) -> float:
+    """Return the ``timeout`` for ``Lock.acquire``, where -1 means no limit.
+
+    Any other negative timeout, including a timedelta of -1 s, means one attempt.
+    """
+    return -1 if timeout is None or timeout in (-1, math.inf) else max(in_seconds(timeout), 0)
 
 
 def checked_count(what: str, count: int, least: int, most: int) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self
 
 from fencedlock._api.arguments import explaining_arguments
@@ -28,8 +29,8 @@ class BaseLock:
         name: str,
         *,
         client: BaseClient | None = None,
-        ttl: float | None = None,
-        max_hold: float | None = None,
+        ttl: float | timedelta | None = None,
+        max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
         on_at_risk: RiskCallback | None = None,
         on_safe: SafetyCallback | None = None,

@@ -7,13 +7,13 @@ An election is a fair, exclusive lock whose holder has a label. Decision 23 give
 from __future__ import annotations
 
 import logging
-import math
 import os
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Generic, NoReturn, TypeVar
 from urllib.parse import quote, unquote
 
@@ -358,12 +358,7 @@ class Candidacy(Generic[_Term]):
         return term
 
 
-def lock_timeout(seconds: float | None) -> float:
-    """Return the ``timeout`` for ``Lock.acquire``, where -1 means no limit."""
-    return -1 if seconds is None or seconds in (-1, math.inf) else max(seconds, 0)
-
-
-def checked_interval(interval: float) -> float:
+def checked_interval(interval: float | timedelta) -> float:
     """Return the seconds between two requests of ``observe``, or raise ConfigurationError."""
     return checked_seconds("interval", interval, 0.001, MAX_TTL_SECONDS)
 

@@ -9,6 +9,7 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, TypedDict, Unpack
 
 from fencedlock._api.base_client import find_default_client_by, state_of
@@ -64,17 +65,17 @@ They are kept alive so that locks that arrive one after another share one client
 class Settings(TypedDict, total=False):
     """The keyword arguments of :func:`connect`, which explains them."""
 
-    ttl: float | None
+    ttl: float | timedelta | None
     namespace: str | None
-    outage_timeout: float | None
+    outage_timeout: float | timedelta | None
     on_lost: LossCallback | None
     on_at_risk: RiskCallback | None
     on_safe: SafetyCallback | None
-    socket_timeout: float | None
-    token_memory: float | None
+    socket_timeout: float | timedelta | None
+    token_memory: float | timedelta | None
     min_replicas: int | None
-    lock_delay: float | None
-    quarantine: float | None
+    lock_delay: float | timedelta | None
+    quarantine: float | timedelta | None
 
 
 def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
@@ -121,12 +122,13 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         **settings: The keyword arguments below.
 
     Keyword Args:
-        ttl: The default length of a :term:`lease` in seconds, at least 0.1. If a holder's process
-            dies, others wait at most this long. Defaults to 30.
+        ttl: The default length of a :term:`lease` in seconds or as a ``timedelta``, at least 0.1.
+            If a holder's process dies, others wait at most this long. Defaults to 30.
         namespace: The prefix of every key on the server. Defaults to ``"fencedlock"``.
         outage_timeout: How long an ``acquire()`` without a timeout keeps retrying an unreachable
-            server, in seconds. Defaults to 30. If the client has never reached the server and the
-            connection is refused, the call fails at once, because the URL is probably wrong.
+            server, in seconds or as a ``timedelta``. Defaults to 30. If the client has never
+            reached the server and the connection is refused, the call fails at once, because the
+            URL is probably wrong.
         on_lost: Called as ``on_lost(lock, reason)`` when a lease is lost. This callback,
             ``on_at_risk`` and ``on_safe`` apply to locks that have no callback of their own.
             Callbacks run on background threads, and the callbacks of one lock run in the order of
@@ -134,11 +136,12 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         on_at_risk: Called as ``on_at_risk(lock, remaining)`` when a renewal fails. The lease
             expires in ``remaining`` seconds unless a retry succeeds. Defaults to None.
         on_safe: Called as ``on_safe(lock)`` when renewals succeed again. Defaults to None.
-        socket_timeout: How long one request waits for its response, in seconds. Defaults to 5. A
-            request for a lock never waits longer than 30% of that lock's lease.
-        token_memory: How long Redis remembers the last token of an unused lock, in seconds. Must be
-            at least 60, and at least ``ttl`` plus ``lock_delay``. Defaults to 7 days. Not supported
-            on etcd or PostgreSQL. Use the same value in all clients.
+        socket_timeout: How long one request waits for its response, in seconds or as a
+            ``timedelta``. Defaults to 5. A request for a lock never waits longer than 30% of that
+            lock's lease.
+        token_memory: How long Redis remembers the last token of an unused lock, in seconds or as a
+            ``timedelta``. Must be at least 60, and at least ``ttl`` plus ``lock_delay``. Defaults
+            to 7 days. Not supported on etcd or PostgreSQL. Use the same value in all clients.
 
             Rarely used locks are forgotten sooner, except on Redis Cluster. If a lock was acquired
             fewer than 100 times, Redis forgets its last token one hour after a normal release.
@@ -150,15 +153,15 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             call raises :class:`BackendUnavailableError`. Defaults to 0. Use the same value in all
             clients.
         lock_delay: How long a lock stays unavailable after its holder has lost it instead of
-            releasing it, in seconds. The delay gives the old holder's last writes time to finish,
-            which helps if your resource cannot check tokens. Defaults to 0. Not supported with a
-            quorum of Redis servers. Use the same value in all clients.
+            releasing it, in seconds or as a ``timedelta``. The delay gives the old holder's last
+            writes time to finish, which helps if your resource cannot check tokens. Defaults to 0.
+            Not supported with a quorum of Redis servers. Use the same value in all clients.
         quarantine: How long a quorum ignores one of its servers after that server restarts, in
-            seconds. A restarted server may have forgotten who holds the locks, so it must not vote
-            until the leases from before the restart have expired. For the same reason, a lease
-            longer than the quarantine is rejected. Give every client a quarantine of at least the
-            longest ``ttl`` that any client uses. Defaults to ``ttl``. 0 disables the quarantine,
-            which is safe only for servers that never lose data.
+            seconds or as a ``timedelta``. A restarted server may have forgotten who holds the
+            locks, so it must not vote until the leases from before the restart have expired. For
+            the same reason, a lease longer than the quarantine is rejected. Give every client a
+            quarantine of at least the longest ``ttl`` that any client uses. Defaults to ``ttl``. 0
+            disables the quarantine, which is safe only for servers that never lose data.
 
     Returns:
         A new client.

@@ -6,10 +6,11 @@ import inspect
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
-from fencedlock._api.arguments import explaining_arguments, seconds_to_wait
+from fencedlock._api.arguments import explaining_arguments, lock_timeout, seconds_to_wait
 from fencedlock._api.base_client import BaseClient
 from fencedlock._api.candidacy import (
     BaseTerm,
@@ -21,7 +22,6 @@ from fencedlock._api.candidacy import (
     can_pass,
     checked_interval,
     find_leader,
-    lock_timeout,
     may_campaign_again,
 )
 from fencedlock._api.handle import handle_of, hurry_releases
@@ -62,14 +62,18 @@ class Term(BaseTerm, Lock):
     _handle: TermHandle
 
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
     ) -> bool:
         """Wait for the leadership. Call :meth:`Election.campaign` instead of this method.
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 
@@ -94,7 +98,7 @@ class Term(BaseTerm, Lock):
                     raise
         return False
 
-    def release(self, *, keep: float = 0.0) -> None:
+    def release(self, *, keep: float | timedelta = 0.0) -> None:
         """Give up the leadership. Releasing a term a second time does nothing.
 
         Args:
@@ -129,8 +133,8 @@ class BaseElection(Primitive, Generic[_Term]):
         *,
         candidate: str = "",
         client: BaseClient | None = None,
-        ttl: float | None = None,
-        max_hold: float | None = None,
+        ttl: float | timedelta | None = None,
+        max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
         on_at_risk: RiskCallback | None = None,
         on_safe: SafetyCallback | None = None,
@@ -164,8 +168,10 @@ class Election(BaseElection[Term]):
         candidate: A label that other instances see in :meth:`leader`, such as this instance's
             address. By default, they see its host name, process ID and thread ID.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -187,12 +193,14 @@ class Election(BaseElection[Term]):
 
     _kind = LockKind()
 
-    def campaign(self, timeout: float | None = None, *, cancel: Cancellation | None = None) -> Term:
+    def campaign(
+        self, timeout: float | timedelta | None = None, *, cancel: Cancellation | None = None
+    ) -> Term:
         """Wait until this candidate becomes the leader, for a single term.
 
         Args:
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, None, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, None, waits forever.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 
@@ -335,7 +343,7 @@ class Election(BaseElection[Term]):
         """
         return find_leader(self._spec)
 
-    def observe(self, interval: float = 0.1) -> Iterator[Leader | None]:
+    def observe(self, interval: float | timedelta = 0.1) -> Iterator[Leader | None]:
         """Watch the election for changes of leader.
 
         This method polls the server, so it can miss a term that is shorter than ``interval``.
@@ -343,7 +351,7 @@ class Election(BaseElection[Term]):
         again.
 
         Args:
-            interval: The time between two polls, in seconds. Defaults to 0.1.
+            interval: The time between two polls, in seconds or as a ``timedelta``. Defaults to 0.1.
 
         Yields:
             The current leader first, and then the new leader after each change. None means that the

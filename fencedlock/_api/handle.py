@@ -16,6 +16,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterable
+from datetime import timedelta
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from fencedlock._api.arguments import FOR_EVER
@@ -295,10 +296,12 @@ class Handle:
         if self.permit_request is not None:
             raise ConfigurationError(f"{what} is supported only by RLock, FairLock and Lock")
 
-    def checked_keep(self, keep: float) -> float:
+    def checked_keep(self, keep: float | timedelta) -> float:
         """Return the seconds for ``release(keep=...)``, or raise ConfigurationError."""
-        self.refuse_unless_plain(Feature.KEEP, "release(keep=...)")
-        return checked_keep(keep)
+        seconds = checked_keep(keep)
+        if seconds:
+            self.refuse_unless_plain(Feature.KEEP, "release(keep=...)")
+        return seconds
 
     def nested_keep_error(self, depth: int) -> ConfigurationError:
         """Return the error for ``keep`` in a release that is not the last one."""
@@ -306,7 +309,7 @@ class Handle:
             f"lock {self.name!r} was acquired {depth} times: pass keep= only to the last release()"
         )
 
-    def to_detach(self, ttl: float | None) -> NewLease:
+    def to_detach(self, ttl: float | timedelta | None) -> NewLease:
         """Check the call of ``detach``. Return the hold, and how long it lasts while detached."""
         self.refuse_unless_plain(Feature.DETACH, "detach()")
         hold = self.own_hold("cannot detach un-acquired lock")
@@ -318,7 +321,7 @@ class Handle:
             )
         return NewLease(hold, lease_seconds)
 
-    def to_renew(self, ttl: float | None) -> NewLease:
+    def to_renew(self, ttl: float | timedelta | None) -> NewLease:
         """Check the call of ``renew``. Return the hold, and the new length of its lease."""
         hold = self.usable_hold()
         return NewLease(hold, hold.lease_seconds if ttl is None else checked_ttl(ttl))
@@ -426,7 +429,7 @@ class CallerOwned(Handle):
             )
         return False
 
-    def release(self, keep: float) -> None:
+    def release(self, keep: float | timedelta) -> None:
         """Release one level of the caller's hold. The last level blocks for the response."""
         if not initialized[0]:
             reset_if_forked()
@@ -489,7 +492,7 @@ class ObjectOwned(Handle):
             reset_if_forked()
         return acquire(self.settings, self._owner.here(), timeout_seconds, cancel)
 
-    def release(self, keep: float) -> None:
+    def release(self, keep: float | timedelta) -> None:
         """Release the hold, and block for the response."""
         keep_seconds = 0.0 if keep == 0 else self.checked_keep(keep)
         release(self.settings, self.begin_release(), keep_seconds)

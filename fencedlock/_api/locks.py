@@ -7,6 +7,7 @@ These classes check arguments and document the behaviour. The work is done by th
 from __future__ import annotations
 
 import threading
+from datetime import timedelta
 
 from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
@@ -20,6 +21,7 @@ from fencedlock._api.statement import (
     leave,
     leave_condition,
 )
+from fencedlock._core.checks import in_seconds
 from fencedlock._core.info import LockInfo
 from fencedlock._runtime.blocking import attach
 from fencedlock._runtime.cancellation import Cancellation
@@ -33,12 +35,16 @@ class BlockingLock(WithStatement, BaseLock):
     """The base class of the locks that block their thread."""
 
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
     ) -> bool:
         """Acquire the lock."""
         raise NotImplementedError
 
-    def release(self, *, keep: float = 0.0) -> None:
+    def release(self, *, keep: float | timedelta = 0.0) -> None:
         """Release the lock."""
         raise NotImplementedError
 
@@ -55,11 +61,12 @@ class BlockingLock(WithStatement, BaseLock):
     def _client_state(self) -> ClientState:
         return self._handle.settings.state
 
-    def within(self, timeout: float) -> Within:
+    def within(self, timeout: float | timedelta) -> Within:
         """Acquire the lock in a ``with`` statement, with a timeout.
 
         Args:
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting.
 
         Returns:
             A context manager that acquires the lock, provides the fencing token, and releases the
@@ -80,7 +87,7 @@ class BlockingLock(WithStatement, BaseLock):
             acquired
         """
         seconds_to_wait(True, timeout)
-        return Within(self, timeout)
+        return Within(self, in_seconds(timeout))
 
     def locked(self) -> bool:
         """Check whether anyone, in any process, holds the lock.
@@ -119,7 +126,7 @@ class BlockingLock(WithStatement, BaseLock):
         hold = self._handle.hold_around() or self._handle.settings.latest
         return threading.Event() if hold is None else hold.lost_event()
 
-    def renew(self, ttl: float | None = None) -> None:
+    def renew(self, ttl: float | timedelta | None = None) -> None:
         """Renew the lease now, and optionally change its length.
 
         You rarely need this method, because a background thread renews the lease. Use it to get a
@@ -127,8 +134,8 @@ class BlockingLock(WithStatement, BaseLock):
         holds the GIL.
 
         Args:
-            ttl: The new length of the lease in seconds. Later renewals also use this length, until
-                the lock is released. Defaults to the current length.
+            ttl: The new length of the lease in seconds or as a ``timedelta``. Later renewals also
+                use this length, until the lock is released. Defaults to the current length.
 
         Raises:
             NotOwnedError: The caller does not hold the lock.
@@ -139,7 +146,7 @@ class BlockingLock(WithStatement, BaseLock):
         lease = self._handle.to_renew(ttl)
         renew(self._handle.settings.state, lease.hold, lease.seconds)
 
-    def detach(self, *, ttl: float | None = None) -> str:
+    def detach(self, *, ttl: float | timedelta | None = None) -> str:
         """Give up ownership without releasing the lock, so that another process can take it over.
 
         The lock stays locked on the server, but its lease is no longer renewed. If nobody calls
@@ -151,9 +158,9 @@ class BlockingLock(WithStatement, BaseLock):
         See :doc:`/howto/handover`.
 
         Args:
-            ttl: How long the lock stays reserved for the receiver, in seconds. Defaults to the
-                length of the lease. etcd rounds this time up to whole seconds, and to the server's
-                minimum lease.
+            ttl: How long the lock stays reserved for the receiver, in seconds or as a
+                ``timedelta``. Defaults to the length of the lease. etcd rounds this time up to
+                whole seconds, and to the server's minimum lease.
 
         Returns:
             A single-use secret for :meth:`attach`, :meth:`attaching` or
@@ -205,15 +212,18 @@ class BlockingLock(WithStatement, BaseLock):
         handle.raise_if_not_attachable()
         attach(handle.settings, handle.acquiring_owner(), secret)
 
-    def attaching(self, secret: str, *, or_acquire_within: float | None = None) -> Attaching:
+    def attaching(
+        self, secret: str, *, or_acquire_within: float | timedelta | None = None
+    ) -> Attaching:
         """Take over a detached lock in a ``with`` statement.
 
         Args:
             secret: The string that :meth:`detach` returned.
-            or_acquire_within: A timeout in seconds. If the secret was already used or has expired,
-                wait up to this long to acquire the lock normally, with a new token. Others may have
-                held the lock since it was detached. This option is for task queues that can deliver
-                a job twice. Defaults to None, which raises ``NotOwnedError`` for such a secret.
+            or_acquire_within: A timeout in seconds or as a ``timedelta``. If the secret was already
+                used or has expired, wait up to this long to acquire the lock normally, with a new
+                token. Others may have held the lock since it was detached. This option is for task
+                queues that can deliver a job twice. Defaults to None, which raises
+                ``NotOwnedError`` for such a secret.
 
         Returns:
             A context manager that attaches the lock, provides the fencing token, and releases the
@@ -267,15 +277,16 @@ class RLock(BlockingLock):
             the lock. At most 4096 bytes in UTF-8.
         client: The client of the lock server. Defaults to the result of :func:`default_client`,
             which is looked up when the lock is first used.
-        ttl: The length of the :term:`lease` in seconds, at least 0.1. A background thread renews
-            the lease while the lock is held. If the process dies, others wait at most this long.
-            Defaults to the client's ``ttl``, which is 30 unless you change it, or to ``max_hold``
-            if that is shorter.
-        max_hold: The maximum time to hold the lock, in seconds. The lease expires after this time,
-            so a thread that hangs loses the lock. Must be at least ``ttl``, if you pass both. If it
-            equals the length of the lease, the lease is never renewed in the background. The holder
-            can still extend the lease beyond ``max_hold``, by calling :meth:`renew` or by making a
-            nested call of :meth:`acquire`. Defaults to no limit.
+        ttl: The length of the :term:`lease` in seconds or as a ``timedelta``, at least 0.1. A
+            background thread renews the lease while the lock is held. If the process dies, others
+            wait at most this long. Defaults to the client's ``ttl``, which is 30 unless you change
+            it, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lock, in seconds or as a ``timedelta``. The lease
+            expires after this time, so a thread that hangs loses the lock. Must be at least
+            ``ttl``, if you pass both. If it equals the length of the lease, the lease is never
+            renewed in the background. The holder can still extend the lease beyond ``max_hold``, by
+            calling :meth:`renew` or by making a nested call of :meth:`acquire`. Defaults to no
+            limit.
         on_lost: Called as ``on_lost(lock, reason)`` if the lease is lost. ``reason`` is a message
             that explains why. Defaults to the client's callback.
         on_at_risk: Called as ``on_at_risk(lock, remaining)`` when a renewal fails. The lease
@@ -301,7 +312,11 @@ class RLock(BlockingLock):
     _handle: CallerOwned
 
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
     ) -> bool:
         """Acquire the lock, waiting for it if necessary.
 
@@ -310,8 +325,8 @@ class RLock(BlockingLock):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 
@@ -347,7 +362,7 @@ class RLock(BlockingLock):
         seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
         return self._handle.acquire(seconds, cancel)
 
-    def release(self, *, keep: float = 0.0) -> None:
+    def release(self, *, keep: float | timedelta = 0.0) -> None:
         """Release the lock.
 
         If the thread has acquired the lock several times, only the last release frees the lock.
@@ -359,9 +374,9 @@ class RLock(BlockingLock):
         before it has started to release the lock. In that case, the lock is still held.
 
         Args:
-            keep: Keep the lock unavailable for this many seconds after the release, even if this
-                process exits. Use it to stop a host whose clock is slightly behind from repeating a
-                scheduled job. Defaults to 0.
+            keep: Keep the lock unavailable for this long (seconds or a ``timedelta``) after the
+                release, even if this process exits. Use it to stop a host whose clock is slightly
+                behind from repeating a scheduled job. Defaults to 0.
 
                 etcd rounds this time up to whole seconds, and to the server's minimum lease. If the
                 release cannot reach the server before the lease expires, ``keep`` has no effect,
@@ -396,8 +411,10 @@ class FairLock(RLock):
     Args:
         name: The name of the lock, such as ``"orders/42"``.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -433,8 +450,10 @@ class Lock(BlockingLock):
     Args:
         name: The name of the lock, such as ``"orders/42"``.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -459,7 +478,11 @@ class Lock(BlockingLock):
     _handle: ObjectOwned
 
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
     ) -> bool:
         """Acquire the lock, waiting for it if necessary.
 
@@ -468,8 +491,8 @@ class Lock(BlockingLock):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 
@@ -489,9 +512,10 @@ class Lock(BlockingLock):
             ValueError: ``timeout`` is negative (other than -1), or is combined with
                 ``blocking=False``.
         """
-        return self._handle.acquire(seconds_to_wait(blocking, timeout), cancel)
+        seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
+        return self._handle.acquire(seconds, cancel)
 
-    def release(self, *, keep: float = 0.0) -> None:
+    def release(self, *, keep: float | timedelta = 0.0) -> None:
         """Release the lock, from any thread or task.
 
         If the server is down, this method does not raise an error. A background thread retries the
@@ -501,8 +525,8 @@ class Lock(BlockingLock):
         before it has started to release the lock. In that case, the lock is still held.
 
         Args:
-            keep: Keep the lock unavailable for this many seconds after the release. Defaults to 0.
-                See :meth:`fencedlock.RLock.release`.
+            keep: Keep the lock unavailable for this long (seconds or a ``timedelta``) after the
+                release. Defaults to 0. See :meth:`fencedlock.RLock.release`.
 
         Raises:
             NotOwnedError: This object does not hold the lock.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Iterable
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar, cast
@@ -93,11 +94,12 @@ class BaseMultiLock(Generic[_Lock]):
         """
         return tuple([handle_of(lock).usable_hold().fencing_token for lock in self.locks])
 
-    def within(self, timeout: float) -> Self:
+    def within(self, timeout: float | timedelta) -> Self:
         """Acquire all the locks in a ``with`` or ``async with`` statement, with a timeout.
 
         Args:
-            timeout: The maximum total time to wait, in seconds. 0 means try once without waiting.
+            timeout: The maximum total time to wait, in seconds or as a ``timedelta``. 0 means try
+                once without waiting.
 
         Returns:
             A new ``MultiLock`` of the same locks, to use as the context manager.
@@ -294,7 +296,11 @@ class MultiLock(BaseMultiLock[BlockingLock]):
         self._next_statement = _NextStatement()
 
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
     ) -> bool:
         """Acquire all the locks, waiting for them if necessary.
 
@@ -303,8 +309,8 @@ class MultiLock(BaseMultiLock[BlockingLock]):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum total time to wait, in seconds. 0 means try once without waiting.
-                The default, -1, waits forever.
+            timeout: The maximum total time to wait, in seconds or as a ``timedelta``. 0 means try
+                once without waiting. The default, -1, waits forever.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 

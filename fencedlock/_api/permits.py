@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
+from datetime import timedelta
 from typing import NoReturn, Protocol
 
-from fencedlock._api.arguments import checked_count, seconds_to_wait
+from fencedlock._api.arguments import checked_count, lock_timeout, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import Handle, ObjectOwned, handle_of
 from fencedlock._api.spec import LockKind, LockSpec
@@ -40,7 +41,9 @@ class PermitHandle(ObjectOwned):
 
     _is_acquiring = False
 
-    def acquire_once(self, blocking: bool, timeout: float, cancel: Cancellation | None) -> bool:
+    def acquire_once(
+        self, blocking: bool, timeout: float | timedelta, cancel: Cancellation | None
+    ) -> bool:
         """Block until the permits are acquired, or raise ConfigurationError if they are in use."""
         self.begin_acquiring()
         try:
@@ -76,10 +79,12 @@ class BasePermit(BaseLock):
 
     _handle: PermitHandle
 
-    def __init__(self, spec: LockSpec, request: PermitRequest, timeout: float | None) -> None:
+    def __init__(
+        self, spec: LockSpec, request: PermitRequest, timeout: float | timedelta | None
+    ) -> None:
         spec.bind()
         self._handle = PermitHandle(self, spec, request)
-        self._timeout = -1 if timeout is None or timeout == -1 else max(0, timeout)
+        self._timeout = lock_timeout(timeout)
 
     @property
     def slots(self) -> tuple[int, ...]:

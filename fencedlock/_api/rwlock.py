@@ -6,6 +6,7 @@ Each side of a read-write lock is a FairLock whose claims request its mode.
 from __future__ import annotations
 
 import weakref
+from datetime import timedelta
 from functools import partial
 from typing import Any, Unpack
 
@@ -97,7 +98,11 @@ class ReadLock(FairLock):
     _kind = READER
 
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
     ) -> bool:
         """Acquire the lock for reading.
 
@@ -105,8 +110,8 @@ class ReadLock(FairLock):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 
@@ -145,14 +150,18 @@ class WriteLock(FairLock):
         self._sides = Sides(handle_of(self._read), self._handle)
 
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
     ) -> bool:
         """Acquire the lock for writing, waiting until no other reader or writer holds it.
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 
@@ -168,7 +177,7 @@ class WriteLock(FairLock):
         self._sides.raise_if_upgrade()
         return super().acquire(blocking, timeout, cancel=cancel)
 
-    def release(self, *, keep: float = 0.0) -> None:
+    def release(self, *, keep: float | timedelta = 0.0) -> None:
         """Release the write lock.
 
         After :meth:`RWLock.downgrade`, this method releases the read lock instead.
@@ -216,8 +225,10 @@ class RWLock(BaseRWLock):
     Args:
         name: The name of the lock, such as ``"catalog"``.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -246,8 +257,8 @@ class RWLock(BaseRWLock):
         name: str,
         *,
         client: BaseClient | None = None,
-        ttl: float | None = None,
-        max_hold: float | None = None,
+        ttl: float | timedelta | None = None,
+        max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
         on_at_risk: RiskCallback | None = None,
         on_safe: SafetyCallback | None = None,

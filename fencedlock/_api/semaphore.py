@@ -7,6 +7,7 @@ semaphore has a ``Counter`` for its limit, and a ``Ledger`` of the permits that 
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
@@ -26,6 +27,7 @@ from fencedlock._api.permits import (
 )
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._api.statement import ExitWatch, WithStatement
+from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
 from fencedlock._errors import FencedLockError, NotOwnedError
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
@@ -62,7 +64,11 @@ class Permit(BasePermit, Lock):
         return self
 
     def acquire(
-        self, blocking: bool = True, timeout: float = -1, *, cancel: Cancellation | None = None
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
     ) -> bool:
         """Acquire the permits without a ``with`` statement.
 
@@ -70,8 +76,9 @@ class Permit(BasePermit, Lock):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, uses the timeout that was passed to :meth:`Semaphore.permit`.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, uses the timeout that was passed to
+                :meth:`Semaphore.permit`.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 
@@ -106,8 +113,8 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         value: int = 1,
         *,
         client: BaseClient | None = None,
-        ttl: float | None = None,
-        max_hold: float | None = None,
+        ttl: float | timedelta | None = None,
+        max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
         on_at_risk: RiskCallback | None = None,
         on_safe: SafetyCallback | None = None,
@@ -117,7 +124,7 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         self._counter = Counter(self._spec, value)
         self._ledger: Ledger[_Permit] = Ledger()
 
-    def permit(self, n: int = 1, *, timeout: float | None = None) -> _Permit:
+    def permit(self, n: int = 1, *, timeout: float | timedelta | None = None) -> _Permit:
         """Acquire permits in a ``with`` or ``async with`` statement.
 
         Use this method when you need a timeout, several permits, or the permit's slot number.
@@ -128,8 +135,8 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
 
         Args:
             n: The number of permits, from 1 to 1000. Defaults to 1.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, None, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, None, waits forever.
 
         Returns:
             A :class:`Permit`, which acquires the permits when the block is entered.
@@ -142,7 +149,9 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         """
         return self._permit_class(self._spec, self._counter.request(n), timeout)
 
-    def _permit_for_acquire(self, blocking: bool, timeout: float | None, n: int) -> _Permit:
+    def _permit_for_acquire(
+        self, blocking: bool, timeout: float | timedelta | None, n: int
+    ) -> _Permit:
         """Check the arguments of ``acquire``, and return a permit that has their timeout."""
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
@@ -154,7 +163,7 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         if not blocking:
             return self.permit(n, timeout=0)
         # A negative timeout makes one attempt, as in threading.Semaphore.
-        return self.permit(n, timeout=None if timeout is None else max(0, timeout))
+        return self.permit(n, timeout=None if timeout is None else max(0, in_seconds(timeout)))
 
     def _take_back(
         self, n: int, *, ends_statement: bool = False, entered: Hold | None = None
@@ -216,8 +225,10 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         value: The limit, which is the number of permits that can be held at the same time. Defaults
             to 1.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -241,7 +252,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
     def acquire(
         self,
         blocking: bool = True,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         *,
         n: int = 1,
         cancel: Cancellation | None = None,
@@ -254,8 +265,8 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, None, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, None, waits forever.
             n: The number of permits, from 1 to 1000. Defaults to 1.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
@@ -382,8 +393,10 @@ class BoundedSemaphore(Semaphore):
         value: The limit, which is the number of permits that can be held at the same time. Defaults
             to 1.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from typing import Any, NamedTuple, Protocol, Self, TypedDict
 
 from fencedlock._api.base_client import BaseClient, ClientForLock, find_default_client, state_of
@@ -27,8 +28,8 @@ from fencedlock._runtime.client_state import LockEntry
 class LockOptions(TypedDict, total=False):
     """The keyword arguments that all locks accept. :class:`fencedlock.RLock` describes them."""
 
-    ttl: float | None
-    max_hold: float | None
+    ttl: float | timedelta | None
+    max_hold: float | timedelta | None
     on_lost: LossCallback | None
     on_at_risk: RiskCallback | None
     on_safe: SafetyCallback | None
@@ -103,8 +104,8 @@ class LockSpec:
         name: str,
         kind: LockKind,
         client: BaseClient | None,
-        ttl: float | None = None,
-        max_hold: float | None = None,
+        ttl: float | timedelta | None = None,
+        max_hold: float | timedelta | None = None,
         callbacks: Callbacks = Callbacks(),  # noqa: B008 - it is immutable
     ) -> None:
         if client is not None and not isinstance(client, BaseClient):

@@ -1,13 +1,14 @@
 """Validation of the names and durations that users pass, for every backend.
 
 Each ``checked_*`` function returns its argument if it is valid, and raises ConfigurationError
-otherwise.
+otherwise. Durations are returned in seconds.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
+from datetime import timedelta
 from urllib.parse import quote
 
 from fencedlock._errors import ConfigurationError
@@ -77,25 +78,32 @@ MAX_TTL_SECONDS = 366 * 24 * 3600.0
 """The longest allowed lease. The shortest is ``MIN_TTL_SECONDS``."""
 
 
-def checked_ttl(ttl: float) -> float:
-    """Validate the length of a lease in seconds, and return it as a float."""
+def checked_ttl(ttl: float | timedelta) -> float:
+    """Validate the length of a lease."""
     return checked_seconds("ttl", ttl, MIN_TTL_SECONDS, MAX_TTL_SECONDS)
 
 
-def checked_seconds(name: str, seconds: float, least: float, most: float) -> float:
-    """Validate that the setting ``name`` is a number within these bounds, and return a float."""
+def in_seconds(duration: float | timedelta) -> float:
+    """Convert a timedelta to seconds. Anything else is returned as it is, without a check."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def checked_seconds(name: str, duration: float | timedelta, least: float, most: float) -> float:
+    """Validate that the setting ``name`` is a duration within these bounds, and return seconds."""
+    seconds = in_seconds(duration)
     if (
         isinstance(seconds, bool)
         or not isinstance(seconds, (int, float))
         or not least <= seconds <= most
     ):
         raise ConfigurationError(
-            f"{name} must be a number of seconds from {least:g} to {most:.0f}, not {seconds!r}"
+            f"{name} must be a number of seconds from {least:g} to {most:.0f}, or such a "
+            f"timedelta, not {duration!r}"
         )
     return float(seconds)
 
 
-def checked_max_hold(max_hold: float | None, ttl: float | None) -> float | None:
+def checked_max_hold(max_hold: float | timedelta | None, ttl: float | None) -> float | None:
     """Validate how long a hold may be renewed. ``ttl`` is the lock's own, if it has one."""
     if max_hold is None:
         return None
@@ -108,8 +116,8 @@ def checked_max_hold(max_hold: float | None, ttl: float | None) -> float | None:
     return seconds
 
 
-def checked_keep(keep: float, setting: str = "keep") -> float:
-    """Validate the number of seconds for which a lock stays closed after its release."""
+def checked_keep(keep: float | timedelta, setting: str = "keep") -> float:
+    """Validate the time for which a lock stays closed after its release."""
     return checked_seconds(setting, keep, 0.0, MAX_TTL_SECONDS)
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
+from datetime import timedelta
 from functools import partial
 from typing import Any, Self, TypeVar
 
+from fencedlock._api.arguments import lock_timeout
 from fencedlock._api.candidacy import (
     BaseTerm,
     Leader,
@@ -16,7 +18,6 @@ from fencedlock._api.candidacy import (
     can_pass,
     checked_interval,
     find_leader,
-    lock_timeout,
     may_campaign_again,
 )
 from fencedlock._api.election import BaseElection
@@ -66,7 +67,7 @@ class Term(BaseTerm, Lock, Coroutine[Any, Any, "Term"]):
                     raise
         return False
 
-    def release(self, *, keep: float = 0.0) -> Release:
+    def release(self, *, keep: float | timedelta = 0.0) -> Release:
         """Give up the leadership. Releasing a term a second time does nothing.
 
         Args:
@@ -128,8 +129,10 @@ class Election(BaseElection[Term]):
         candidate: A label that other instances see in :meth:`leader`, such as this instance's
             address. By default, they see its host name, process ID and thread ID.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -155,7 +158,7 @@ class Election(BaseElection[Term]):
 
     _kind = for_tasks(LockKind())
 
-    def campaign(self, timeout: float | None = None) -> Term:
+    def campaign(self, timeout: float | timedelta | None = None) -> Term:
         """Wait until this candidate becomes the leader, for a single term.
 
         Write ``async with election.campaign() as term:``, which releases the term at the end of the
@@ -163,8 +166,8 @@ class Election(BaseElection[Term]):
         :meth:`Term.release` yourself.
 
         Args:
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, None, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, None, waits forever.
 
         Returns:
             The term. The campaign starts when you await the term or enter the block.
@@ -289,7 +292,7 @@ class Election(BaseElection[Term]):
         """
         return await in_thread(self._spec, find_leader, self._spec)
 
-    async def observe(self, interval: float = 0.1) -> AsyncIterator[Leader | None]:
+    async def observe(self, interval: float | timedelta = 0.1) -> AsyncIterator[Leader | None]:
         """Watch the election for changes of leader, in an ``async for`` loop.
 
         This method polls the server, so it can miss a term that is shorter than ``interval``.
@@ -297,7 +300,7 @@ class Election(BaseElection[Term]):
         again.
 
         Args:
-            interval: The time between two polls, in seconds. Defaults to 0.1.
+            interval: The time between two polls, in seconds or as a ``timedelta``. Defaults to 0.1.
 
         Yields:
             The current leader first, and then the new leader after each change. None means that the

@@ -7,6 +7,7 @@ import inspect
 import logging
 import threading
 from collections.abc import Callable, Coroutine, Generator
+from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
 
@@ -66,7 +67,7 @@ def session_or_none(state: ClientState) -> Session | None:
         return None
 
 
-def end_hold(handle: Handle, hold: Hold, keep: float) -> Release:
+def end_hold(handle: Handle, hold: Hold, keep: float | timedelta) -> Release:
     """Begin the last release of a hold."""
     keep_seconds = 0.0 if keep == 0 else handle.checked_keep(keep)
     state = handle.settings.state

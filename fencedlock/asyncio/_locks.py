@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
+from datetime import timedelta
 from types import TracebackType
 from typing import Any
 
@@ -11,6 +12,7 @@ from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import CallerOwned, ObjectOwned
 from fencedlock._api.spec import LockKind
 from fencedlock._api.wrong_statement import explaining
+from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
 from fencedlock._core.info import LockInfo
 from fencedlock._core.leases import LeaseState
@@ -40,11 +42,13 @@ from fencedlock.asyncio._statements import Attaching, Cancelling, LostEvent, Wit
 class TaskLock(BaseLock):
     """The base class of the locks for tasks."""
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> Coroutine[Any, Any, bool]:
+    def acquire(
+        self, blocking: bool = True, timeout: float | timedelta = -1
+    ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock."""
         raise NotImplementedError
 
-    def release(self, *, keep: float = 0.0) -> Release:
+    def release(self, *, keep: float | timedelta = 0.0) -> Release:
         """Release the lock."""
         raise NotImplementedError
 
@@ -65,11 +69,12 @@ class TaskLock(BaseLock):
                 raise
             error.add_note(f"the release also failed: {ours}")
 
-    def within(self, timeout: float) -> Within:
+    def within(self, timeout: float | timedelta) -> Within:
         """Acquire the lock in an ``async with`` statement, with a timeout.
 
         Args:
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting.
 
         Returns:
             An async context manager that acquires the lock, provides the fencing token, and
@@ -81,7 +86,7 @@ class TaskLock(BaseLock):
             ValueError: ``timeout`` is negative (other than -1, which waits forever).
         """
         seconds_to_wait(True, timeout)
-        return Within(self, timeout)
+        return Within(self, in_seconds(timeout))
 
     def cancelling(self) -> Cancelling:
         """Acquire the lock in an ``async with`` statement that is cancelled if the lease is lost.
@@ -148,15 +153,15 @@ class TaskLock(BaseLock):
         """
         return AwaitableResult(in_thread(self._handle.spec, self._handle.client.inspect, self.name))
 
-    def renew(self, ttl: float | None = None) -> AwaitableResult[None]:
+    def renew(self, ttl: float | timedelta | None = None) -> AwaitableResult[None]:
         """Renew the lease now, and optionally change its length.
 
         You rarely need this method, because a background thread renews the lease even while the
         event loop is blocked.
 
         Args:
-            ttl: The new length of the lease in seconds. Later renewals also use this length, until
-                the lock is released. Defaults to the current length.
+            ttl: The new length of the lease in seconds or as a ``timedelta``. Later renewals also
+                use this length, until the lock is released. Defaults to the current length.
 
         Returns:
             An awaitable. The lease is renewed only if you await it.
@@ -174,7 +179,7 @@ class TaskLock(BaseLock):
         handle = self._handle
         await in_thread(handle.spec, renew, handle.settings.state, hold, lease_seconds)
 
-    def detach(self, *, ttl: float | None = None) -> AwaitableResult[str]:
+    def detach(self, *, ttl: float | timedelta | None = None) -> AwaitableResult[str]:
         """Give up ownership without releasing the lock, so that another process can take it over.
 
         This method works like :meth:`fencedlock.RLock.detach`. If you call it inside
@@ -182,9 +187,9 @@ class TaskLock(BaseLock):
         the call, the lock is released in the background.
 
         Args:
-            ttl: How long the lock stays reserved for the receiver, in seconds. Defaults to the
-                length of the lease. etcd rounds this time up to whole seconds, and to the server's
-                minimum lease.
+            ttl: How long the lock stays reserved for the receiver, in seconds or as a
+                ``timedelta``. Defaults to the length of the lease. etcd rounds this time up to
+                whole seconds, and to the server's minimum lease.
 
         Returns:
             An awaitable that returns a single-use secret. Pass the secret to the ``attach()``
@@ -236,15 +241,18 @@ class TaskLock(BaseLock):
         handle.raise_if_not_attachable()
         await attach(handle.settings, owner or handle.owner(), secret)
 
-    def attaching(self, secret: str, *, or_acquire_within: float | None = None) -> Attaching:
+    def attaching(
+        self, secret: str, *, or_acquire_within: float | timedelta | None = None
+    ) -> Attaching:
         """Take over a detached lock in an ``async with`` statement.
 
         Args:
             secret: The string that :meth:`detach` returned.
-            or_acquire_within: A timeout in seconds. If the secret was already used or has expired,
-                wait up to this long to acquire the lock normally, with a new token. Others may have
-                held the lock since it was detached. This option is for task queues that can deliver
-                a job twice. Defaults to None, which raises ``NotOwnedError`` for such a secret.
+            or_acquire_within: A timeout in seconds or as a ``timedelta``. If the secret was already
+                used or has expired, wait up to this long to acquire the lock normally, with a new
+                token. Others may have held the lock since it was detached. This option is for task
+                queues that can deliver a job twice. Defaults to None, which raises
+                ``NotOwnedError`` for such a secret.
 
         Returns:
             An async context manager that attaches the lock, provides the fencing token, and
@@ -281,8 +289,10 @@ class RLock(TaskLock):
     Args:
         name: The name of the lock, such as ``"orders/42"``.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -303,7 +313,9 @@ class RLock(TaskLock):
     _handle_class = CallerOwned
     _handle: CallerOwned
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> Coroutine[Any, Any, bool]:
+    def acquire(
+        self, blocking: bool = True, timeout: float | timedelta = -1
+    ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock, waiting for it without blocking the event loop.
 
         If the calling task already holds the lock, the call increases :attr:`depth` and does not
@@ -317,8 +329,8 @@ class RLock(TaskLock):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
 
         Returns:
             A coroutine that returns True if the lock was acquired, or False if the lock was still
@@ -359,14 +371,14 @@ class RLock(TaskLock):
         raise_if_task_would_end(self._handle, self._acquire_in_task)
         return await self._acquire(self._handle.owner(), timeout_seconds)
 
-    def release(self, *, keep: float = 0.0) -> Release:
+    def release(self, *, keep: float | timedelta = 0.0) -> Release:
         """Release the lock.
 
         If the task has acquired the lock several times, only the last release frees the lock.
 
         Args:
-            keep: Keep the lock unavailable for this many seconds after the release. Defaults to 0.
-                See :meth:`fencedlock.RLock.release`.
+            keep: Keep the lock unavailable for this long (seconds or a ``timedelta``) after the
+                release. Defaults to 0. See :meth:`fencedlock.RLock.release`.
 
         Returns:
             An awaitable that waits for the server's response. The release starts when you call the
@@ -397,8 +409,10 @@ class FairLock(RLock):
     Args:
         name: The name of the lock, such as ``"orders/42"``.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -426,8 +440,10 @@ class Lock(TaskLock):
     Args:
         name: The name of the lock, such as ``"orders/42"``.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -454,7 +470,9 @@ class Lock(TaskLock):
     _handle_class = ObjectOwned
     _handle: ObjectOwned
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> Coroutine[Any, Any, bool]:
+    def acquire(
+        self, blocking: bool = True, timeout: float | timedelta = -1
+    ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock, waiting for it without blocking the event loop.
 
         The lock is not reentrant. If this object already holds the lock, the call waits until
@@ -465,8 +483,8 @@ class Lock(TaskLock):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
 
         Returns:
             A coroutine that returns True if the lock was acquired, or False if the lock was still
@@ -483,20 +501,20 @@ class Lock(TaskLock):
             ValueError: ``timeout`` is negative (other than -1), or is combined with
                 ``blocking=False``.
         """
-        timeout_seconds = seconds_to_wait(blocking, timeout)
+        seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
         if not initialized[0]:
             reset_if_forked()
-        return self._acquire(timeout_seconds)
+        return self._acquire(seconds)
 
     async def _acquire(self, timeout_seconds: float) -> bool:
         return await acquire(self._handle.settings, self._handle.acquiring_owner(), timeout_seconds)
 
-    def release(self, *, keep: float = 0.0) -> Release:
+    def release(self, *, keep: float | timedelta = 0.0) -> Release:
         """Release the lock, from any task.
 
         Args:
-            keep: Keep the lock unavailable for this many seconds after the release. Defaults to 0.
-                See :meth:`fencedlock.RLock.release`.
+            keep: Keep the lock unavailable for this long (seconds or a ``timedelta``) after the
+                release. Defaults to 0. See :meth:`fencedlock.RLock.release`.
 
         Returns:
             An awaitable that waits for the server's response. The release starts when you call the

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import Any
@@ -69,7 +70,9 @@ class MultiLock(BaseMultiLock[TaskLock]):
     _lock_class = TaskLock
     _plain = (RLock, FairLock, Lock)
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> Coroutine[Any, Any, bool]:
+    def acquire(
+        self, blocking: bool = True, timeout: float | timedelta = -1
+    ) -> Coroutine[Any, Any, bool]:
         """Acquire all the locks, waiting for them without blocking the event loop.
 
         If the call times out, raises an error or is cancelled, it releases the locks that it has
@@ -77,8 +80,8 @@ class MultiLock(BaseMultiLock[TaskLock]):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum total time to wait, in seconds. 0 means try once without waiting.
-                The default, -1, waits forever.
+            timeout: The maximum total time to wait, in seconds or as a ``timedelta``. 0 means try
+                once without waiting. The default, -1, waits forever.
 
         Returns:
             A coroutine that returns True if all the locks were acquired, or False if a lock was

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
+from datetime import timedelta
 from typing import Any, Unpack
 
 from fencedlock._api.arguments import explaining_arguments
@@ -47,13 +48,15 @@ class WriteLock(FairLock):
         super().__init__(name, client=client, **options)
         self._sides = Sides(handle_of(self._read), self._handle)
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> Coroutine[Any, Any, bool]:
+    def acquire(
+        self, blocking: bool = True, timeout: float | timedelta = -1
+    ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock for writing, waiting until no other reader or writer holds it.
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
 
         Returns:
             A coroutine that returns True if the lock was acquired, or False if the lock was still
@@ -67,7 +70,7 @@ class WriteLock(FairLock):
         self._sides.raise_if_upgrade()
         return super().acquire(blocking, timeout)
 
-    def release(self, *, keep: float = 0.0) -> Release:
+    def release(self, *, keep: float | timedelta = 0.0) -> Release:
         """Release the write lock.
 
         After :meth:`RWLock.downgrade`, this method releases the read lock instead.
@@ -98,8 +101,10 @@ class RWLock(BaseRWLock):
     Args:
         name: The name of the lock, such as ``"catalog"``.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -131,8 +136,8 @@ class RWLock(BaseRWLock):
         name: str,
         *,
         client: BaseClient | None = None,
-        ttl: float | None = None,
-        max_hold: float | None = None,
+        ttl: float | timedelta | None = None,
+        max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
         on_at_risk: RiskCallback | None = None,
         on_safe: SafetyCallback | None = None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
@@ -45,15 +46,16 @@ class Permit(BasePermit, Lock):
         self._handle.enter_task()
         return self
 
-    async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: ASYNC109
+    async def acquire(self, blocking: bool = True, timeout: float | timedelta = -1) -> bool:  # noqa: ASYNC109
         """Acquire the permits without an ``async with`` statement.
 
         Call ``release()`` on this object to return the permits.
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, -1, uses the timeout that was passed to :meth:`Semaphore.permit`.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, uses the timeout that was passed to
+                :meth:`Semaphore.permit`.
 
         Returns:
             True if the permits were acquired. False if too few permits were free when the timeout
@@ -121,8 +123,10 @@ class Semaphore(BaseSemaphore[Permit]):
         value: The limit, which is the number of permits that can be held at the same time. Defaults
             to 1.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.
@@ -150,14 +154,14 @@ class Semaphore(BaseSemaphore[Permit]):
     _permit_class = Permit
 
     def acquire(
-        self, blocking: bool = True, timeout: float | None = None, *, n: int = 1
+        self, blocking: bool = True, timeout: float | timedelta | None = None, *, n: int = 1
     ) -> Coroutine[Any, Any, bool]:
         """Acquire ``n`` permits, either all of them or none.
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds. 0 means try once without waiting. The
-                default, None, waits forever.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, None, waits forever.
             n: The number of permits, from 1 to 1000. Defaults to 1.
 
         Returns:
@@ -318,8 +322,10 @@ class BoundedSemaphore(Semaphore):
         value: The limit, which is the number of permits that can be held at the same time. Defaults
             to 1.
         client: The client of the lock server. Defaults to the default client.
-        ttl: The length of the lease in seconds. Defaults to the client's ``ttl``.
-        max_hold: The maximum time to hold the lease, in seconds. Defaults to no limit.
+        ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
+            ``ttl``, or to ``max_hold`` if that is shorter.
+        max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
+            no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
         on_at_risk: Called when a renewal fails. Defaults to the client's callback.
         on_safe: Called when renewals succeed again. Defaults to the client's callback.

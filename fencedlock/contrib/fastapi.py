@@ -3,11 +3,13 @@
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from datetime import timedelta
 from typing import Any
 
 from fastapi import Depends, HTTPException
 
 from fencedlock._api.client import Client
+from fencedlock._core.checks import in_seconds
 from fencedlock._errors import AcquireTimeoutError, BackendUnavailableError, ConfigurationError
 from fencedlock._token import FencingToken
 from fencedlock.asyncio import Lock
@@ -16,7 +18,7 @@ __all__ = ["fenced"]
 
 
 def fenced(
-    name: str | Callable[..., Any], *, timeout: float = 5, client: Client | None = None
+    name: str | Callable[..., Any], *, timeout: float | timedelta = 5, client: Client | None = None
 ) -> Any:
     """Create a FastAPI dependency that holds a lock while the endpoint runs.
 
@@ -27,7 +29,7 @@ def fenced(
         name: The name of the lock, or a dependency function that returns the name. The function
             gets its parameters after FastAPI has parsed them. With an ``int`` parameter,
             ``/orders/7`` and ``/orders/07`` therefore both give 7, and use the same lock.
-        timeout: How long to wait for the lock, in seconds. Defaults to 5.
+        timeout: How long to wait for the lock, in seconds or as a ``timedelta``. Defaults to 5.
         client: The client of the lock. Defaults to the client set by :func:`fencedlock.configure`.
 
     Returns:
@@ -52,7 +54,7 @@ def fenced(
             f"the lock name, such as def order(id: int): return f'orders/{{id}}'"
         )
     named = Depends((lambda: name) if isinstance(name, str) else name)
-    retry_headers = {"Retry-After": str(max(1, math.ceil(timeout)))}
+    retry_headers = {"Retry-After": str(max(1, math.ceil(in_seconds(timeout))))}
 
     async def hold(lock_name: str = named) -> AsyncIterator[FencingToken]:
         async with AsyncExitStack() as stack:

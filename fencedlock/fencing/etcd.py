@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from typing import Any, cast
 
 from fencedlock._api.base_client import state_of
@@ -13,6 +14,7 @@ from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._backends.etcd.connections import TXN, ReadyConnections, is_ready_client
 from fencedlock._backends.etcd.lock import EtcdLock
 from fencedlock._core.backend import BackendSettings
+from fencedlock._core.checks import in_seconds
 from fencedlock._errors import (
     BackendError,
     BackendUnavailableError,
@@ -42,13 +44,17 @@ class EtcdFence:
             ``etcd3.client()``.
         namespace: The namespace of the locks. It is used only with an ``etcd3.client()``. Defaults
             to ``"fencedlock"``.
-        timeout: The timeout of each request in seconds, at most 3600. Defaults to 5.
+        timeout: The timeout of each request in seconds or as a ``timedelta``, at most 3600.
+            Defaults to 5.
 
     Raises:
         ConfigurationError: ``client`` or ``timeout`` is not valid.
     """
 
-    def __init__(self, client: Any, *, namespace: str = "fencedlock", timeout: float = 5.0) -> None:
+    def __init__(
+        self, client: Any, *, namespace: str = "fencedlock", timeout: float | timedelta = 5.0
+    ) -> None:
+        timeout = in_seconds(timeout)
         if (
             isinstance(timeout, bool)
             or not isinstance(timeout, int | float)

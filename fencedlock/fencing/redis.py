@@ -5,11 +5,12 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from importlib import resources
 from typing import Any, NamedTuple
 
 from fencedlock._backends.redis.scripts import lock_key
-from fencedlock._core.checks import checked_namespace
+from fencedlock._core.checks import checked_namespace, in_seconds
 from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken, slot_name, split_slot
 from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
@@ -44,9 +45,10 @@ class RedisFence:
 
     Args:
         prefix: The prefix of the keys that store the tokens. Defaults to ``"fences"``.
-        ttl: How long to keep a resource's token after its last use, in seconds, or None to keep it
-            forever. Defaults to 7 days. Redis may keep the token for up to twice this time. Once
-            the token has expired, the fence can no longer reject an older holder.
+        ttl: How long to keep a resource's token after its last use, in seconds or as a
+            ``timedelta``, or None to keep it forever. Defaults to 7 days. Redis may keep the token
+            for up to twice this time. Once the token has expired, the fence can no longer reject an
+            older holder.
 
     Raises:
         ConfigurationError: ``prefix`` or ``ttl`` is not valid.
@@ -62,8 +64,11 @@ class RedisFence:
         b'70'
     """
 
-    def __init__(self, prefix: str = "fences", *, ttl: float | None = LIFE_SECONDS) -> None:
+    def __init__(
+        self, prefix: str = "fences", *, ttl: float | timedelta | None = LIFE_SECONDS
+    ) -> None:
         self.prefix: str = checked_namespace(prefix)
+        ttl = None if ttl is None else in_seconds(ttl)
         if ttl is not None and (
             isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 1 <= ttl <= 10**9
         ):
@@ -97,7 +102,7 @@ class RedisFence:
         key: Any,
         value: Any,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         resource: str | None = None,
     ) -> None:
         """Run ``SET key value`` unless the token is stale.
@@ -107,7 +112,8 @@ class RedisFence:
             token: The fencing token of the lock that you hold.
             key: The key to write.
             value: The value to write.
-            ttl: The number of seconds after which the key expires. By default, it does not expire.
+            ttl: The time after which the key expires, in seconds or as a ``timedelta``. By default,
+                it does not expire.
             resource: The name of the data that you are protecting. Defaults to the name of the
                 lock.
 
@@ -119,6 +125,7 @@ class RedisFence:
                 asyncio client or a pipeline.
             ValueError: ``ttl`` is not valid.
         """
+        ttl = None if ttl is None else in_seconds(ttl)
         if ttl is not None and (
             isinstance(ttl, bool)
             or not isinstance(ttl, int | float)

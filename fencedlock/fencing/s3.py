@@ -8,6 +8,7 @@ import json
 import time
 import uuid
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 from botocore import exceptions
@@ -80,14 +81,16 @@ class S3Fence:
         client: A ``boto3.client("s3")``.
         bucket: The name of the bucket.
         prefix: Text to put before the name of a resource to form its object key. Empty by default.
-        timeout: How long to retry a write after conflicts and lost responses, in seconds. Defaults
-            to 60.
+        timeout: How long to retry a write after conflicts and lost responses, in seconds or as a
+            ``timedelta``. Defaults to 60.
 
     Raises:
         TypeError: ``client`` is not a blocking S3 client.
     """
 
-    def __init__(self, client: Any, bucket: str, prefix: str = "", *, timeout: float = 60) -> None:
+    def __init__(
+        self, client: Any, bucket: str, prefix: str = "", *, timeout: float | timedelta = 60
+    ) -> None:
         if not hasattr(client, "get_object") or hasattr(client, "__aenter__"):
             raise TypeError(f"S3Fence takes a boto3.client('s3'), not {type(client).__name__}")
         self._client = client

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any, Protocol
 
 from fencedlock._api.base_lock import BaseLock
@@ -243,7 +244,7 @@ def shared_fixture(
     return pytest.fixture(share, scope="session", name=name or function.__name__, autouse=autouse)
 
 
-def one_of(name: str, choices: Sequence[Any], *, timeout: float | None = None) -> Any:
+def one_of(name: str, choices: Sequence[Any], *, timeout: float | timedelta | None = None) -> Any:
     """Create a pytest fixture that lends each test one value from a pool.
 
     No two tests have the same value at the same time, even in different workers or on different
@@ -252,8 +253,8 @@ def one_of(name: str, choices: Sequence[Any], *, timeout: float | None = None) -
     Args:
         name: The name of the pool.
         choices: The values to lend, such as port numbers or test accounts.
-        timeout: How long a test waits for a value before it fails, in seconds. By default, there is
-            no limit.
+        timeout: How long a test waits for a value before it fails, in seconds or as a
+            ``timedelta``. By default, there is no limit.
 
     Returns:
         The fixture. Assign it to a variable in ``conftest.py`` or in a test module.

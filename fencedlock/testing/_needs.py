@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import NamedTuple
 
 import pytest
@@ -28,10 +29,10 @@ class Need(NamedTuple):
 
     name: str
     permit_request: PermitRequest
-    timeout: float | None
+    timeout: float | timedelta | None
 
     @classmethod
-    def permit(cls, name: str, count: int, timeout: float | None) -> Need:
+    def permit(cls, name: str, count: int, timeout: float | timedelta | None) -> Need:
         """Return the need for one of ``count`` permits.
 
         The semaphore gets a name of its own, because the plain name is used for a read-write lock.
@@ -44,7 +45,7 @@ def fencedlock(
     *names: str,
     shared: bool | str | Collection[str] = (),
     permits: int | Mapping[str, int] | None = None,
-    timeout: float | None = None,
+    timeout: float | timedelta | None = None,
 ) -> list[Need]:
     """Return the needs of a mark. It has the mark's name, so that a TypeError shows that name."""
     readers: Collection[str]

@@ -18,12 +18,14 @@ import traceback
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from datetime import timedelta
 from functools import cache, cached_property, partial  # noqa: TID251 - for the main thread only
 from typing import Any, ClassVar, NamedTuple
 from urllib.parse import quote
 
 import pytest
 
+from fencedlock._api.arguments import lock_timeout
 from fencedlock._api.base_client import state_of
 from fencedlock._api.candidacy import Leader
 from fencedlock._api.client import Client
@@ -129,14 +131,18 @@ class Run:
         return state_of(self._client).backend.capabilities
 
     def _hold(
-        self, name: str, permit_request: PermitRequest, timeout: float | None = None, note: str = ""
+        self,
+        name: str,
+        permit_request: PermitRequest,
+        timeout: float | timedelta | None = None,
+        note: str = "",
     ) -> Lock:
         hold = self._new_lock(name, permit_request)
         if state_of(self._client).outage.since:
             self._client.ping()  # so that not every test waits out the same outage
         if note:
             handle_of(hold).label(quote(note, safe="/:[]=,@"))
-        seconds = -1 if timeout is None or timeout == -1 else max(0, timeout)
+        seconds = lock_timeout(timeout)
         if not hold.acquire(timeout=seconds):
             raise handle_of(hold).timeout_error(seconds)
         return hold

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -57,7 +58,7 @@ class Actor:
         return call
 
     def take(
-        self, role: str, name: str, timeout: float = 30, limit: int = 1, **options: Any
+        self, role: str, name: str, timeout: float | timedelta = 30, limit: int = 1, **options: Any
     ) -> Any:
         """Hold the name in this role. Return the handle, or None after the timeout."""
         if role == "term":

@@ -19,7 +19,7 @@ from tests.support.programs import kill_group
 from tests.support.waiting import eventually
 
 HEAD = """
-import asyncio, contextlib, os, time, pathlib, pytest
+import asyncio, contextlib, datetime, os, time, pathlib, pytest
 from fencedlock.testing import one_of, shared_fixture
 
 def note(word):
@@ -418,7 +418,7 @@ def test_a_time_out_names_the_test_that_has_the_resource(suite: Suite) -> None:
             note("use")
             time.sleep(600)
 
-        @pytest.mark.fencedlock("db", timeout=0.1)
+        @pytest.mark.fencedlock("db", timeout=datetime.timedelta(seconds=0.1))
         def test_waiter(): pass
 
         @pytest.mark.fencedlock(permit=2)
