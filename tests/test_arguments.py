@@ -86,7 +86,7 @@ def test_a_pickle_keeps_a_none_that_overrides_the_default_of_a_subclass(base: An
 
 def test_acquire_uses_the_timeout_of_an_overridden_permit() -> None:
     class Impatient(fencedlock.Semaphore):
-        def permit(self, n: int = 1, *, timeout: float | None = None) -> fencedlock.Permit:
+        def permit(self, n: int = 1, *, timeout: Any = None) -> fencedlock.Permit:
             return super().permit(n, timeout=0.01 if timeout is None else timeout)
 
     with fencedlock.connect("memory://") as client:

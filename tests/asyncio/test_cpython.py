@@ -53,7 +53,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
             self._under_way = 0
             locks.append(self)
 
-        async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: ASYNC109
+        async def acquire(self, blocking: bool = True, timeout: Any = -1) -> bool:  # noqa: ASYNC109
             self._under_way += 1
             try:
                 return await super().acquire(blocking, timeout)

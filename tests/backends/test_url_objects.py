@@ -47,11 +47,11 @@ def test_a_pickle_needs_only_fencedlock(
     wrap: Callable[[str], object], server_of: ServerOf, connect: Connect, name: str
 ) -> None:
     client = connect(wrap(server_of("postgresql").url))
-    packed = pickle.dumps(client.Lock(name))
+    packed = pickle.dumps(client)
     client.close()
     assert b"pydantic" not in packed
     assert b"sqlalchemy" not in packed
-    with pickle.loads(packed):
+    with pickle.loads(packed) as copy, copy.Lock(name):
         assert connect(server_of("postgresql").url).inspect(name).locked
 
 
