@@ -9,6 +9,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypedDict, Unpack, cast
 
@@ -17,6 +18,7 @@ from fencedlock._api.client import Client, Recipe
 from fencedlock._api.django_tests import close_with_test_databases
 from fencedlock._api.route import route_of
 from fencedlock._backends.registry import backend_factory
+from fencedlock._backends.url_objects import unwrapped
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import (
@@ -76,17 +78,17 @@ They are kept alive so that locks that arrive one after another share one client
 class Settings(TypedDict, total=False):
     """The keyword arguments of :func:`connect`, which explains them."""
 
-    ttl: float | None
+    ttl: float | timedelta | None
     namespace: str | None
-    outage_timeout: float | None
+    outage_timeout: float | timedelta | None
     on_lost: LossCallback | None
     on_at_risk: RiskCallback | None
     on_safe: SafetyCallback | None
-    socket_timeout: float | None
-    token_memory: float | None
+    socket_timeout: float | timedelta | None
+    token_memory: float | timedelta | None
     min_replicas: int | None
-    lock_delay: float | None
-    quarantine: float | None
+    lock_delay: float | timedelta | None
+    quarantine: float | timedelta | None
     max_connections: int | None
     password: str | Callable[[], str] | None
 
@@ -122,7 +124,9 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     is None. See :doc:`/reference/settings` for all URL options and environment variables.
 
     Args:
-        target: A URL, or one of these existing client objects:
+        target: A URL. It can be a string, a ``URL`` of SQLAlchemy such as ``engine.url``, or a
+            pydantic type such as ``PostgresDsn``, ``RedisDsn`` or ``SecretStr``. You can also pass
+            one of these existing client objects:
 
             - a ``redis.Redis``, ``valkey.Valkey`` or ``redis.cluster.RedisCluster``
             - the result of ``sentinel.master_for("service")``
@@ -135,12 +139,13 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         **settings: The keyword arguments below.
 
     Keyword Args:
-        ttl: The default length of a :term:`lease` in seconds, at least 0.1. If a holder's process
-            dies, others wait at most this long. Defaults to 30.
+        ttl: The default length of a :term:`lease` in seconds or as a ``timedelta``, at least 0.1.
+            If a holder's process dies, others wait at most this long. Defaults to 30.
         namespace: The prefix of every key on the server. Defaults to ``"fencedlock"``.
         outage_timeout: How long an ``acquire()`` without a timeout keeps retrying an unreachable
-            server, in seconds. Defaults to 30. If the client has never reached the server and the
-            connection is refused, the call fails at once, because the URL is probably wrong.
+            server, in seconds or as a ``timedelta``. Defaults to 30. If the client has never
+            reached the server and the connection is refused, the call fails at once, because the
+            URL is probably wrong.
         on_lost: Called as ``on_lost(lock, reason)`` when a lease is lost. This callback,
             ``on_at_risk`` and ``on_safe`` apply to locks that have no callback of their own.
             Callbacks run on background threads, and the callbacks of one lock run in the order of
@@ -148,11 +153,12 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         on_at_risk: Called as ``on_at_risk(lock, remaining)`` when a renewal fails. The lease
             expires in ``remaining`` seconds unless a retry succeeds. Defaults to None.
         on_safe: Called as ``on_safe(lock)`` when renewals succeed again. Defaults to None.
-        socket_timeout: How long one request waits for its response, in seconds. Defaults to 5. A
-            request for a lock never waits longer than 30% of that lock's lease.
-        token_memory: How long Redis remembers the last token of an unused lock, in seconds. Must be
-            at least 60, and at least ``ttl`` plus ``lock_delay``. Defaults to 7 days. Not supported
-            on etcd or PostgreSQL. Use the same value in all clients.
+        socket_timeout: How long one request waits for its response, in seconds or as a
+            ``timedelta``. Defaults to 5. A request for a lock never waits longer than 30% of that
+            lock's lease.
+        token_memory: How long Redis remembers the last token of an unused lock, in seconds or as a
+            ``timedelta``. Must be at least 60, and at least ``ttl`` plus ``lock_delay``. Defaults
+            to 7 days. Not supported on etcd or PostgreSQL. Use the same value in all clients.
 
             Rarely used locks are forgotten sooner, except on Redis Cluster. If a lock was acquired
             fewer than 100 times, Redis forgets its last token one hour after a normal release.
@@ -164,15 +170,15 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             call raises :class:`BackendUnavailableError`. Defaults to 0. Use the same value in all
             clients.
         lock_delay: How long a lock stays unavailable after its holder has lost it instead of
-            releasing it, in seconds. The delay gives the old holder's last writes time to finish,
-            which helps if your resource cannot check tokens. Defaults to 0. Not supported with a
-            quorum of Redis servers. Use the same value in all clients.
+            releasing it, in seconds or as a ``timedelta``. The delay gives the old holder's last
+            writes time to finish, which helps if your resource cannot check tokens. Defaults to 0.
+            Not supported with a quorum of Redis servers. Use the same value in all clients.
         quarantine: How long a quorum ignores one of its servers after that server restarts, in
-            seconds. A restarted server may have forgotten who holds the locks, so it must not vote
-            until the leases from before the restart have expired. For the same reason, a lease
-            longer than the quarantine is rejected. Give every client a quarantine of at least the
-            longest ``ttl`` that any client uses. Defaults to ``ttl``. 0 disables the quarantine,
-            which is safe only for servers that never lose data.
+            seconds or as a ``timedelta``. A restarted server may have forgotten who holds the
+            locks, so it must not vote until the leases from before the restart have expired. For
+            the same reason, a lease longer than the quarantine is rejected. Give every client a
+            quarantine of at least the longest ``ttl`` that any client uses. Defaults to ``ttl``. 0
+            disables the quarantine, which is safe only for servers that never lose data.
         max_connections: The most connections that the client keeps to PostgreSQL, at least 2.
             Defaults to 3: one for requests, one for notifications, and one that is opened only if a
             slow request holds up a renewal. Each further connection lets one more request run
@@ -200,7 +206,7 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     """
     refuse_unknown("connect", settings, Settings.__annotations__, {})
     if target is not None:
-        return _connect(target, settings)
+        return _connect(unwrapped(target), settings)
     url = os.environ.get(URL_VARIABLE)
     if not url:
         local = "memory://" if sys.platform == "win32" else "embedded://"
@@ -245,7 +251,7 @@ def _connect(
     if address is not None:
         recipe = Recipe(
             unpickle_client,
-            str.__str__(target),
+            target,
             {**settings, **callbacks._asdict(), "password": password},
             origin or secrets.token_hex(16),
         )

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from typing import Any, NamedTuple, Protocol, Self, TypedDict
 
 from fencedlock._api.base_client import BaseClient, ClientForLock, state_of
 from fencedlock._api.route import Route, route_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import MIN_TTL_SECONDS, checked_max_hold, checked_name, checked_ttl
+from fencedlock._core.checks import checked_max_hold, checked_name, checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._errors import ConfigurationError
@@ -27,8 +28,8 @@ from fencedlock._runtime.client_state import LockEntry
 class LockOptions(TypedDict, total=False):
     """The keyword arguments that all locks accept. :class:`fencedlock.RLock` describes them."""
 
-    ttl: float | None
-    max_hold: float | None
+    ttl: float | timedelta | None
+    max_hold: float | timedelta | None
     on_lost: LossCallback | None
     on_at_risk: RiskCallback | None
     on_safe: SafetyCallback | None
@@ -103,8 +104,8 @@ class LockSpec:
         name: str,
         kind: LockKind,
         client: BaseClient | None,
-        ttl: float | None = None,
-        max_hold: float | None = None,
+        ttl: float | timedelta | None = None,
+        max_hold: float | timedelta | None = None,
         callbacks: Callbacks = Callbacks(),  # noqa: B008 - it is immutable
     ) -> None:
         if client is not None and not isinstance(client, BaseClient):
@@ -116,7 +117,7 @@ class LockSpec:
         self.name: str = checked_name(name)
         self.ttl: float | None = None if ttl is None else checked_ttl(ttl)
         self.callbacks: Callbacks = callbacks.checked()
-        self.max_hold: float | None = checked_max_hold(max_hold, self.ttl or MIN_TTL_SECONDS)
+        self.max_hold: float | None = checked_max_hold(max_hold, self.ttl)
         self.binding: Binding | None = None if client is None else self._binding_to(client)
         self.route: Route | None = route_of(self.name) if client is None else None
 
@@ -136,15 +137,14 @@ class LockSpec:
 
     def _binding_to(self, client: BaseClient) -> Binding:
         state = state_of(client)
-        lease_seconds = self.ttl or state.ttl
+        lease_seconds = self.ttl or min(state.ttl, self.max_hold or state.ttl)
         state.raise_if_forgotten(lease_seconds)
-        max_hold_seconds = checked_max_hold(self.max_hold, lease_seconds)
         if self.kind.permit_request is not None:
             state.backend.capabilities.require(
                 Feature.SHARED_LOCKS, f"{self.kind.permit_request.kind}s"
             )
         entry = state.entry(self.name, self.kind.mode)
-        return Binding(client, entry, lease_seconds, max_hold_seconds)
+        return Binding(client, entry, lease_seconds, self.max_hold)
 
     def options(self, cls: type) -> dict[str, Any]:
         """Return the :class:`LockOptions` with which ``cls`` creates the same lock again.

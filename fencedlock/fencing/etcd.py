@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from typing import Any
 
 from fencedlock._api.base_client import state_of
@@ -15,6 +16,7 @@ from fencedlock._backends.etcd.connections import RANGE, TXN, ReadyConnections, 
 from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.memory.store import is_held_in_memory
 from fencedlock._core.backend import BackendSettings
+from fencedlock._core.checks import in_seconds
 from fencedlock._errors import (
     BackendError,
     BackendUnavailableError,
@@ -56,15 +58,17 @@ class EtcdFence:
             without ``client=``.
         namespace: The namespace of the locks. It is used only with an ``etcd3.client()``. Defaults
             to ``"fencedlock"``.
-        timeout: The timeout of each request in seconds, at most 3600. Defaults to 5.
+        timeout: The timeout of each request in seconds or as a ``timedelta``, at most 3600.
+            Defaults to 5.
 
     Raises:
         ConfigurationError: ``client`` or ``timeout`` is not valid.
     """
 
     def __init__(
-        self, client: Any = None, *, namespace: str = "fencedlock", timeout: float = 5.0
+        self, client: Any = None, *, namespace: str = "fencedlock", timeout: float | timedelta = 5.0
     ) -> None:
+        timeout = in_seconds(timeout)
         if (
             isinstance(timeout, bool)
             or not isinstance(timeout, int | float)
