@@ -83,6 +83,27 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call() -> Generator[None, object, object]:
+    """Pause the garbage collector from the end of a test until its clients have been closed.
+
+    A test may leave it to that closing to release a lock. If the lock is part of a reference cycle,
+    as it often is after an exception, a collection in between would warn that it is still held.
+    """
+    try:
+        return (yield)
+    finally:
+        gc.disable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Generator[None, None, None]:
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def runs_all(config: pytest.Config) -> bool:
     """Return True if the command asks for all tests, or names single ones."""
     return config.option.all or any("::" in each for each in config.args)

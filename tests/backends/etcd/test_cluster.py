@@ -164,8 +164,9 @@ def test_without_a_majority_holders_learn_at_their_deadline_and_waiters_raise_in
 
     def works_again() -> bool:
         try:
-            return client.RLock("x").acquire(timeout=1)
+            return lock.acquire(timeout=1)
         except fencedlock.BackendUnavailableError:
             return False
 
     eventually(works_again, 60)
+    lock.release()
