@@ -425,6 +425,19 @@ def wait_for(condition: Callable[[], bool], otherwise: str) -> None:
         time.sleep(0.02)
 
 
+def wait_for_replicas(master: RedisServer, count: int = 1) -> None:
+    """Wait until the master's replicas have all its data, and get further writes without delay.
+
+    One confirmed write does not show that, because a new replica may get it with the snapshot.
+    After a diskless transfer, the master then holds back further writes for up to a second, until
+    the replica's next periodic acknowledgement.
+    """
+    with master.node_client() as raw:
+        for _ in range(2):
+            raw.incr("{x}mark")  # In a cluster, this key is in the slot of the lock "x".
+            wait_for(lambda: raw.wait(count, 100) == count, "the replicas do not get the data")
+
+
 class _Sentinel(ServerProcess):
     """One sentinel of a :class:`SentinelService`."""
 
@@ -554,6 +567,8 @@ def form_cluster(nodes: Sequence[RedisServer]) -> None:
         with node.node_client() as raw:
             first, end = (SLOTS * place // len(nodes) for place in (number, number + 1))
             raw.execute_command("CLUSTER", "ADDSLOTS", *range(first, end))
+            # As redis-cli does. Nodes with equal epochs raise them later, perhaps during a test.
+            raw.execute_command("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
             raw.execute_command("CLUSTER", "MEET", "127.0.0.1", nodes[0].port)
 
     def is_whole(node: RedisServer) -> bool:

@@ -17,7 +17,7 @@ import redis
 import fencedlock
 from tests.backends.redis.test_cluster import master_of_slot, master_port_at, moving_away
 from tests.support.fixture_types import Connect, NewProxy
-from tests.support.servers import RedisServer, SentinelService, replicate_in_cluster
+from tests.support.servers import SentinelService, replicate_in_cluster, wait_for_replicas
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -43,12 +43,6 @@ class Service(NamedTuple):
     url: str
     fail_over: Callable[[], float | None]
     """If it takes long, it returns a later time before which no client has noticed it."""
-
-
-def wait_for_replicas(master: RedisServer, count: int = 1) -> None:
-    with master.node_client() as raw:
-        raw.set("{x}mark", 1)
-        eventually(lambda: raw.wait(count, 100) == count)
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ after a lease that ended without a release (``lock_delay``).
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -16,9 +17,10 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError, FencingToken
+from fencedlock._core import waiting
 from tests.support.fixture_types import Connect, NewContender, NewProxy, NewRedis
 from tests.support.proxy import LOSE_REPLY
-from tests.support.servers import RedisServer, free_port
+from tests.support.servers import RedisServer, free_port, wait_for_replicas
 from tests.support.waiting import eventually
 
 TTL_SECONDS = 1.5
@@ -26,7 +28,7 @@ TTL_SECONDS = 1.5
 
 @pytest.fixture
 def master(own_server: NewRedis) -> RedisServer:
-    return own_server(repl_diskless_sync_delay="0")
+    return own_server(repl_diskless_sync="no")  # Its replicas are ready a second sooner.
 
 
 @pytest.fixture
@@ -35,20 +37,24 @@ def replicas(own_server: NewRedis, master: RedisServer) -> list[RedisServer]:
     for replica in replicas:
         with replica.client() as raw:
             raw.replicaof("127.0.0.1", str(master.port))
-    with master.client() as raw:
-        # Before the first write, replicas count as up to date that still load the master's data.
-        eventually(lambda: raw.incr("written") and raw.wait(2, 100) == 2)
+    wait_for_replicas(master, 2)
     return replicas
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [1, 2])
 def test_a_lock_that_too_few_replicas_have_is_refused_and_nothing_is_left(
-    frozen: int, master: RedisServer, replicas: list[RedisServer], connect: Connect
+    frozen: int,
+    master: RedisServer,
+    replicas: list[RedisServer],
+    connect: Connect,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    client = connect(f"{master.url}?min_replicas=2", ttl=5, socket_timeout=0.5, outage_timeout=1)
+    # Report the first error. The last retries may leave a healthy replica too little time.
+    monkeypatch.setattr(waiting, "SHORT_SECONDS", math.inf)
+    client = connect(f"{master.url}?min_replicas=2", ttl=600, socket_timeout=2, outage_timeout=1)
     lock = client.RLock("x")
-    with lock:
+    with lock.within(60):
         lock.renew()
     for replica in replicas[:frozen]:
         replica.freeze()
@@ -61,7 +67,7 @@ def test_a_lock_that_too_few_replicas_have_is_refused_and_nothing_is_left(
     eventually(lambda: not client.inspect("x").locked)
     for replica in replicas[:frozen]:
         replica.thaw()
-    with lock:
+    with lock.within(60):
         pass
 
 
@@ -71,7 +77,7 @@ def test_a_lock_that_is_kept_for_somebody_has_to_be_confirmed_too(
     connect: Connect,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    client = connect(master.url, min_replicas=2, ttl=30, socket_timeout=0.5)
+    client = connect(master.url, min_replicas=2, ttl=30, socket_timeout=2)
     detached, kept = client.RLock("detached"), client.RLock("kept")
     detached.acquire()
     kept.acquire()
@@ -90,14 +96,14 @@ def _prepare(operation: str, client: fencedlock.Client, name: str) -> Callable[[
         return partial(client.raise_floor, FencingToken(name, 2**52))
     if operation in ("acquire", "permit"):
         return lock.acquire if operation == "acquire" else client.Semaphore(name, 2).acquire
-    lock.acquire()
+    assert lock.acquire(timeout=60)
     if operation == "attach":
         return partial(lock.attach, lock.detach())
     if operation == "expire":
         token = int(lock.token)
         lock.detach()
         bound: Any = client._state.backend.bind_lock(name)
-        return partial(bound.expire_detached, token, 60, 2)
+        return partial(bound.expire_detached, token, 60, 4)
     if operation == "keep":
         return partial(lock.release, keep=60)
     return lock.detach if operation == "detach" else lock.renew
@@ -115,12 +121,12 @@ def test_a_repeated_request_that_finds_its_work_done_has_to_be_confirmed_too(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Since Redis 7.2, WAIT returns at once on a connection that has written nothing."""
-    master, replica = own_server("valkey", repl_diskless_sync_delay="0"), own_server("valkey")
-    with master.client() as raw, replica.client() as raw_replica:
-        raw_replica.replicaof("127.0.0.1", str(master.port))
-        eventually(lambda: raw.incr("written") and raw.wait(1, 100) == 1)
+    master, replica = own_server("valkey", repl_diskless_sync="no"), own_server("valkey")
+    with replica.client() as raw:
+        raw.replicaof("127.0.0.1", str(master.port))
+    wait_for_replicas(master)
     wire = proxy(master)
-    client = connect(wire.url, min_replicas=1, socket_timeout=2, outage_timeout=1)
+    client = connect(wire.url, min_replicas=1, socket_timeout=4, outage_timeout=1)
     earlier = _prepare(operation, client, "earlier")
     earlier()  # so that the server knows the script
     operate = _prepare(operation, client, "x")
@@ -198,7 +204,7 @@ def test_a_renewal_that_too_few_replicas_have_does_not_move_the_deadline(
 def test_waiters_are_served_in_order_and_only_with_confirmed_grants(
     master: RedisServer, replicas: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
-    client = connect(master.url, min_replicas=2, ttl=5, socket_timeout=0.5)
+    client = connect(master.url, min_replicas=2)
     waiter = contender("process", client)
     waiter.ask("make", "x", "FairLock")
     lock = client.FairLock("x")
@@ -217,7 +223,7 @@ def test_waiters_are_served_in_order_and_only_with_confirmed_grants(
 def test_tasks_have_confirmed_grants_too(
     master: RedisServer, replicas: list[RedisServer], connect: Connect
 ) -> None:
-    client = connect(master.url, min_replicas=2, ttl=5, socket_timeout=0.5)
+    client = connect(master.url, min_replicas=2, socket_timeout=2)
 
     async def contend() -> None:
         async with asyncio.timeout(20), asyncio.TaskGroup() as group:
@@ -239,14 +245,14 @@ def test_tasks_have_confirmed_grants_too(
 def test_a_grant_by_hand_off_has_the_delay_too(
     master: RedisServer, connect: Connect, contender: NewContender
 ) -> None:
-    client = connect(master.url, lock_delay=5, ttl=TTL_SECONDS)
+    client = connect(master.url, lock_delay=100, ttl=10)
     waiter = contender("process", client)
     waiter.ask("make", "x", "FairLock")
     with client.FairLock("x"):
         waiter.tell("acquire", "x")
         eventually(lambda: client.inspect("x").waiters)
     assert waiter.answer() is True
-    assert client.inspect("x").remaining > TTL_SECONDS + 3
+    assert client.inspect("x").remaining > 100
     waiter.ask("release", "x")
 
 
