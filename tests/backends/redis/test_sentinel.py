@@ -17,7 +17,7 @@ from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis import sentinels
 from fencedlock._cli import main
 from tests.support.fixture_types import Connect, NewContender, NewRedis
-from tests.support.servers import SentinelService
+from tests.support.servers import RedisServer, SentinelService, wait_for_replicas
 from tests.support.waiting import eventually
 
 TTL_SECONDS = 20
@@ -48,11 +48,16 @@ def fail_over(service: SentinelService) -> None:
     service.fail_over()
 
 
-def replicated(service: SentinelService) -> None:
-    """Wait until the replicas have all that the master has written."""
-    with service.master.client() as raw:
-        raw.set("mark", 1)
-        assert raw.wait(2, 10_000) == 2
+def tell_sentinels(service: SentinelService, *words: str) -> None:
+    for sentinel in service.sentinels:
+        with redis.Redis(port=sentinel.port) as raw:
+            raw.execute_command("SENTINEL", *words)
+
+
+def is_monitored(server: RedisServer) -> bool:
+    """Return True if a sentinel has a connection to the server."""
+    with server.client() as raw:
+        return any(each["name"].startswith("sentinel-") for each in raw.client_list())
 
 
 @pytest.mark.slow
@@ -74,7 +79,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock(
     waiter.ask("make", "x", "FairLock")
     waiter.tell("acquire", "x")
     eventually(lambda: holder.inspect("x").waiters)
-    replicated(service)
+    wait_for_replicas(service.master, 2)
     before = service.master
     fault(service)
     after = service.wait_for_another(before)
@@ -100,7 +105,7 @@ def test_a_hold_that_the_new_master_does_not_know_is_lost_and_not_released(
     lock, other = (connect(service.url, ttl=TTL_SECONDS).RLock("x") for _ in range(2))
     with lock as first:
         pass
-    replicated(service)
+    wait_for_replicas(service.master, 2)
     before = service.master
     replicas = [server for server in service.servers if server is not before]
     for server in replicas:
@@ -235,21 +240,18 @@ def test_sentinels_that_were_set_up_anew_are_believed_after_a_while(
     eventually(service.is_settled, 60)
     with client.RLock("x"):
         pass
+    # This comes first, because any sentinel would turn the former master into a replica again.
+    tell_sentinels(service, "REMOVE", service.name)
+    eventually(lambda: not any(map(is_monitored, service.servers)))
     with before.client() as raw:
         raw.replicaof("NO", "ONE")
     for server in service.servers:
         if server is not before:
             with server.client() as raw:
                 raw.replicaof("127.0.0.1", str(before.port))
-    monitor = ("MONITOR", service.name, "127.0.0.1", str(before.port), "2")
-    for words in (("REMOVE", service.name), monitor):
-        for sentinel in service.sentinels:
-            with redis.Redis(port=sentinel.port) as raw:
-                raw.execute_command("SENTINEL", *words)
-        # Messages of the sentinels about the earlier master travel to replicas, perhaps late.
-        with before.client() as raw:
-            raw.set("mark", 1)
-            assert raw.wait(2, 30_000) == 2
+    # Messages of the sentinels about the earlier master travel to replicas, perhaps late.
+    wait_for_replicas(before, 2)
+    tell_sentinels(service, "MONITOR", service.name, "127.0.0.1", str(before.port), "2")
     with client.RLock("x"), before.client() as raw:
         assert now is not before
         assert raw.exists("fencedlock:{x}")
