@@ -51,9 +51,11 @@ def test_a_commit_that_has_stopped_waiting_does_not_count(
     server = start(client_min_messages=messages)
     client = connect(server.url, ttl=3600, socket_timeout=1, outage_timeout=0.5)
     locks = {name: client.Lock(name) for name in ("renew", "detach", "attach", "keep", "release")}
-    for lock in locks.values():
-        lock.acquire()
-    secret = locks["attach"].detach()
+    sender = connect(server.url, **PATIENT).Lock("attach")
+    sender.acquire()
+    secret = sender.detach()
+    for name in ("renew", "detach", "keep", "release"):
+        assert locks[name].acquire(timeout=60)
     require_standby(server)
     failing: list[Callable[[], object]] = [
         partial(client.Lock("free").acquire, blocking=False),

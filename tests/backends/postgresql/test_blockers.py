@@ -19,7 +19,7 @@ from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.programs import ROOT
-from tests.support.waiting import eventually, is_free
+from tests.support.waiting import eventually, is_free, reaches
 
 BLOCKS = {
     "row": "SELECT FROM fencedlock.locks WHERE key = 'fencedlock/b' FOR UPDATE",
@@ -85,9 +85,11 @@ def test_the_waiters_of_a_locked_row_occupy_no_connection(
 def test_a_call_on_a_locked_row_fails_as_in_an_outage(database: Database, connect: Connect) -> None:
     """A slow commit can block a call too, so the caller must learn that it may try again."""
     client = connect(database.url(), ttl=3600, socket_timeout=0.5, outage_timeout=0.2)
+    sender = connect(database.url(), ttl=3600).Lock("b")
+    sender.acquire()
+    secret = sender.detach()
     lock = client.Lock("b")
-    lock.acquire()
-    secret = lock.detach()
+    eventually(lambda: reaches(client))
     with database.connect(autocommit=False) as blocker:
 
         def assert_unavailable(call: Callable[[], object]) -> None:

@@ -204,6 +204,7 @@ def test_a_grant_is_not_reported_before_the_synchronous_standby_has_it(
     server.sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
     crash(server)
     client = connect(server.url, socket_timeout=0.3, ttl=3600)
+    eventually(lambda: reaches(client))  # Opening a connection must not use up the timeout.
     with pytest.raises(fencedlock.BackendUnavailableError):
         client.RLock("x").acquire(timeout=1)
     assert visit(connect(f"{server.url}?durable=false").RLock("y"))
@@ -262,10 +263,10 @@ def test_a_step_of_the_clock_neither_lowers_tokens_nor_prolongs_a_lease(
     step_seconds: int, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url())
-    dead = client.Lock("x", ttl=1)
+    dead = client.Lock("x")
     dead.acquire()
     before = dead.token
-    dead.detach()
+    dead.detach(ttl=1)
     database.set_clock(step_seconds)
     (now_us,) = database.sql("SELECT fencedlock.now_v1()")
     assert abs((now_us - int(before)) / 1e6 - step_seconds) < 600

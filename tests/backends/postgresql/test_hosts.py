@@ -17,7 +17,7 @@ from tests.backends.postgresql.databases import (
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_servers import PostgreSQLLockServer
-from tests.support.waiting import eventually, queue_up
+from tests.support.waiting import eventually, queue_up, reaches
 
 pytestmark = pytest.mark.slow
 
@@ -62,7 +62,7 @@ def test_an_old_primary_does_not_refuse_a_secret_of_the_new_one(
     require_standby(primary)
     client = connect(url_of(primary, standby), socket_timeout=1)
     connect(primary.url).ping()
-    client.ping()
+    eventually(lambda: reaches(client))
     standby.promote()
     sender = connect(standby.url).Lock("x", ttl=3600)
     sender.acquire()

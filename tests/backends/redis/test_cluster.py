@@ -33,6 +33,7 @@ from tests.support.servers import (
     id_in_cluster,
     moving_slot,
     replicate_in_cluster,
+    wait_for_replicas,
 )
 from tests.support.waiting import eventually, queue_up
 
@@ -103,7 +104,7 @@ def test_a_slot_moves_while_its_lock_is_held_and_waited_for(
     cluster: ClusterServer, connect: Connect, contender: NewContender
 ) -> None:
     """The key has moved already, and the slot has not, for more than two leases."""
-    ttl = 1.5
+    ttl = 3
     client = connect(cluster.url, ttl=ttl)
     waiter = contender("thread", connect(cluster.url, ttl=ttl))
     lock = client.FairLock("x")
@@ -208,10 +209,13 @@ def test_nodes_that_do_not_say_where_they_are(cluster: ClusterServer, connect: C
                 raw.config_set("cluster-preferred-endpoint-type", "unknown-endpoint")
             except redis.ResponseError:
                 pytest.skip("this setting came with Redis 7")
-    lock = connect(cluster.url, ttl=1).RLock("x")
+    client = connect(cluster.url, ttl=600)
+    lock = client.RLock("x")
     lock.acquire()
-    with moving_away(cluster):
-        assert not lock.lost.wait(3)
+    with moving_away(cluster) as keys:
+        assert KEY.encode() in keys
+        lock.renew(3600)  # It follows a redirection that names no host.
+    assert client.inspect("x").remaining > 600
     lock.release()
 
 
@@ -268,9 +272,7 @@ def test_a_master_dies_and_its_replica_takes_over(
     lock.acquire()
     queue_up(client, "x", waiter)
     assert listens(waiting, cluster.nodes), "a replica has told it of the masters"
-    with master.node_client() as raw:
-        raw.set(f"{KEY}:mark", 1)
-        assert raw.wait(1, 10_000) == 1
+    wait_for_replicas(master)
     master.kill()
     with replica.node_client() as raw:
         eventually(lambda: raw.role()[0] == b"master")

@@ -140,7 +140,7 @@ def test_a_hold_survives_servers_that_fail_one_after_another(
 def test_a_holder_that_gets_the_last_server_late_leaves_nothing_in_its_queue(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
-    alone, client = connect(nodes[2].url, ttl=1), connect(url_of(nodes), ttl=3)
+    alone, client = connect(nodes[2].url), connect(url_of(nodes), ttl=3)
     competitor, waiter = alone.Lock("x"), contender("process", client)
     competitor.acquire()
     with client.RLock("x"):
@@ -148,7 +148,7 @@ def test_a_holder_that_gets_the_last_server_late_leaves_nothing_in_its_queue(
         waiter.tell("acquire", "x")
         eventually(lambda: alone.inspect("x").waiters)
     assert waiter.answer(TTL_SECONDS) is True
-    competitor.detach()  # this hold ends without a release, so that nobody notifies the waiter
+    competitor.detach(ttl=1)  # this hold ends without a release, so nobody notifies the waiter
     eventually(lambda: alone.inspect("x").locked and not alone.inspect("x").detached)
     assert not alone.inspect("x").waiters, "the release would grant it once more"
     waiter.ask("release", "x")
@@ -238,10 +238,10 @@ def test_a_keepalive_does_not_put_off_the_next_request(
 def test_a_server_does_not_take_back_what_was_ended_by_force(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    client = connect(url_of(nodes), ttl=1)
+    client = connect(url_of(nodes))
     lock = client.RLock("x")
     lock.acquire()
-    other = connect(url_of(nodes), ttl=1)
+    other = connect(url_of(nodes))
     assert other.force_release("x")
     with pytest.raises(fencedlock.LockLostError):
         lock.renew()
@@ -510,7 +510,7 @@ def test_a_majority_that_is_away_is_an_error_in_time(
 ) -> None:
     client = connect(url_of(nodes), ttl=TTL_SECONDS, socket_timeout=0.5, outage_timeout=1)
     lock = client.RLock("x")
-    with lock:
+    with lock.within(60):
         pass
     nodes[0].kill()
     nodes[1].freeze()
@@ -520,7 +520,7 @@ def test_a_majority_that_is_away_is_an_error_in_time(
             lock.acquire()
         assert time.monotonic() - begun < TTL_SECONDS
         nodes[0].start()
-        with lock:
+        with lock.within(60):
             pass
     finally:
         nodes[1].thaw()
@@ -567,7 +567,7 @@ def test_tokens_rise_from_one_majority_to_the_next(
             pass
         ahead.raise_floor(fencedlock.FencingToken("x", int(token) + 3_600_000_000))
     nodes[2].kill()  # otherwise the first majority may be without the server that is ahead
-    client = connect(url_of(nodes), ttl=TTL_SECONDS, socket_timeout=0.5)
+    client = connect(url_of(nodes))
     with client.RLock("x") as first:
         assert int(first) > int(token) + 3_600_000_000
         assert client.inspect("x").token == int(first)
@@ -578,7 +578,7 @@ def test_tokens_rise_from_one_majority_to_the_next(
         assert first > floor
     for node in nodes:
         node.kill()
-        with connect(url_of(nodes), ttl=TTL_SECONDS, socket_timeout=0.5).RLock("x") as next_token:
+        with connect(url_of(nodes)).RLock("x") as next_token:
             assert next_token > first
             first = next_token
         node.start()
@@ -677,7 +677,7 @@ def test_doctor_tells_of_each_server(
 def test_the_log_tells_once_that_a_server_is_away_and_once_that_it_is_back(
     nodes: list[RedisServer], connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
-    lock = connect(url_of(nodes), ttl=TTL_SECONDS, socket_timeout=0.5).RLock("x")
+    lock = connect(url_of(nodes)).RLock("x")
     for change in (kill, RedisServer.start):
         change(nodes[0])
         for _ in range(5):

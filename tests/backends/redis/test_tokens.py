@@ -14,7 +14,7 @@ from tests.support.servers import RedisServer
 
 def test_tokens_rise_through_flushall_and_restart(own_server: NewRedis, connect: Connect) -> None:
     server = own_server()
-    client, stranger = connect(server.url, ttl=2), connect(server.url, ttl=2)
+    client, stranger = connect(server.url), connect(server.url)
     lock = client.RLock("x")
     with lock as first:
         pass
