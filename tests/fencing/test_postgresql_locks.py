@@ -380,7 +380,7 @@ def test_a_token_from_inside_a_transaction_passes_elsewhere_only_after_its_end(s
     token = shop.acquire()
     other = shop.begin()
     pid = value(other, "SELECT pg_backend_pid()")
-    check = shop.threads.submit(shop.fence.check, other, token)
+    check: Future[object] = shop.threads.submit(shop.fence.check, other, token)
     sleeps = f"SELECT wait_event = 'PgSleep' FROM pg_stat_activity WHERE pid = {pid}"
     eventually(lambda: check.done() or value(shop.admin, sleeps))
     has_waited = not check.done()
