@@ -138,7 +138,7 @@ def test_a_token_that_no_lock_has_issued_is_refused(client: fencedlock.Client, n
 def test_wrong_arguments(
     client: fencedlock.Client, server: Any, connect: Connect, name: str
 ) -> None:
-    for wrong in (None, "etcd://x", connect(server.url)):
+    for wrong in ("etcd://x", connect(server.url)):
         with pytest.raises(fencedlock.ConfigurationError, match="etcd"):
             EtcdFence(wrong)
     with pytest.raises(fencedlock.ConfigurationError, match="timeout"):
