@@ -42,7 +42,7 @@ from fencedlock._runtime.bulk import (
     Wanted,
 )
 from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.loss import disconnected, explain_disconnect
+from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
 from fencedlock._token import FencingToken
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
@@ -189,8 +189,7 @@ def _exit_of_class(
         if error is None:
             raise
         error.add_note(f"the release also failed: {ours}")
-    if error is not None:
-        explain_disconnect(disconnected(holds, error), error)
+    raise_if_rolled_back(in_doubt(holds, error), error)
 
 
 def _exit(
@@ -216,10 +215,10 @@ def _exit(
         _leave_all(exits, kind, error, trace)
     if error is None:
         raise_first(errors)
-        return
-    for ours in errors[:MAX_LISTED]:
-        error.add_note(f"the release also failed: {ours}")
-    explain_disconnect(disconnected(holds, error), error)
+    else:
+        for ours in errors[:MAX_LISTED]:
+            error.add_note(f"the release also failed: {ours}")
+    raise_if_rolled_back(in_doubt(holds, error), error)
 
 
 def _leave_all(

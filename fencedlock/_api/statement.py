@@ -26,7 +26,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._errors import FencedLockError, NotOwnedError
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import raise_unless_none, unless_checked
-from fencedlock._runtime.loss import disconnected, explain_disconnect, lost_error
+from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
 
@@ -122,7 +122,7 @@ class WithStatement:
         __exit__ = _ExitOfWith()
 
 
-def leave(  # noqa: C901 - the docstring says why
+def leave(
     lock: _BlockingLock,
     watches: list[ExitWatch],
     _kind: object,
@@ -148,14 +148,13 @@ def leave(  # noqa: C901 - the docstring says why
         depth = 0 if hold is None else hold.depth
         if hold is None and handle.was_detached(entered):
             return
-        if entered is not None and entered is not hold:
-            if entered.is_detached:
-                return  # the current hold does not belong to this statement
-            if handle.was_replaced(entered):
-                hold = entered
-                raise_unless_none(unless_checked(entered, lost_error(entered)))
-                return
-        lock.release()
+        if entered is not None and entered is not hold and entered.is_detached:
+            return  # the current hold does not belong to this statement
+        if entered is not None and entered is not hold and handle.was_replaced(entered):
+            hold = entered
+            raise_unless_none(unless_checked(entered, lost_error(entered)))
+        else:
+            lock.release()
     except BaseException as ours:
         if depth is None or (hold is not None and handle.hold() is hold and hold.depth == depth):
             lock.release()  # an interrupt came before the release began
@@ -172,8 +171,8 @@ def leave(  # noqa: C901 - the docstring says why
                 watch.hold = None
             else:  # a generator was collected in another thread
                 handle.settings.state.scheduler.dropped(watch)
-    if error is not None:
-        explain_disconnect(disconnected([hold], error), error)
+    if hold is not None and hold.transaction is not None:
+        raise_if_rolled_back(in_doubt([hold], error), error)
 
 
 class _Statement(WithStatement):

@@ -133,6 +133,10 @@ class BackendState(Protocol):
 class CheckedTransaction(Protocol):
     """A database transaction that has checked a hold's token, and that the database may end."""
 
+    @property
+    def id(self) -> int:
+        """The number of the transaction."""
+
     def is_disconnect(self, error: BaseException) -> bool:
         """Return True if this is a driver's error about a connection that was closed. No I/O."""
 
@@ -587,6 +591,8 @@ class Hold:
     """The tokens of this hold that a fence has accepted."""
     transaction: CheckedTransaction | None = None
     """The latest transaction that has checked the token, if it keeps the next holder waiting."""
+    has_other_writes: bool = False
+    """True if a fence has also accepted the token outside of :attr:`transaction`."""
 
     # --- the release
     acquirer: Owner | None = None
@@ -739,6 +745,8 @@ class Hold:
         if token in self.fencing_tokens:
             with STATE_MUTEX:
                 self._accepted |= {token}
+                if transaction is None or transaction.id != (self.transaction or transaction).id:
+                    self.has_other_writes = True
                 self.transaction = transaction or self.transaction
 
     @property

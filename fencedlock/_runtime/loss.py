@@ -62,20 +62,28 @@ def lost_error(hold: Hold) -> LockLostError:
 # --- a checked transaction that the database has ended
 
 
-def disconnected(holds: Iterable[Hold | None], error: BaseException) -> list[Hold]:
-    """Return the holds whose checked transaction may have ended with this error. No I/O."""
-    return [
-        hold
-        for hold in holds
-        if hold is not None and hold.transaction and hold.transaction.is_disconnect(error)
-    ]
+def in_doubt(holds: Iterable[Hold | None], error: BaseException | None) -> list[Hold]:
+    """Return the holds whose checked transaction the database may have ended. No I/O.
+
+    ``error`` is the exception with which their ``with`` statement ends, if there is one.
+    """
+    return [hold for hold in holds if hold is not None and _is_in_doubt(hold, error)]
 
 
-def explain_disconnect(holds: list[Hold], error: BaseException) -> None:
-    """Explain the error that ends a ``with`` statement, for the holds from :func:`disconnected`.
+def _is_in_doubt(hold: Hold, error: BaseException | None) -> bool:
+    if hold.transaction is None:
+        return False
+    if error is not None:
+        return hold.transaction.is_disconnect(error)
+    # The commit may follow the statement. With other writes, an error would invite repeating them.
+    return hold.state is LeaseState.LOST and not hold.has_other_writes
 
-    A connection can also break during a commit that succeeds. The error is therefore replaced only
-    if the server confirms the rollback, which takes a request.
+
+def raise_if_rolled_back(holds: list[Hold], error: BaseException | None) -> None:
+    """End a ``with`` statement for the holds from :func:`in_doubt`, or add advice to its error.
+
+    A connection can also break during a commit that succeeds. The server must therefore confirm the
+    rollback, which takes a request.
 
     Raises:
         LockLostError: A lock was lost, and its checked transaction was rolled back.
@@ -87,14 +95,14 @@ def explain_disconnect(holds: list[Hold], error: BaseException) -> None:
             reason = hold.reason.partition(". Likely causes")[0]
             raise LockLostError(
                 f"lock {token.lock!r} was lost while held (token {token.value}): {reason}. The "
-                "database has closed the connection that checked the token, and has rolled back "
-                "its transaction. Acquire the lock again before you retry that transaction",
+                "last transaction that checked the token was rolled back: acquire the lock again "
+                "before you retry that transaction",
                 lock=token.lock,
                 token=token,
                 owner=hold.claim_id,
             ) from error
         advice = hold.transaction.advice()
-        if advice and advice not in getattr(error, "__notes__", ()):
+        if error is not None and advice and advice not in getattr(error, "__notes__", ()):
             error.add_note(advice)
 
 

@@ -36,7 +36,14 @@ from fencedlock.asyncio._operations import (
     detach,
     release_nested,
 )
-from fencedlock.asyncio._statements import Attaching, Cancelling, LostEvent, Within, explain, leave
+from fencedlock.asyncio._statements import (
+    Attaching,
+    Cancelling,
+    LostEvent,
+    Within,
+    leave,
+    report_rollback,
+)
 
 
 @explaining("with")
@@ -63,15 +70,15 @@ class TaskLock(BaseLock):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        hold = None if error is None else self._handle.hold()
+        hold = self._handle.hold()
         try:
             await leave(self)
         except FencedLockError as ours:
             if error is None:
                 raise
             error.add_note(f"the release also failed: {ours}")
-        if error is not None:
-            await explain([hold], error)
+        if hold is not None and hold.transaction is not None:
+            await report_rollback([hold], error)
 
     def within(self, timeout: float | timedelta) -> Within:
         """Acquire the lock in an ``async with`` statement, with a timeout.

@@ -34,7 +34,7 @@ from fencedlock.asyncio._operations import (
     release_together,
     try_together,
 )
-from fencedlock.asyncio._statements import explain, leave
+from fencedlock.asyncio._statements import leave, report_rollback
 
 
 @explaining("with")
@@ -222,5 +222,4 @@ class MultiLock(BaseMultiLock[TaskLock]):
             if error is None:
                 raise
             error.add_note(f"the release also failed: {ours}")
-        if error is not None:
-            await explain(entered, error)
+        await report_rollback(entered, error)

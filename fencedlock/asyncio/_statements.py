@@ -14,7 +14,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._errors import LockLostError, NotOwnedError
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.holding import unless_checked
-from fencedlock._runtime.loss import disconnected, explain_disconnect, lost_error
+from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import in_thread
 from fencedlock.asyncio._operations import Release
@@ -52,10 +52,10 @@ def leave(lock: _TaskLock) -> Release:
     return lock.release()
 
 
-async def explain(holds: list[Hold | None], error: BaseException) -> None:
-    """Call :func:`explain_disconnect` without blocking the event loop, if there is a reason."""
-    if suspects := disconnected(holds, error):
-        await asyncio.to_thread(explain_disconnect, suspects, error)
+async def report_rollback(holds: list[Hold | None], error: BaseException | None) -> None:
+    """Call :func:`raise_if_rolled_back` without blocking the event loop, if there is a reason."""
+    if suspects := in_doubt(holds, error):
+        await asyncio.to_thread(raise_if_rolled_back, suspects, error)
 
 
 @explaining("with")
@@ -222,5 +222,4 @@ class Cancelling:
             return
         if is_ours:
             raise lost_error(self._hold) from error
-        if error is not None:
-            await explain([self._hold], error)
+        await report_rollback([self._hold], error)

@@ -15,6 +15,8 @@ from fencedlock._errors import (
     StaleTokenError,
     WouldDeadlockError,
 )
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.client_state import holds_named
 from fencedlock._token import FencingToken
 from fencedlock.fencing._checks import NO_TRANSACTION, READ_ONLY, accepted, count_refusal
 from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
@@ -26,7 +28,8 @@ if TYPE_CHECKING:
 
 _CHECK = (
     "SELECT fencedlock.check_v1(:key, :token, :checked_in), "
-    "pg_catalog.current_setting('idle_in_transaction_session_timeout')"
+    "pg_catalog.date_part('epoch', "
+    "CAST(pg_catalog.current_setting('idle_in_transaction_session_timeout') AS interval))"
 )
 
 _NOT_INSTALLED = (
@@ -56,8 +59,9 @@ class _Transaction:
 
     lock: PostgreSQLLock
     id: int
-    idle_limit: str
-    """The value of ``idle_in_transaction_session_timeout`` after the check. ``"0"`` means none."""
+    checked_at: float
+    idle_seconds: float
+    """The value of ``idle_in_transaction_session_timeout`` after the check."""
     timeout_seconds: float
 
     def is_disconnect(self, error: BaseException) -> bool:
@@ -70,14 +74,13 @@ class _Transaction:
             return False
 
     def advice(self) -> str:
-        if self.idle_limit == "0":
+        if now_seconds() < self.checked_at + self.idle_seconds:
             return ""
         return (
-            f"PostgreSQL closes the connection if the transaction that checked lock "
-            f"{self.lock.name!r} is idle for {self.idle_limit}. Unless you have set "
-            "idle_in_transaction_session_timeout yourself, fencedlock has set that limit to the "
-            "lock's ttl because some role that takes locks may not terminate this session. To "
-            "allow longer pauses, raise ttl or make those roles members of this session's role."
+            "PostgreSQL closes the connection if the transaction that checked lock "
+            f"{self.lock.name!r} is idle for {self.idle_seconds:g} s. Unless you have set a "
+            "shorter idle_in_transaction_session_timeout yourself, fencedlock has set that limit: "
+            "to allow longer pauses, give the lock a longer ttl than it has now."
         )
 
 
@@ -85,17 +88,29 @@ def check_in_postgresql(
     driver: Driver, backend: PostgreSQLBackend, token: FencingToken, *, is_shared: bool
 ) -> Steps:
     """Check a token against the locks in the database. See :func:`record_check`."""
-    lock = backend.bind_lock(token.lock)
+    lock = _lock_of(backend, token)
+    checked_at = now_seconds()
     values = {
         "key": lock.key,
         "token": int(token),
         "lock": token.lock,
         "checked_in": checked_by_caller(lock.id),
     }
-    transaction_id, idle_limit = yield Statement(_CHECK, values, Gives.ROW)
+    transaction_id, idle_seconds = yield Statement(_CHECK, values, Gives.ROW)
     _require_transaction(driver)
     record_check(lock.id, transaction_id, is_shared=is_shared)
-    accepted(token, _Transaction(lock, transaction_id, idle_limit, backend.request_timeout_seconds))
+    timeout_seconds = backend.request_timeout_seconds
+    accepted(token, _Transaction(lock, transaction_id, checked_at, idle_seconds, timeout_seconds))
+
+
+def _lock_of(backend: PostgreSQLBackend, token: FencingToken) -> PostgreSQLLock:
+    """Return the lock in the client that holds it, which need not be the client of the fence."""
+    lock = backend.bind_lock(token.lock)
+    for _, hold in holds_named(token.lock):
+        held = hold.bound
+        if hold.token == token.value and isinstance(held, type(lock)) and held.key == lock.key:
+            return held
+    return lock
 
 
 def check_in_memory(driver: Driver, backend: MemoryBackend, token: FencingToken) -> Steps:

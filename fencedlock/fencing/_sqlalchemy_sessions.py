@@ -59,8 +59,12 @@ def call_with_connection(
 
 
 def joins_outer_transaction(target: object) -> bool:
-    """Return True for a session that is bound to a connection, as in SQLAlchemy's test recipe."""
+    """Return True for a session that is set up as in SQLAlchemy's recipe for test suites."""
     if callable(target):  # a scoped session
         target = target()
     session = getattr(target, "sync_session", target)
-    return isinstance(session, Session) and isinstance(session.get_bind(), Connection)
+    return (
+        isinstance(session, Session)
+        and session.join_transaction_mode == "create_savepoint"
+        and isinstance(session.get_bind(), Connection)
+    )

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -24,6 +24,7 @@ from fencedlock import (
 )
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from fencedlock.testing import lose
 from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 
@@ -276,9 +277,8 @@ def test_only_the_thread_with_the_open_transaction_gets_the_lock_again(
             assert not lock.acquire(timeout=0.05)  # This thread's own transaction has ended.
 
 
-@pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint"])
 def test_the_requests_of_a_test_share_its_transaction_between_threads(
-    mode: Any, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
+    backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
 ) -> None:
     from sqlalchemy import NullPool, create_engine
     from sqlalchemy.orm import Session, scoped_session, sessionmaker
@@ -292,13 +292,13 @@ def test_the_requests_of_a_test_share_its_transaction_between_threads(
         return int(token)
 
     with engine.connect() as connection, connection.begin():
-        factory = sessionmaker(connection, join_transaction_mode=mode)
+        factory = sessionmaker(connection, join_transaction_mode="create_savepoint")
         tokens = []
         for session in (factory(), scoped_session(factory), factory()):
             with ThreadPoolExecutor() as threads:
                 tokens.append(threads.submit(request, session).result())
         assert tokens[0] < tokens[1] < tokens[2]
-    with Session(engine) as session, ThreadPoolExecutor() as threads:  # an ordinary session
+    with engine.begin() as db, Session(db) as session, ThreadPoolExecutor() as threads:  # no test
         with client.RLock(name) as token:
             PostgreSQLLockFence(client).check(session, token)
         assert not threads.submit(client.RLock(name).acquire, blocking=False).result()
@@ -378,7 +378,7 @@ def test_a_terminated_transaction_is_reported_as_a_lost_lock(
             if fails_in == "statement":
                 await any_statement(db)
 
-    with pytest.raises(LockLostError, match="has rolled back its transaction") as caught:
+    with pytest.raises(LockLostError, match="checked the token was rolled back") as caught:
         asyncio.run(main())
     assert type(caught.value.__cause__).__module__.startswith(
         ("psycopg", "asyncpg", "django", "sqlalchemy")
@@ -428,8 +428,68 @@ def test_every_statement_reports_a_terminated_transaction(
         else:
             asyncio.run(main())
 
-    with pytest.raises(LockLostError, match="has rolled back its transaction"):
+    with pytest.raises(LockLostError, match="checked the token was rolled back"):
         run()
+
+
+@pytest.mark.parametrize("world", ["thread", "task"])
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_a_rollback_is_reported_before_the_commit_unless_other_work_is_done(
+    world: str,
+    has_committed: bool,
+    backend: PostgreSQLLockServer,
+    client: fencedlock.Client,
+    name: str,
+) -> None:
+    """With ATOMIC_REQUESTS, only the commit after the ``with`` statement would fail."""
+
+    def work(token: FencingToken) -> None:
+        if has_committed:
+            PostgreSQLLockFence(client).check(db, token)
+            db.commit()
+        PostgreSQLLockFence(client).check(db, token)
+        client.force_release(name)
+
+    async def main() -> None:
+        if world == "task":
+            async with fencedlock.asyncio.Lock(name, client=client) as token:
+                work(token)
+        else:
+            with client.RLock(name) as token:
+                work(token)
+
+    expectation = nullcontext() if has_committed else pytest.raises(LockLostError)
+    with closing(backend.connect(autocommit=False)) as db, expectation:
+        asyncio.run(main())
+
+
+def test_a_rollback_is_reported_after_another_thread_has_taken_the_same_lock_object(
+    backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
+) -> None:
+    lock = client.Lock(name)
+
+    def work() -> None:
+        with lock as token, backend.connect() as db, db.transaction():
+            PostgreSQLLockFence(client).check(db, token)
+            lose(lock)
+            client.force_release(name)
+            assert threads.submit(lock.acquire, timeout=60).result()
+
+    with ThreadPoolExecutor() as threads:
+        with pytest.raises(LockLostError, match="checked the token was rolled back"):
+            work()
+        threads.submit(lock.release).result()
+
+
+def test_the_fence_may_have_another_client_than_the_lock(
+    backend: PostgreSQLLockServer, fence: PostgreSQLLockFence, connect: Connect, name: str
+) -> None:
+    lock = connect(backend.url, ttl=600, namespace="a shop").RLock(name)
+    with backend.connect() as db, db.transaction():
+        for _ in range(2):
+            assert lock.acquire(blocking=False)
+            fence.check(db, lock.token)
+            lock.release()
 
 
 @pytest.mark.parametrize("case", ["committed", "another error", "still held"])

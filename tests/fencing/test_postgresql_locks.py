@@ -347,7 +347,7 @@ def test_a_transaction_that_began_before_the_grant_is_told_so(shop: Shop) -> Non
 
 def test_a_holder_that_renews_its_lease_may_pause(shop: Shop) -> None:
     db = shop.checked()
-    assert value(db, "SHOW idle_in_transaction_session_timeout") == "0"
+    assert value(db, "SHOW idle_in_transaction_session_timeout") == "100min"  # ten leases
 
 
 @only_directly

@@ -423,19 +423,16 @@ END $$;
 -- * It has been idle for a lease, and the hold has expired or was released a lease ago.
 -- * The server has been waiting for it in a statement, such as COPY, that is at least a lease old,
 --   and the hold expired a lease ago.
-CREATE OR REPLACE FUNCTION fencedlock.terminate_frozen_v1(l fencedlock.locks, p_lease_us bigint)
+CREATE OR REPLACE FUNCTION fencedlock.terminate_frozen_v1(l fencedlock.locks)
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     now_us bigint := fencedlock.now_v1();
-    has_expired boolean := coalesce(l.claim <> 'kept', false);
+    has_expired boolean := l.claim IS NOT NULL;
     frozen integer;
     has_signalled boolean := false;
 BEGIN
-    IF l.claim = 'kept' THEN  -- The row no longer has the lease, so the caller's stands in for it.
-        l.until_us := l.until_us - l.lease_us;
-        l.lease_us := p_lease_us;
-    END IF;
-    IF NOT has_expired AND now_us <= l.until_us + l.lease_us THEN
+    -- The row of a kept lock no longer has the length of the lease.
+    IF l.claim = 'kept' OR NOT has_expired AND now_us <= l.until_us + l.lease_us THEN
         RETURN false;
     END IF;
     FOR frozen IN
@@ -472,7 +469,7 @@ DECLARE
     by_clock bigint := fencedlock.token_by_clock_v1(l.token, l.since_us, p_now_us, l.ahead_us);
 BEGIN
     IF p_granted_in IS NULL AND NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
-        IF NOT fencedlock.terminate_frozen_v1(l, p_lease_us) THEN
+        IF NOT fencedlock.terminate_frozen_v1(l) THEN
             RETURN l;
         END IF;
     END IF;
@@ -1049,11 +1046,12 @@ EXCEPTION WHEN SQLSTATE 'FL003' THEN
     RETURN l;
 END $$;
 
--- Returns true if every role that may take locks may also terminate the caller's session.
+-- Returns true if every role that may take locks may also see that the caller's session is
+-- idle, and terminate it.
 CREATE OR REPLACE FUNCTION fencedlock.can_be_terminated_v1() RETURNS boolean
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    RETURN (
+    RETURN current_setting('track_activities')::boolean AND (
         SELECT bool_and(grantee <> 0 AND pg_has_role(grantee, session_user, 'USAGE')) IS TRUE
         FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
         WHERE oid = 'fencedlock.locks'::regclass AND privilege_type = 'UPDATE'
@@ -1106,14 +1104,14 @@ BEGIN
     IF l.granted_in IS NOT NULL THEN
         PERFORM fencedlock.wait_for_earlier_check_v1(l.granted_in, p_checked_in);
     END IF;
-    -- A frozen holder must not keep the lock for longer than its lease. If a waiter may be unable
-    -- to see to that, the server must, although it can't tell a frozen holder from a slow one.
-    IF NOT fencedlock.can_be_terminated_v1() THEN
-        idle_ms := least(  -- A stricter limit stays.
-            l.lease_us / 1000 + 1, nullif(date_part('epoch', own_limit) * 1000, 0), 2000000000
-        );
-        PERFORM set_config('idle_in_transaction_session_timeout', idle_ms::text, true);
+    -- The server can't tell a frozen holder from a slow one, so its limit is generous if a waiter
+    -- can tell. It still frees the rows of a frozen holder whose lock nobody wants.
+    idle_ms := l.lease_us / 1000 + 1;
+    IF fencedlock.can_be_terminated_v1() THEN
+        idle_ms := greatest(l.lease_us / 100, 300000);
     END IF;
+    idle_ms := least(idle_ms, nullif(date_part('epoch', own_limit) * 1000, 0), 2000000000);
+    PERFORM set_config('idle_in_transaction_session_timeout', idle_ms::text, true);
     PERFORM set_config('fencedlock.passed', txid_current()::text, true);  -- for protect()
     RETURN txid_current();
 END $$;

@@ -279,7 +279,7 @@ def test_a_waiter_leaves_other_long_statements_alone(
         assert [each.pid for each in client.inspect("b").blockers] == [db.info.backend_pid]
 
 
-@pytest.mark.parametrize("hold", ["expired", "released", "kept"])
+@pytest.mark.parametrize("hold", ["expired", "released"])
 def test_an_attempt_ends_an_idle_transaction_once_its_hold_is_over(
     hold: str, database: Database, connect: Connect
 ) -> None:
@@ -290,7 +290,7 @@ def test_an_attempt_ends_an_idle_transaction_once_its_hold_is_over(
         lock.detach()
         idle = "SELECT clock_timestamp() - state_change > '0.2 s' FROM pg_stat_activity WHERE pid ="
         eventually(lambda: database.sql(f"{idle} {db.info.backend_pid}") == [True])
-        claim = {"expired": "claim", "released": "NULL", "kept": "'kept'"}[hold]
+        claim = {"expired": "claim", "released": "NULL"}[hold]
         if hold == "released":  # With ATOMIC_REQUESTS, the commit follows the release.
             database.sql(
                 "UPDATE fencedlock.locks SET claim = NULL, lease_us = 100000, "
@@ -307,10 +307,11 @@ def test_an_attempt_ends_an_idle_transaction_once_its_hold_is_over(
 
 
 @pytest.mark.parametrize(
-    ("own", "expected"), [("0", "600001ms"), ("1h", "600001ms"), ("2min",) * 2]
+    ("own", "generous", "strict"),
+    [("0", "100min", "600001ms"), ("1h", "1h", "600001ms"), ("2min",) * 3],
 )
-def test_the_server_limits_idle_time_only_if_a_waiter_might_lack_the_right(
-    own: str, expected: str, database: Database, connect: Connect
+def test_the_idle_limit_is_one_lease_only_if_a_waiter_might_lack_the_right(
+    own: str, generous: str, strict: str, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=600)
     client.ping()
@@ -328,13 +329,13 @@ def test_the_server_limits_idle_time_only_if_a_waiter_might_lack_the_right(
 
     with client.Lock("b") as token:
         database.sql(GRANTS.format(role=application))
-        assert limit(token) == own
+        assert limit(token) == generous
         database.sql(GRANTS.format(role=neighbour))
-        assert limit(token) == expected
+        assert limit(token) == strict
         database.sql(f"GRANT {application} TO {neighbour}")
-        assert limit(token) == own
+        assert limit(token) == generous
         database.sql(GRANTS.format(role="PUBLIC"))
-        assert limit(token) == expected
+        assert limit(token) == strict
 
 
 def test_the_idle_limit_of_the_server_is_explained(database: Database, connect: Connect) -> None:
@@ -350,6 +351,6 @@ def test_the_idle_limit_of_the_server_is_explained(database: Database, connect: 
             eventually(lambda: not client.inspect("b").blockers)
             database.sql("UPDATE fencedlock.locks SET lease_us = 600000000")
 
-    with pytest.raises(Exception, match=r"lock 'b' is idle for 101ms.*raise ttl") as caught:
+    with pytest.raises(Exception, match=r"lock 'b' is idle for 0.101 s.*longer ttl") as caught:
         work()
     assert not isinstance(caught.value, fencedlock.LockLostError)
