@@ -111,3 +111,23 @@ def test_bad_names_are_refused(alias: str) -> None:
     with pytest.raises(TypeError, match="alias"):
         DjangoFence().check(object(), NEW)  # type: ignore[arg-type]
     assert repr(DjangoFence("x")) == "DjangoFence('x')"
+
+
+@pytest.mark.parametrize("alias", ["postgresql"], indirect=True)
+def test_a_protected_table_needs_a_check_in_the_table_of_this_fence(alias: str) -> None:
+    from django.db import ProgrammingError, connections, transaction
+
+    from fencedlock.fencing.django import DjangoFence
+
+    fence = DjangoFence("app_fences")
+    fence.create(alias)
+    with connections[alias].cursor() as cursor:
+        cursor.execute("CREATE TABLE shelves ()")
+        cursor.execute(fence.protect_ddl("shelves"))
+        with pytest.raises(ProgrammingError, match="passed no check"):
+            cursor.execute("DELETE FROM shelves")
+        with transaction.atomic(using=alias):
+            fence.check(alias, NEW)
+            cursor.execute("DELETE FROM shelves")
+        cursor.execute(fence.unprotect_ddl("shelves"))
+        cursor.execute("DELETE FROM shelves")

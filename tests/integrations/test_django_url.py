@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -66,7 +67,7 @@ class Project:
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 
 PRELUDE = """
-import fencedlock, fencedlock.asyncio
+import asyncio, fencedlock, fencedlock.asyncio
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 from django.db.models.signals import post_migrate
@@ -97,10 +98,12 @@ class Twice(TestCase):
     def test_twice(self):
         pay(), pay()
 
-    async def test_in_a_task(self):
-        for _ in range(2):
-            async with fencedlock.asyncio.Lock("orders").within(30) as token:
+    async def test_in_tasks(self):
+        async def request():
+            async with fencedlock.asyncio.Lock("tickets").within(10) as token:
                 await sync_to_async(FENCE.check)("default", token)
+
+        await asyncio.gather(request(), request(), request())
 
 class Untidy(TestCase):
     def test_leaking(self):
@@ -142,6 +145,8 @@ def test_a_test_without_a_database_does_not_lock_the_real_one(project: Project) 
 
 IN_PRODUCTION = """
 import pickle
+connection.cursor().execute("CREATE TABLE orders ()")
+connection.cursor().execute(FENCE.protect_ddl("orders"))  # before the locks have their schema
 pay()
 with pickle.loads(pickle.dumps(LOCK)):
     pass
@@ -173,3 +178,15 @@ def test_a_url_with_more_than_an_alias_is_refused(url: str) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="only the alias") as caught:
         fencedlock.connect(url)
     assert "secret" not in str(caught.value)
+
+
+@pytest.mark.slow
+def test_settings_that_cannot_be_imported_are_explained() -> None:
+    done = subprocess.run(
+        [sys.executable, "-m", "fencedlock", "ls", "--url", "django://"],
+        capture_output=True,
+        text=True,
+        env={**os.environ, "DJANGO_SETTINGS_MODULE": "nowhere.settings"},
+    )
+    assert "in the folder of manage.py" in done.stderr
+    assert "Traceback" not in done.stderr

@@ -46,9 +46,11 @@ def _connection(alias: str) -> Any:
 
     try:
         aliases = list(connections)
-    except ImproperlyConfigured as error:
+    except (ImproperlyConfigured, ImportError) as error:
         raise ConfigurationError(
-            "the URL django:// needs Django's settings: set DJANGO_SETTINGS_MODULE"
+            f"the URL django:// can't load Django's settings ({error}): set "
+            "DJANGO_SETTINGS_MODULE, and run commands as 'python -m fencedlock' in the folder of "
+            "manage.py"
         ) from error
     if alias not in aliases:
         raise ConfigurationError(

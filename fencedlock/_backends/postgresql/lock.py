@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.keys import escaped, full_name, key_of
-from fencedlock._backends.postgresql.open_checks import LockId, usable_by_caller
+from fencedlock._backends.postgresql.open_checks import LockId, checked_by_caller, checked_by_test
 from fencedlock._backends.postgresql.refusals import BlockedError
 from fencedlock._backends.postgresql.server import Reply, Server
 from fencedlock._core.claims import Claim, Hold
@@ -94,7 +94,7 @@ class PostgreSQLLock:
         self._is_durable = server.settings.is_durable
 
     def begin(self) -> ClaimState:
-        return ClaimState(usable_by_caller(self.id))
+        return ClaimState(checked_by_caller(self.id))
 
     # --- acquiring
 
@@ -131,13 +131,14 @@ class PostgreSQLLock:
         floor = server.floors.of(self.name, _us(now_seconds()))
         lease_us = _us(claim.lease_seconds) + _us(server.lock_delay_seconds)
         bell = None if mode == "try" else server.listening.use_bell()
+        # A test's transaction may check the lock while this claim is already waiting.
+        checked_in = max(claim.backend_state.checked_in, checked_by_test(self.id))
         return (
             f"SELECT fencedlock.acquire_v1({self._key_and_name}, '{claim.id}', "
             f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
             f"{lease_us}, {floor}, {self._is_durable}, "
             f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
-            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, "
-            f"{claim.backend_state.checked_in})"
+            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, {checked_in})"
         )
 
     def read_claim_response(self, claim: Claim, value: str, reply: Reply) -> ClaimResponse:

@@ -59,11 +59,10 @@ def checked_by_caller(lock: LockId) -> int:
     return latest.transaction_id
 
 
-def usable_by_caller(lock: LockId) -> int:
-    """Like :func:`checked_by_caller`, but return the shared transaction if that is later."""
+def checked_by_test(lock: LockId) -> int:
+    """Return the id of the latest shared transaction if it has checked this lock, or else 0."""
     shared = _shared
-    shared_id = shared.transaction_id if shared is not None and lock in shared.locks else 0
-    return max(checked_by_caller(lock), shared_id)
+    return shared.transaction_id if shared is not None and lock in shared.locks else 0
 
 
 def _with_lock(checks: _Checks | None, transaction_id: int, lock: LockId) -> _Checks:
