@@ -89,6 +89,8 @@ def test_each_thing_of_the_core_is_a_word() -> None:
         "sponsorship",
         "update",
         "stalled",
+        "call",
+        "password",
     }
     """Said of answers, steps and helpers, and meant as everybody means them."""
     found = set()

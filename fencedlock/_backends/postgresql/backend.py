@@ -179,7 +179,7 @@ class PostgreSQLBackend(Backend):
         verify_holds: Callable[[], object],  # noqa: ARG002
         maintain_by: Callable[[float], object],
     ) -> None:
-        self._server.schedule_maintenance_with(maintain_by)
+        self._server.pool.schedule_trimming_with(maintain_by)
 
     def was_disconnected(self) -> bool:
         return self._server.pool.was_disconnected()

@@ -8,6 +8,7 @@ running, and does not survive a fork or an exception from a signal handler.
 from __future__ import annotations
 
 import math
+import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -48,11 +49,14 @@ class _Opening:
     of a host name, and a later caller can use the connection. Only that thread sets the outcome.
     """
 
-    def __init__(self, open_connection: Callable[[], Connection]) -> None:
+    def __init__(
+        self, open_connection: Callable[[], Connection], afterwards: Callable[[], object]
+    ) -> None:
         self.connection: Connection | None = None
         self.error: Exception | None = None
         self.ended: Event = Event()
         self._open_connection = open_connection
+        self._afterwards = afterwards
 
     def start(self) -> None:
         run_in_background(self._run, "fencedlock-connect")
@@ -64,16 +68,22 @@ class _Opening:
             self.error = error.with_traceback(None)  # The traceback refers to this object.
         finally:
             self.ended.set()
+        self._afterwards()  # last, because it may need a mutex that the waiting caller holds
 
 
 class _Slot:
-    """The place of one connection. The pool's mutex guards ``user``, and the user owns the rest."""
+    """The place of one connection. The pool's mutex guards the loans, and the user owns the rest."""
 
     def __init__(self) -> None:
         self.user: Loan | None = None
         self.connection: Connection | None = None
         self.opening: _Opening | None = None
         self.used_at = 0.0
+        self.stands_in_for: Loan | None = None
+        """For an additional slot, the stalled loan until whose end it may be lent."""
+
+    def is_offered(self) -> bool:
+        return self.stands_in_for is None or not self.stands_in_for.is_over
 
     def is_free(self) -> bool:
         return self.user is None or self.user.is_over
@@ -91,6 +101,8 @@ class Loan:
 
     slot: _Slot | None = None
     wakeup: Wakeup | None = None
+    thread: int | None = None
+    """The thread that has asked for a connection."""
     is_new: bool = False
     """True if the connection was opened for this loan."""
     is_over: bool = False
@@ -114,8 +126,8 @@ class Loan:
 class Pool:
     """Lends connections in the order in which callers ask for them.
 
-    ``_mutex`` guards the queue, the users of the slots and changes of ``_abandoned``, and is never
-    held during I/O. The other fields are hints, which any thread assigns.
+    ``_mutex`` guards the queue, the slots' loans and changes of ``_slots`` and ``_abandoned``, and
+    is never held during I/O. The other fields are hints, which any thread assigns.
 
     Args:
         target: The database, for messages.
@@ -123,12 +135,14 @@ class Pool:
         open_connection: Opens a connection, or raises BackendError.
     """
 
-    def __init__(self, target: Target, size: int, open_connection: Callable[[], Connection]) -> None:
+    def __init__(
+        self, target: Target, size: int, open_connection: Callable[[], Connection]
+    ) -> None:
         self._target = target
         self._open_connection = open_connection
         self._mutex = make_mutex()
         self._slots = [_Slot() for _ in range(size)]
-        self._ordinary_slots = self._slots[:-1]
+        self._reserve = self._slots[-1]
         self._queue: deque[Loan] = deque()
         self._abandoned: dict[Connection, Worker] = {}
         """The connections that have left their slots, until their requests are cancelled."""
@@ -138,6 +152,11 @@ class Pool:
         self._full_until = 0.0
         self._has_lost_one = False
         self._is_closed = False
+        self._trim_by: Callable[[float], object] = lambda _at: None
+
+    def schedule_trimming_with(self, trim_by: Callable[[float], object]) -> None:
+        """Set the function that has :meth:`trim` called by a given time."""
+        self._trim_by = trim_by
 
     def take(self, loan: Loan) -> Connection:
         """Return a connection. Call :meth:`give_back` afterwards, even if this raises an error.
@@ -184,6 +203,7 @@ class Pool:
     def _take_slot(self, loan: Loan) -> _Slot:
         if not initialized[0]:
             raise CopiedProcessError
+        loan.thread = threading.get_ident()
         with self._mutex:
             if self._is_closed:
                 raise refusals.unavailable(self._target, "the client is closed", sent=False)
@@ -196,6 +216,8 @@ class Pool:
                 self._queue.insert(sum([each.is_urgent for each in list(self._queue)]), loan)
             else:
                 self._queue.append(loan)
+            self._stand_in_for_stalled(loan)
+            self._serve_queue()
         return self._wait_for_slot(loan, wakeup)
 
     def _wait_for_slot(self, loan: Loan, wakeup: Wakeup) -> _Slot:
@@ -215,7 +237,28 @@ class Pool:
             now = now_seconds()
             check_at = loan.reserve_at if now < loan.reserve_at < math.inf else now + CHECK_SECONDS
             with self._mutex:
+                self._stand_in_for_stalled(loan)
                 self._serve_queue()
+
+    def _stand_in_for_stalled(self, waiting: Loan) -> None:
+        """Add a slot for each loan whose thread is running a signal handler or a destructor.
+
+        That code may need a connection itself, or wait for a thread that does. Such a loan belongs
+        to the thread that is waiting now, or has not ended by its deadline.
+        """
+        users = [user for slot in self._slots if (user := slot.user) is not None]
+        overdue_at = now_seconds() - CHECK_SECONDS
+        stalled = [each for each in users if each.until < overdue_at]
+        stalled += [each for each in [*users, *self._queue] if each.thread == waiting.thread]
+        for loan in stalled:
+            has_stand_in = loan in [slot.stands_in_for for slot in self._slots]
+            if loan is waiting or loan.is_over or has_stand_in:
+                continue
+            unused = [slot for slot in self._slots if not slot.is_offered()]
+            stand_in = unused[0] if unused else _Slot()
+            stand_in.stands_in_for = loan
+            if not unused:
+                self._slots = [*self._slots, stand_in]
 
     def _serve_queue(self) -> None:
         while self._queue:
@@ -231,7 +274,9 @@ class Pool:
         """Give the loan a free slot, preferably a connected one. Return False if there is none."""
         is_full = now_seconds() < self._full_until
         # While the server refuses new connections, the reserved one may be the only one.
-        slots = self._slots if is_full or self._may_use_reserve(loan) else self._ordinary_slots
+        slots = [slot for slot in self._slots if slot.is_offered()]
+        if not (is_full or self._may_use_reserve(loan, slots)):
+            slots.remove(self._reserve)
         free = [slot for slot in slots if slot.is_free()]
         best = [slot for slot in free if slot.connection is not None]
         if not best:
@@ -243,18 +288,19 @@ class Pool:
         loan.slot = best[0]
         return True
 
-    def _may_use_reserve(self, loan: Loan) -> bool:
+    def _may_use_reserve(self, loan: Loan, slots: list[_Slot]) -> bool:
         """Return True for an urgent loan, unless it should first wait for a busy connection."""
         if not loan.is_urgent:
             return False
-        is_open = self._slots[-1].connection is not None
-        are_all_busy = not [slot for slot in self._ordinary_slots if slot.is_free()]
+        is_open = self._reserve.connection is not None
+        are_all_busy = not [slot for slot in slots if slot is not self._reserve and slot.is_free()]
         return is_open or not are_all_busy or now_seconds() >= loan.reserve_at
 
     def _connect(self, slot: _Slot, loan: Loan) -> Connection:
         opening = slot.opening
         if opening is None or opening.error is not None:
-            opening = _Opening(self._open_connection)
+            # The heartbeat, which trims the pool, has not started if no lock was ever held.
+            opening = _Opening(self._open_connection, partial(self._trim_by, 0.0))
             opening.start()
             slot.opening = opening
             slot.used_at = now_seconds()  # Otherwise trim() would close it before its first use.
@@ -303,7 +349,8 @@ class Pool:
     def _for_each_idle(self, action: Callable[[_Slot], object]) -> None:
         """Call the function with each free slot, while no other thread can take that slot."""
         for slot in self._slots:
-            loan = Loan(0.0)
+            loan = Loan(CHECK_SECONDS)
+            loan.thread = threading.get_ident()
             try:
                 with self._mutex:
                     if not slot.is_free():

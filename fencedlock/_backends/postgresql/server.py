@@ -56,7 +56,7 @@ class Server:
 
     Any thread may call the methods. ``floors`` is replaced only before the first request,
     ``_prefix`` only ever changes to one value and ``is_behind_proxy`` is a hint, so there is no
-    mutex. ``_maintain_by`` is set while the client is created.
+    mutex.
     """
 
     def __init__(self, own: Settings, settings: BackendSettings, contact: Contact) -> None:
@@ -74,11 +74,6 @@ class Server:
         self._contact = contact
         self._prefix = ""
         """What precedes each request if the database's default isolation level is a higher one."""
-        self._maintain_by: Callable[[float], object] = lambda _at: None
-
-    def schedule_maintenance_with(self, maintain_by: Callable[[float], object]) -> None:
-        """Set the function that makes the heartbeat trim the pool by a given time."""
-        self._maintain_by = maintain_by
 
     def inherit(self, parent: Server) -> None:
         """In a forked child, continue with the floors of the parent process."""
@@ -92,7 +87,6 @@ class Server:
         # previous server may have issued, even to other clients.
         self.floors.lift_all(self.time.earliest_us())
         self.time.learn_time(connection.hello.server_us, connection.hello.asked_at)
-        self._maintain_by(0.0)  # The heartbeat has not started if the client never held a lock.
         return connection
 
     def _switch_to(self, host: Target) -> None:

@@ -160,7 +160,8 @@ class Connector:
         """
         deadline = Deadline(timeout_seconds)
         if self._password is not None:
-            wire.use_password(self._password.get(timeout_seconds, was_reached=self._contact.is_made))
+            password = self._password.get(timeout_seconds, was_reached=self._contact.is_made)
+            wire.use_password(password)
             timeout_seconds = _rest(deadline)
         if self._contact.is_made:
             wire.open(timeout_seconds)

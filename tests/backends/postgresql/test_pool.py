@@ -21,12 +21,13 @@ from tests.support.waiting import eventually, queue_up
 
 @pytest.mark.slow
 def test_a_refused_connection_is_not_retried_because_the_reserved_slot_has_one(
-    own_server: Callable[..., Any], connect: Connect
+    own_server: Callable[..., Any], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The caller used to reconnect without a pause until its timeout."""
     server = own_server(any_postgresql())
     from fencedlock._backends.postgresql.pool import Loan
 
+    monkeypatch.setattr("fencedlock._backends.postgresql.pool.RESERVE_AFTER_SECONDS", 0.0)
     server.sql("CREATE ROLE limited LOGIN")
     server.sql("GRANT CREATE ON DATABASE postgres TO limited")
     client = connect(server.url.replace("postgres@", "limited@"), max_connections=5)
@@ -110,6 +111,27 @@ def test_a_renewal_does_not_wait_for_a_handshake_that_hangs(
         lock.renew()
         link.cut()
         lock.release()
+
+
+@pytest.mark.parametrize("caller", ["the same thread", "another thread"])
+def test_a_request_that_a_signal_handler_has_interrupted_blocks_no_others(
+    caller: str, postgresql: PostgreSQLLockServer, connect: Connect
+) -> None:
+    from fencedlock._backends.postgresql.pool import Loan
+
+    client = connect(postgresql.url, socket_timeout=20)
+    pool = pool_of(client)
+    interrupted = Loan(3600)
+    pool.take(interrupted)
+    if caller == "the same thread":
+        client.ping()
+    else:
+        interrupted.until = 0.0
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(client.ping).result()
+    pool.give_back(interrupted)
+    interrupted.is_over = True
+    assert len([slot for slot in pool._slots if slot.is_offered()]) == 2
 
 
 def test_with_two_connections_waiters_poll(
