@@ -276,6 +276,13 @@ class Backend(ABC):
     def diagnose(self, timeout_seconds: float) -> Diagnosis:
         """Return the checks that ``fencedlock doctor`` runs on this server, without I/O."""
 
+    def prepare_to_close(self) -> None:
+        """Learn that the next requests are the withdrawals and releases of a closing client.
+
+        They must not wait for a request that is slow, or that a signal handler has interrupted.
+        """
+        return
+
     @abstractmethod
     def close(self, timeout_seconds: float) -> None:
         """Close all connections, and stop listening for notifications.

@@ -128,6 +128,7 @@ def _end(state: ClientState, deadline: Deadline) -> None:
     """
     if state.has_ended:
         return
+    state.backend.prepare_to_close()
     _withdraw_claims(state, deadline)
     _release_holds(state, deadline)
     # The remaining holds are being released by their owners, who still need the connections.

@@ -187,6 +187,9 @@ class PostgreSQLBackend(Backend):
     def maintain(self, now: float) -> float | None:
         return self._server.pool.trim(now)
 
+    def prepare_to_close(self) -> None:
+        self._server.pool.prepare_to_close()
+
     def close(self, timeout_seconds: float) -> None:
         self._server.pool.close(timeout_seconds)
         self._server.listening.close(timeout_seconds)

@@ -151,6 +151,7 @@ class Pool:
         """The time of the last call of :meth:`was_disconnected`."""
         self._full_until = 0.0
         self._has_lost_one = False
+        self._is_closing = False
         self._is_closed = False
         self._trim_by: Callable[[float], object] = lambda _at: None
 
@@ -204,6 +205,9 @@ class Pool:
         if not initialized[0]:
             raise CopiedProcessError
         loan.thread = threading.get_ident()
+        if self._is_closing:
+            loan.is_urgent = True
+            loan.reserve_at = 0.0
         with self._mutex:
             if self._is_closed:
                 raise refusals.unavailable(self._target, "the client is closed", sent=False)
@@ -411,6 +415,10 @@ class Pool:
             self._for_each_idle(trim)
         is_in_use = [slot for slot in self._slots if not slot.is_free()] or count()
         return now + IDLE_SECONDS / 10 if is_in_use else None
+
+    def prepare_to_close(self) -> None:
+        """Treat all further requests as urgent, so that no slow request holds up the releases."""
+        self._is_closing = True
 
     def close(self, timeout_seconds: float) -> None:
         """Close all connections, and cancel the requests that are in progress."""
