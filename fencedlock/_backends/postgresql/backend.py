@@ -184,13 +184,16 @@ class PostgreSQLBackend(Backend):
         verify_holds: Callable[[], object],  # noqa: ARG002
         maintain_by: Callable[[float], object],
     ) -> None:
-        self._server.schedule_maintenance_with(maintain_by)
+        self._server.pool.schedule_trimming_with(maintain_by)
 
     def was_disconnected(self) -> bool:
         return self._server.pool.was_disconnected()
 
     def maintain(self, now: float) -> float | None:
         return self._server.pool.trim(now)
+
+    def prepare_to_close(self) -> None:
+        self._server.pool.prepare_to_close()
 
     def close(self, timeout_seconds: float) -> None:
         self._server.pool.close(timeout_seconds)
