@@ -24,7 +24,7 @@ from fencedlock._platform.threads import Worker, interpreter_ends, run_in_backgr
 from fencedlock._platform.wakeup import Wakeup
 
 RESERVE_AFTER_SECONDS = 0.2
-"""How long an urgent request waits for a busy connection before it opens the reserved one.
+"""How long a request waits for a busy connection before it opens the reserved one.
 
 A healthy request ends sooner than a handshake would, so most clients never need that connection.
 """
@@ -88,6 +88,10 @@ class _Slot:
     def is_free(self) -> bool:
         return self.user is None or self.user.is_over
 
+    def has_ordinary_user(self) -> bool:
+        user = self.user
+        return user is not None and not user.is_over and not user.is_urgent
+
     def empty(self) -> Connection | None:
         """Give up the connection and return it. Drop a connection that is being opened."""
         connection = self.connection
@@ -117,10 +121,8 @@ class Loan:
         """The deadline. Time in the queue does not count while the server serves other callers."""
         self.is_urgent: bool = is_urgent
         """True for a request that keeps a lease or a place from expiring. It skips the queue."""
-        self.reserve_at: float = math.inf
+        self.reserve_at: float = now_seconds() + min(RESERVE_AFTER_SECONDS, timeout_seconds / 10)
         """The time from which the loan may open the reserved connection."""
-        if is_urgent:
-            self.reserve_at = now_seconds() + min(RESERVE_AFTER_SECONDS, timeout_seconds / 10)
 
 
 class Pool:
@@ -131,7 +133,7 @@ class Pool:
 
     Args:
         target: The database, for messages.
-        size: The most connections. The last one is reserved for renewals and keepalives.
+        size: The most connections. One of them is always left for renewals and keepalives.
         open_connection: Opens a connection, or raises BackendError.
     """
 
@@ -239,7 +241,7 @@ class Pool:
             if loan.slot is not None:
                 return loan.slot
             now = now_seconds()
-            check_at = loan.reserve_at if now < loan.reserve_at < math.inf else now + CHECK_SECONDS
+            check_at = loan.reserve_at if now < loan.reserve_at else now + CHECK_SECONDS
             with self._mutex:
                 self._stand_in_for_stalled(loan)
                 self._serve_queue()
@@ -279,6 +281,9 @@ class Pool:
         is_full = now_seconds() < self._full_until
         # While the server refuses new connections, the reserved one may be the only one.
         slots = [slot for slot in self._slots if slot.is_offered()]
+        ordinary = [slot for slot in slots if slot.has_ordinary_user()]
+        if not (is_full or loan.is_urgent) and len(ordinary) >= len(slots) - 1:
+            return False
         if not (is_full or self._may_use_reserve(loan, slots)):
             slots.remove(self._reserve)
         free = [slot for slot in slots if slot.is_free()]
@@ -293,12 +298,16 @@ class Pool:
         return True
 
     def _may_use_reserve(self, loan: Loan, slots: list[_Slot]) -> bool:
-        """Return True for an urgent loan, unless it should first wait for a busy connection."""
-        if not loan.is_urgent:
-            return False
+        """Return True unless the loan should first wait for another connection.
+
+        An ordinary loan needs the reserved connection only if a renewal occupies another one.
+        """
         is_open = self._reserve.connection is not None
         are_all_busy = not [slot for slot in slots if slot is not self._reserve and slot.is_free()]
-        return is_open or not are_all_busy or now_seconds() >= loan.reserve_at
+        has_waited = now_seconds() >= loan.reserve_at
+        if loan.is_urgent:
+            return is_open or not are_all_busy or has_waited
+        return are_all_busy and (is_open or has_waited)
 
     def _connect(self, slot: _Slot, loan: Loan) -> Connection:
         opening = slot.opening
