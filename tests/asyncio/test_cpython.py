@@ -82,6 +82,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
             return (
                 self._under_way == len(self._claims())  # nobody connects, or asks
                 and len(self._waiters) == len(self._claims())  # nobody's answer is on its way
+                and not any(each.done() for each in self._waiters)  # nobody is waking up to poll
                 and (info.locked or not info.waiters)  # nobody is about to take it
                 and info.owner == (hold and hold.claim_id)
                 and {claim.id for claim in self._claims()} == {each.owner for each in info.waiters}
