@@ -72,7 +72,7 @@ class _Opening:
 
 
 class _Slot:
-    """The place of one connection. The pool's mutex guards the loans, and the user owns the rest."""
+    """The place of a connection. The pool's mutex guards the loans, and the user owns the rest."""
 
     def __init__(self) -> None:
         self.user: Loan | None = None
