@@ -518,3 +518,10 @@ def test_fork_and_exit(server: RedisServer, name: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.stdout.splitlines() == ["child True", "waiter True", "at exit True"], done.stderr
     assert "Traceback" not in done.stderr
+
+
+def test_a_default_that_was_configured_with_a_url_object_is_reopened() -> None:
+    pydantic = pytest.importorskip("pydantic")
+    fencedlock.configure(pydantic.SecretStr("memory://wrapped")).close()
+    with fencedlock.default_client() as reopened:
+        assert reopened.source == "memory://wrapped"

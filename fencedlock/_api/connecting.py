@@ -383,7 +383,7 @@ def configure(
     if exit_on_sigterm:
         _exit_on_shutdown_signals()
     if target is not None:
-        return _become_default(client, partial(_connect, target, settings))
+        return _become_default(client, partial(_connect, unwrapped(target), settings))
     environment = dict(os.environ)  # a later change must not move the locks to another server
     url = environment[URL_VARIABLE]
     return _become_default(client, partial(_connect, url, settings, environment=environment))
