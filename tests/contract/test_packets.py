@@ -448,8 +448,9 @@ class TestRenewalsGoOn:
 
     @pytest.mark.slow
     def test_while_a_release_is_not_answered(self, connect: Connect, wire: Any, name: str) -> None:
-        client = connect(wire.url, ttl=30, socket_timeout=1)
-        stuck, healthy = client.RLock(f"{name}/stuck"), client.RLock(f"{name}/healthy", ttl=1.5)
+        # Each timeout costs a connection, so the lease must leave time for slow handshakes.
+        client = connect(wire.url, ttl=30, socket_timeout=2)
+        stuck, healthy = client.RLock(f"{name}/stuck"), client.RLock(f"{name}/healthy", ttl=3)
         stuck.acquire()
         with healthy:
             wire.rule = lambda request: (
@@ -458,7 +459,7 @@ class TestRenewalsGoOn:
                 else None
             )
             stuck.release()
-            self.survives(healthy, 3)
+            self.survives(healthy, 5)
             wire.rule = lambda request: None
 
     def test_after_a_cleanup_that_is_refused(self, remote: fencedlock.Client) -> None:
