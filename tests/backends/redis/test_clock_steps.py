@@ -201,6 +201,8 @@ def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     monkeypatch.setattr(
         quorum_lock, "STRAGGLER_SECONDS", 5
     )  # a slower server counts as a failed one
+    if late:  # as if the last response had come long after the one that names the holder
+        monkeypatch.setattr("fencedlock._backends.redis.quorum.votes.BUSY_SECONDS", 0.0)
     others = [own_server() for _ in range(2)]
     url = url_of([clocked.server, *others])
     lock, competitor = connect(url, ttl=60).FairLock("x"), connect(url, ttl=60).RLock("x")

@@ -237,8 +237,10 @@ class QuorumLock:
         asked_at = now_seconds()
         give_up_at = asked_at + timeout_seconds
         for _ in range(MAX_SPLITS):
+            # A response that names a holder counts until its round has ended, however late that is.
+            round_at = now_seconds()
             results = self._ask(ballot, join, give_up_at)
-            grant = self.agree_on_grant(ballot, give_up_at)
+            grant = self.agree_on_grant(ballot, round_at, give_up_at)
             if grant is not None:
                 return grant
             now = now_seconds()
@@ -255,7 +257,7 @@ class QuorumLock:
                     each for each in results if isinstance(each, (Busy, Waiting, Gone))
                 ]
                 reason = "" if is_busy else "too few lock servers confirmed the acquisition in time"
-                retry_at = ballot.doubtful_until(now) or self._plan_retry(
+                retry_at = ballot.doubtful_until(round_at) or self._plan_retry(
                     claim, standing, results, now
                 )
             if join:
@@ -339,7 +341,7 @@ class QuorumLock:
             retry_at = min(retry_at, now + RETRY_SECONDS)
         return retry_at
 
-    def agree_on_grant(self, ballot: Ballot, give_up_at: float) -> Grant | None:
+    def agree_on_grant(self, ballot: Ballot, round_at: float, give_up_at: float) -> Grant | None:
         """Return the grant if a majority has granted the lock and knows its token, or else None.
 
         The token is the highest one that those servers have issued. Any later majority includes a
@@ -348,7 +350,7 @@ class QuorumLock:
         now = now_seconds()
         with self._mutex:
             grants = ballot.grants(now)
-            doubtful_until = ballot.doubtful_until(now)
+            doubtful_until = ballot.doubtful_until(round_at)
         if len(grants) < ballot.majority or doubtful_until:
             return None
         token = max(grants)[0]
