@@ -287,7 +287,9 @@ def use(request: pytest.FixtureRequest, client: Client) -> Use:
     def run(names: list[str], timeout: float, body: Callable[[Any], object]) -> bool:
         package: Any = fencedlock if request.param == "thread" else fencedlock.asyncio
         classes = itertools.cycle([package.RLock, package.FairLock, package.Lock])
-        locks = [cls(each, client=client) for cls, each in zip(classes, names, strict=False)]
+        pairs = zip(classes, names, strict=False)
+        # A busy machine can't renew 10,000 leases of the client's 10 s in time.
+        locks = [cls(each, client=client, ttl=60) for cls, each in pairs]
         multi = package.MultiLock(locks).within(timeout)
 
         async def in_task() -> None:

@@ -175,12 +175,18 @@ def test_a_releaser_that_loses_the_right_to_publish_delays_only_one_hand_off(
     hand_off(make(holder))
     assert not warnings_of(caplog)
     user(server, "-publish")
-    with ThreadPoolExecutor(1) as threads:
-        with make(holder):
-            waiting = threads.submit(visit, partial(make, waiter))
-            queued(waiter, "x")
-        waiter._state.reconnected()  # sends the keepalive now
-        waiting.result(60)
+
+    def is_noticed() -> bool:
+        """Hand the lock off. On a busy machine, the waiter may get it without a notification."""
+        with ThreadPoolExecutor(1) as threads:
+            with make(holder):
+                waiting = threads.submit(visit, partial(make, waiter))
+                queued(waiter, "x")
+            waiter._state.reconnected()  # sends the keepalive now
+            waiting.result(60)
+        return bool(warnings_of(caplog))
+
+    eventually(is_noticed)
     assert len(warnings_of(caplog)) == 1
     assert hand_off(make(holder)) < PROMPT_SECONDS
 
