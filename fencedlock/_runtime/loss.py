@@ -48,11 +48,14 @@ def raise_if_lost(state: ClientState, hold: Hold) -> None:
 
 def lost_error(hold: Hold) -> LockLostError:
     """Return the error for a lost hold."""
+    return _lost_error(hold, "Review any writes that did not check the token")
+
+
+def _lost_error(hold: Hold, advice: str) -> LockLostError:
     reason = hold.reason.partition(". Likely causes")[0]  # the log has the causes
     token = hold.fencing_tokens[0]
     return LockLostError(
-        f"lock {hold.bound.name!r} was lost while held (token {token.value}): {reason}. Review "
-        "any writes that did not check the token",
+        f"lock {hold.bound.name!r} was lost while held (token {token.value}): {reason}. {advice}",
         lock=hold.bound.name,
         token=token,
         owner=hold.claim_id,
@@ -91,15 +94,10 @@ def raise_if_rolled_back(holds: list[Hold], error: BaseException | None) -> None
     for hold in holds:
         assert hold.transaction is not None
         if hold.state is LeaseState.LOST and hold.transaction.was_rolled_back():
-            token = hold.fencing_tokens[0]
-            reason = hold.reason.partition(". Likely causes")[0]
-            raise LockLostError(
-                f"lock {token.lock!r} was lost while held (token {token.value}): {reason}. The "
-                "last transaction that checked the token was rolled back: acquire the lock again "
-                "before you retry that transaction",
-                lock=token.lock,
-                token=token,
-                owner=hold.claim_id,
+            raise _lost_error(
+                hold,
+                "The last transaction that checked the token was rolled back: acquire the lock "
+                "again before you retry that transaction",
             ) from error
         advice = hold.transaction.advice()
         if error is not None and advice and advice not in getattr(error, "__notes__", ()):
