@@ -31,7 +31,6 @@ from fencedlock._api.permits import MAX_VALUE
 from fencedlock._api.semaphore import Semaphore
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep, in_seconds
-from fencedlock._errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.client_state import holds_named
@@ -39,6 +38,7 @@ from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
+from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

@@ -54,6 +54,12 @@ class FencedLockError(Exception):
         owner: The unique ID of the acquisition, as in :attr:`fencedlock.LockInfo.owner`, or None.
     """
 
+    # Only fencedlock._core.failures reads and changes these.
+    _sent = True
+    _is_final = False
+    _is_kind_conflict = False
+    _asked_at: float | None = None
+
     def __init__(
         self,
         message: str,
@@ -68,7 +74,10 @@ class FencedLockError(Exception):
         self.owner = owner
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuild, (type(self), self.args, self.__dict__)
+        # A backend's private subclass may be renamed, so a stored pickle must not refer to it.
+        bases = type(self).__mro__
+        public = [cls for cls in bases if not cls.__module__.startswith("fencedlock._")]
+        return _rebuild, (public[0], self.args, self.__dict__)
 
 
 def _rebuild(
@@ -225,13 +234,10 @@ class BackendUnavailableError(BackendError, ConnectionError):
     is refused or closed or the host name is unknown. In that case, the URL is probably wrong.
     """
 
-    sent: bool = True
-    """True if the request may have reached the server. False if it certainly had no effect."""
-    asked_at: float | None = None
-    """When the failed call started, in seconds, or None if that is unknown.
-
-    The value comes from the library's monotonic clock, so it is not a Unix timestamp.
-    """
+    @property
+    def sent(self) -> bool:
+        """True if the request may have reached the server. False if it certainly had no effect."""
+        return self._sent
 
 
 class BackendMisconfiguredError(BackendError):

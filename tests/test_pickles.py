@@ -15,7 +15,6 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 import fencedlock.statistics
-from fencedlock import _errors
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.redis import RedisFence
@@ -115,7 +114,7 @@ def test_every_public_class_has_an_example() -> None:
 
 def test_the_paths_of_the_functions_that_pickles_call() -> None:
     with fencedlock.connect("memory://") as client:
-        packed = pickle.dumps([client.RLock("x"), _errors.NotOwnedError("message")])
+        packed = pickle.dumps([client.RLock("x"), fencedlock.NotOwnedError("message")])
         unpickler = RecordingUnpickler(packed)
         unpickler.load()
     assert unpickler.paths == {*LOADERS, "fencedlock.RLock", "fencedlock.errors.NotOwnedError"}

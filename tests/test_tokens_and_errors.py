@@ -11,8 +11,7 @@ import traceback
 import pytest
 
 import fencedlock
-from fencedlock import FencingToken
-from fencedlock import _errors as errors
+from fencedlock import FencingToken, errors
 
 
 class TestToken:
@@ -123,5 +122,5 @@ def test_a_raised_error_is_shown_and_pickled_as_the_public_class() -> None:
     packed = pickle.dumps((raised.type, raised.value, FencingToken("x", 1)))
     assert b"fencedlock._" not in packed
     cls, error, _ = pickle.loads(packed)
-    assert cls is type(error) is fencedlock.NotOwnedError
+    assert raised.type is cls is type(error) is fencedlock.NotOwnedError
     assert (str(error), error.lock) == (str(raised.value), "x")

@@ -11,7 +11,7 @@ from datetime import timedelta
 from typing import ParamSpec
 
 from fencedlock._core.checks import in_seconds, refuse_unknown
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 _P = ParamSpec("_P")
 

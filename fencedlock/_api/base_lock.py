@@ -9,11 +9,11 @@ from fencedlock._api.arguments import explaining_arguments
 from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import Handle
 from fencedlock._api.spec import LockKind, LockSpec
-from fencedlock._errors import ConfigurationError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 
 
 class BaseLock:

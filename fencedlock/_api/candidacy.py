@@ -23,19 +23,10 @@ from fencedlock._api.spec import LockSpec
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.claims import KEPT, LOST, Hold
+from fencedlock._core.failures import is_kind_conflict
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
 from fencedlock._core.waiting import pause_seconds
-from fencedlock._errors import (
-    BackendError,
-    BackendUnavailableError,
-    ConfigurationError,
-    FencedLockError,
-    KindConflictError,
-    LockLostError,
-    StaleTokenError,
-    WouldDeadlockError,
-)
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import reset_if_forked
@@ -45,6 +36,15 @@ from fencedlock._runtime.loss import lost_error
 from fencedlock._runtime.notice import NoticeTimer
 from fencedlock._runtime.owners import CandidateOwner, current_owner
 from fencedlock._token import FencingToken
+from fencedlock.errors import (
+    BackendError,
+    BackendUnavailableError,
+    ConfigurationError,
+    FencedLockError,
+    LockLostError,
+    StaleTokenError,
+    WouldDeadlockError,
+)
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -249,7 +249,7 @@ class Retries:
 
 def can_pass(error: FencedLockError) -> bool:
     """Return True if the error of a campaign depends on the server, so a retry may succeed."""
-    return isinstance(error, BackendError | KindConflictError)
+    return isinstance(error, BackendError) or is_kind_conflict(error)
 
 
 class Run:

@@ -29,7 +29,6 @@ from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import BlockableLock, Hold
 from fencedlock._core.info import LockInfo, Waiter
 from fencedlock._core.wording import who
-from fencedlock._errors import BackendError, ConfigurationError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime import lifecycle
@@ -43,6 +42,7 @@ from fencedlock._runtime.detaching import is_secret
 from fencedlock._runtime.holding import sync_depth
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import FencingToken, slot_name, split_slot
+from fencedlock.errors import BackendError, ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

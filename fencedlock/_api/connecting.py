@@ -30,12 +30,12 @@ from fencedlock._core.checks import (
 )
 from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
-from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import SHUTDOWN_SIGNALS, unlock_in_child
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import split_slot
+from fencedlock.errors import ConfigurationError
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 

@@ -28,16 +28,16 @@ from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.locks import Lock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._api.wrong_statement import explaining
-from fencedlock._errors import (
+from fencedlock._platform.clock import Deadline
+from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
+from fencedlock.errors import (
     BackendError,
     ConfigurationError,
     FencedLockError,
     LockLostError,
     NotOwnedError,
 )
-from fencedlock._platform.clock import Deadline
-from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
-from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
 
 _R = TypeVar("_R")
 _Term = TypeVar("_Term", bound=BaseTerm)

@@ -33,12 +33,6 @@ from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._core.wording import blocked_by, counted, who
-from fencedlock._errors import (
-    AcquireTimeoutError,
-    ConfigurationError,
-    NotOwnedError,
-    WouldDeadlockError,
-)
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
@@ -54,6 +48,12 @@ from fencedlock._runtime.loss import raise_if_lost, report_lost
 from fencedlock._runtime.owners import Caller, HandleOwner, current_owner
 from fencedlock._runtime.scheduler import Collected
 from fencedlock._token import FencingToken
+from fencedlock.errors import (
+    AcquireTimeoutError,
+    ConfigurationError,
+    NotOwnedError,
+    WouldDeadlockError,
+)
 
 INSPECT_SECONDS = 0.25
 """How long the server has to report the holder of a lock that was not free in time."""
@@ -449,7 +449,9 @@ class Handle:
         if info.waiters:
             words += f"; {counted(len(info.waiters), 'other waiter')}"
         error = AcquireTimeoutError(words, lock=self.name)
-        error.add_holder(info.holder, info.held_since, len(info.waiters))
+        error.holder = info.holder
+        error.held_since = info.held_since
+        error.waiters = len(info.waiters)
         return error
 
     def fill_lease(self, deadline: float) -> None:

@@ -18,11 +18,6 @@ from fencedlock._api.arguments import FOR_EVER
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import handle_of
 from fencedlock._core.claims import Hold
-from fencedlock._errors import (
-    AcquireTimeoutError,
-    ConfigurationError,
-    FencedLockError,
-)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.bulk import (
     MIN_LOCKS,
@@ -32,6 +27,7 @@ from fencedlock._runtime.bulk import (
 )
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.owners import current_owner
+from fencedlock.errors import AcquireTimeoutError, ConfigurationError, FencedLockError
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
 

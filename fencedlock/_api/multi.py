@@ -28,11 +28,6 @@ from fencedlock._api.locks import BlockingLock, FairLock, Lock, RLock
 from fencedlock._api.statement import leave
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
-from fencedlock._errors import (
-    ConfigurationError,
-    FencedLockError,
-    LockLostError,
-)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._runtime.bulk import (
@@ -44,6 +39,7 @@ from fencedlock._runtime.bulk import (
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
 

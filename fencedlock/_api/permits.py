@@ -13,7 +13,6 @@ from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import Handle, ObjectOwned, handle_of
 from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._core.shared_locks import Limit, PermitRequest
-from fencedlock._errors import ConfigurationError, FencedLockError, NotOwnedError
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.cancellation import Cancellation
@@ -21,6 +20,7 @@ from fencedlock._runtime.holding import sync_depth
 from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._runtime.nesting import enclose
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError, FencedLockError, NotOwnedError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

@@ -18,11 +18,11 @@ from fencedlock._api.spec import LockKind, LockOptions, Primitive
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import READ, WRITE, PermitRequest
-from fencedlock._errors import ConfigurationError, WouldDeadlockError
 from fencedlock._runtime.callbacks import LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError, WouldDeadlockError
 
 READ_REQUEST = PermitRequest(READ)
 WRITE_REQUEST = PermitRequest(WRITE)

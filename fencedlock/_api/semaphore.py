@@ -29,13 +29,13 @@ from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._api.statement import ExitWatch, WithStatement
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
-from fencedlock._errors import FencedLockError, NotOwnedError
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
+from fencedlock.errors import FencedLockError, NotOwnedError
 
 _Permit = TypeVar("_Permit", bound=BasePermit)
 

@@ -13,7 +13,6 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_max_hold, checked_name, checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import PermitRequest
-from fencedlock._errors import ConfigurationError
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.callbacks import (
     Callbacks,
@@ -23,6 +22,7 @@ from fencedlock._runtime.callbacks import (
     finish_coroutine,
 )
 from fencedlock._runtime.client_state import LockEntry
+from fencedlock.errors import ConfigurationError
 
 
 class LockOptions(TypedDict, total=False):

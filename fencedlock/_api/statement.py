@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Protocol
 from fencedlock._api.handle import Handle, HasHandle, handle_of
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
-from fencedlock._errors import FencedLockError, NotOwnedError
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import raise_unless_none, unless_checked
 from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
+from fencedlock.errors import FencedLockError, NotOwnedError
 
 
 class _BlockingLock(HasHandle[Handle], Protocol):

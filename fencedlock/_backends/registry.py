@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from fencedlock._backends.urls import Address
 from fencedlock._core.backend import BackendFactory, BackendSettings
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 
 def backend_factory(target: object, settings: BackendSettings) -> BackendFactory:

@@ -7,8 +7,8 @@ estimate of the server's clock, and sends the request again.
 
 from __future__ import annotations
 
-from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendUnavailableError
 
 MAX_LATE = 3
 """How often a request is sent if the server rejects it as late every time."""

@@ -18,10 +18,11 @@ from typing import Any, TypeVar
 
 from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.failures import is_final, record_attempt
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
 from fencedlock._core.waiting import MIN_REQUEST_SECONDS
-from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendUnavailableError
 
 _T = TypeVar("_T")
 
@@ -65,7 +66,7 @@ def _not_sent() -> BackendUnavailableError:
     error = BackendUnavailableError(
         "the request was not sent, because the lock server did not respond to earlier requests"
     )
-    error.record_attempt(sent=False)
+    record_attempt(error, sent=False)
     return error
 
 
@@ -211,7 +212,7 @@ class ThreadCalls:
             try:
                 return send(min(timeout_seconds, max(left, MIN_REQUEST_SECONDS)))
             except BackendUnavailableError as error:
-                if not error.is_final:  # Otherwise the other tasks would pause and retry.
+                if not is_final(error):  # Otherwise the other tasks would pause and retry.
                     lane.record_failure()
                 raise
 

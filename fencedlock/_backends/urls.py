@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 from urllib.parse import parse_qsl, quote, unquote
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 _URL = re.compile(
     # No @ is allowed after the hosts, because it could be the end of an unencoded password.

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fencedlock._api.connecting import connect
-from fencedlock._errors import FencedLockError, LockLostError, StaleTokenError
 from fencedlock._token import FencingToken
+from fencedlock.errors import FencedLockError, LockLostError, StaleTokenError
 from fencedlock.fencing.sqlite import SQLiteFence
 
 assert sys.platform != "win32"  # The command refuses to start there.

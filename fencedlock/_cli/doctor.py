@@ -16,8 +16,8 @@ from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect, default_client
 from fencedlock._api.locks import FairLock
-from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 LOCK_NAME = "fencedlock-doctor"
 ROUNDS = 5

@@ -21,10 +21,10 @@ from fencedlock._api.connecting import connect
 from fencedlock._core.claims import KEPT
 from fencedlock._core.info import Holder, LockInfo
 from fencedlock._core.shared_locks import READ
-from fencedlock._errors import BackendUnavailableError, ConfigurationError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.terminal import ReadKeys, enable_escapes, keyboard
 from fencedlock._runtime.takeover import take_over
+from fencedlock.errors import BackendUnavailableError, ConfigurationError
 
 POLL_SECONDS = 0.05
 

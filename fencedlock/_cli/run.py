@@ -37,14 +37,14 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep
 from fencedlock._core.leases import NOT_OURS_REASON
 from fencedlock._core.wording import blocked_by, who
-from fencedlock._errors import (
+from fencedlock._platform import liveness
+from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import (
     AcquireTimeoutError,
     ConfigurationError,
     FencedLockError,
     LockLostError,
 )
-from fencedlock._platform import liveness
-from fencedlock._platform.clock import now_seconds
 
 LOST = 74
 """The exit status after a loss of the lock, from sysexits.h."""

@@ -28,8 +28,8 @@ from fencedlock._core.responses import (
     Waiting,
 )
 from fencedlock._core.shared_locks import Allocation
-from fencedlock._errors import ConfigurationError
 from fencedlock._platform.wakeup import Wakeup
+from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop, Future

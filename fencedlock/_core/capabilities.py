@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 BATCH_TOKENS = 16
 """The most holds in a batch, and the least difference between the tokens of two server grants.

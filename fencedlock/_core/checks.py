@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable, Mapping
 from datetime import timedelta
 from urllib.parse import quote
 
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import split_slot
+from fencedlock.errors import ConfigurationError
 
 MAX_NAME_BYTES = 4096
 

@@ -24,11 +24,11 @@ from fencedlock._core.leases import LEASE_TRANSITIONS, TRUSTED_FRACTION, LeaseEv
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, ReleaseResponse, Waiting
 from fencedlock._core.shared_locks import WRITE, Allocation, PermitRequest
-from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._token import FencingToken, slot_name
+from fencedlock.errors import BackendUnavailableError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

@@ -14,14 +14,11 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from fencedlock._errors import (
-    BackendMisconfiguredError,
-    BackendUnavailableError,
-    ConfigurationError,
-)
+from fencedlock._core.failures import as_final
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.threads import run_in_background
+from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 
 MAX_LATE_CALLS = 4
 """While this many calls have outlasted their timeout, retries wait for them and make no others."""
@@ -123,7 +120,7 @@ class Password:
                 f"{failure} has raised {call.raised}: call the function yourself to see the "
                 "message, which is left out here because it may contain a secret"
             )
-            raise error if was_reached else error.as_final()
+            raise error if was_reached else as_final(error)
         if not isinstance(call.returned, str) or _UNSENDABLE.search(call.returned):
             raise BackendMisconfiguredError(
                 f"{failure} has returned an invalid value of type {type(call.returned).__name__}: "

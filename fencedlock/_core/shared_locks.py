@@ -13,8 +13,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from fencedlock._core.failures import kind_conflict
 from fencedlock._core.info import Holder, LockInfo, Waiter
-from fencedlock._errors import KindConflictError
+from fencedlock.errors import ConfigurationError
 
 READ = 0
 """The ``permits`` of a reader, which excludes only writers."""
@@ -191,10 +192,10 @@ def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> 
     )
 
 
-def refusal(name: str, permit_request: PermitRequest | None, kind: str) -> KindConflictError:
+def refusal(name: str, permit_request: PermitRequest | None, kind: str) -> ConfigurationError:
     """Return the error for a claim on a name that is in use as another kind."""
     wanted = "lock" if permit_request is None else permit_request.kind
-    return KindConflictError(
+    return kind_conflict(
         f"the name {name!r} is currently in use as a {kind}: give this {wanted} another name, or "
         "wait until the current holders and waiters have finished",
         lock=name,

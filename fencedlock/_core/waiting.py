@@ -14,8 +14,9 @@ from collections.abc import Callable, Generator
 from typing import NamedTuple, TypeAlias
 
 from fencedlock._core.claims import Claim
+from fencedlock._core.failures import began_at
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
-from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 FIRST_PAUSE_SECONDS = 0.02
 MAX_PAUSE_SECONDS = 1.0
@@ -181,7 +182,7 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
         else:
             now = now_seconds()
             if failing_since is None:
-                failing_since = now if outcome.asked_at is None else outcome.asked_at
+                failing_since = began_at(outcome) or now
                 failures = 0
                 error = outcome
             elif not was_short:

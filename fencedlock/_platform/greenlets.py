@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 POLL_SECONDS = 0.002
 """The interval at which a greenlet checks whether a call in another thread has ended."""

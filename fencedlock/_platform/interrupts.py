@@ -51,8 +51,7 @@ def raised_by_handler(error: BaseException) -> BaseException | None:
 def raise_if_handlers(error: BaseException) -> None:
     """Re-raise the signal handler's exception that caused this error, if there is one.
 
-    Code that handles an error from a socket or from starting a thread must call this first. The
-    library's own errors need no such check: see :mod:`fencedlock._errors`.
+    Code that handles an error from a socket or from starting a thread must call this first.
     """
     raised = raised_by_handler(error)
     if raised is not None:

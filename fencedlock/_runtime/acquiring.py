@@ -12,19 +12,11 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeGuard
 
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import add_context, is_final, is_kind_conflict, was_sent
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse, Grant
 from fencedlock._core.shared_locks import PermitRequest
-from fencedlock._errors import (
-    AcquireCancelledError,
-    BackendError,
-    BackendUnavailableError,
-    ConfigurationError,
-    FencedLockError,
-    KindConflictError,
-    NotOwnedError,
-)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import nesting
 from fencedlock._runtime.client_state import ClientState
@@ -35,6 +27,14 @@ from fencedlock._runtime.owners import TaskOwner, current_owner, new_claim_id
 from fencedlock._runtime.reporting import log_long_wait
 from fencedlock._runtime.takeover import holder_has_ended
 from fencedlock._runtime.windows import Window, Windows
+from fencedlock.errors import (
+    AcquireCancelledError,
+    BackendError,
+    BackendUnavailableError,
+    ConfigurationError,
+    FencedLockError,
+    NotOwnedError,
+)
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -154,7 +154,7 @@ class Acquisition:
         """
         state = self._settings.state
         may_retry = state.takes_over and not self._has_retried_conflict
-        if may_retry and isinstance(error, KindConflictError):
+        if may_retry and is_kind_conflict(error):
             self._has_retried_conflict = True
             return True
         if state.statistics is not None:
@@ -207,7 +207,7 @@ def record_failure(
 
     ``existed_before`` is the value that ``claim.may_exist`` had before the request.
     """
-    if not error.sent:
+    if not was_sent(error):
         claim.not_sent(existed_before=existed_before)
     if isinstance(error, BackendUnavailableError):
         if not state.closed:
@@ -216,9 +216,9 @@ def record_failure(
             # Without this, each follower would start its outage timeout only when it becomes head.
             claim.cohort.wake_followers(claim)
     if error.lock is None:
-        error.add_context(lock=claim.bound.name, owner=claim.id)
+        add_context(error, lock=claim.bound.name, owner=claim.id)
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
-    if not isinstance(error, BackendUnavailableError) or error.is_final:
+    if not isinstance(error, BackendUnavailableError) or is_final(error):
         return False
     if claim.window is not None:
         claim.window.failed(claim, error)

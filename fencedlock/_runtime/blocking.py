@@ -13,6 +13,7 @@ from functools import partial
 from typing import TypeVar
 
 from fencedlock._core.claims import Claim
+from fencedlock._core.failures import was_sent
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.waiting import (
@@ -24,12 +25,6 @@ from fencedlock._core.waiting import (
     Stalled,
     Step,
     wait_for_grant,
-)
-from fencedlock._errors import (
-    AcquireCancelledError,
-    BackendError,
-    BackendUnavailableError,
-    ConfigurationError,
 )
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
@@ -58,6 +53,12 @@ from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.takeover import take_over
 from fencedlock._runtime.windows import Window
 from fencedlock._runtime.withdrawing import give_up
+from fencedlock.errors import (
+    AcquireCancelledError,
+    BackendError,
+    BackendUnavailableError,
+    ConfigurationError,
+)
 
 MAX_SLEEP_SECONDS = 5.0
 """The interval at which a waiting thread checks whether its process has been forked.
@@ -161,7 +162,7 @@ def send_request(state: ClientState, claim: Claim, join: bool, timeout_seconds: 
             return error
         raise
     except ConfigurationError as error:
-        if not error.sent:
+        if not was_sent(error):
             claim.not_sent(existed_before=existed_before)
         raise
 

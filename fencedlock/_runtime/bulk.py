@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from fencedlock._core.backend import BulkBackend
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import was_sent
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse
-from fencedlock._errors import BackendUnavailableError, ConfigurationError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import CopiedProcessError
 from fencedlock._runtime.acquiring import enter, undo_enter
@@ -29,6 +29,7 @@ from fencedlock._runtime.holding import (
 )
 from fencedlock._runtime.owners import new_claim_id
 from fencedlock._runtime.withdrawing import give_up
+from fencedlock.errors import BackendUnavailableError, ConfigurationError, FencedLockError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -162,7 +163,7 @@ class Attempt:
             response = self._responses.get(claim)
             if isinstance(response, Busy):
                 claim.busy(response)
-            elif isinstance(response, ConfigurationError) and not response.sent:
+            elif isinstance(response, ConfigurationError) and not was_sent(response):
                 claim.not_sent(existed_before=False)
             elif type(response) is tuple:
                 token, deadline, abandoned, _ = response

@@ -9,10 +9,10 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from fencedlock._core.claims import Hold
-from fencedlock._errors import ConfigurationError
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import Worker
+from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fencedlock._core.claims import Waker
-from fencedlock._errors import AcquireCancelledError
+from fencedlock.errors import AcquireCancelledError
 
 
 class Cancellation:

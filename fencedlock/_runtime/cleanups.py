@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
-from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock.errors import BackendUnavailableError, FencedLockError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

@@ -23,7 +23,6 @@ from fencedlock._core.owners import Owner
 from fencedlock._core.responses import ClaimResponse
 from fencedlock._core.shared_locks import Allocation, Limit
 from fencedlock._core.waiting import MIN_REQUEST_SECONDS
-from fencedlock._errors import BackendError, ConfigurationError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.liveness import identity
@@ -36,6 +35,7 @@ from fencedlock._runtime.reporting import LongWaits, Outage
 from fencedlock._runtime.scheduler import Collected, Scheduler
 from fencedlock._runtime.statistics import Recorder
 from fencedlock._runtime.windows import Windows
+from fencedlock.errors import BackendError, ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

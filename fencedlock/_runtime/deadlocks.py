@@ -8,10 +8,10 @@ from __future__ import annotations
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import fits
-from fencedlock._errors import FencedLockError, WouldDeadlockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState, LockEntry, holds_named
 from fencedlock._runtime.owners import current_owner, this_thread
+from fencedlock.errors import FencedLockError, WouldDeadlockError
 
 
 def raise_if_deadlocked(entry: LockEntry, claim: Claim) -> None:

@@ -12,7 +12,6 @@ from functools import partial
 from fencedlock._core.claims import Hold
 from fencedlock._core.info import DETACHED
 from fencedlock._core.leases import LeaseState
-from fencedlock._errors import LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import (
@@ -23,6 +22,7 @@ from fencedlock._runtime.holding import (
     raise_unless_none,
     release_lost,
 )
+from fencedlock.errors import LockLostError, NotOwnedError
 
 _SECRET_BYTES = 32
 _SECRET = re.compile(r"[\w-]{43}", re.ASCII)

@@ -18,7 +18,6 @@ from typing import TypeVar
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.responses import ClaimResponse, Renewed
-from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.cleanups import MIN_REQUEST_SECONDS
@@ -34,6 +33,7 @@ from fencedlock._runtime.loss import (
 from fencedlock._runtime.owners import Dropped
 from fencedlock._runtime.scheduler import CloseClient, Mail, Scheduler, expiry_of
 from fencedlock._runtime.takeover import LivenessMonitor
+from fencedlock.errors import BackendUnavailableError, FencedLockError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

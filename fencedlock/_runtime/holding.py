@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 
 from fencedlock._core.claims import KEPT, Hold
+from fencedlock._core.failures import add_context
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, Renewed
 from fencedlock._core.waiting import pause_seconds
-from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError, LockLostError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.handle_settings import HandleSettings
@@ -27,6 +27,7 @@ from fencedlock._runtime.loss import (
     report_safe,
 )
 from fencedlock._runtime.owners import TaskOwner
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError, LockLostError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -324,7 +325,7 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float 
         state.scheduler.add(hold, 0.0)
         if isinstance(error, BackendError):
             token = hold.fencing_tokens[0]
-            error.add_context(lock=hold.bound.name, token=token, owner=hold.claim_id)
+            add_context(error, lock=hold.bound.name, token=token, owner=hold.claim_id)
         raise
     state.scheduler.add(hold, hold.pace_seconds / 3)
 

@@ -13,7 +13,6 @@ from functools import partial
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import CLOSED_REASON, LeaseEvent
-from fencedlock._errors import ConfigurationError, FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.process import in_child, reset_if_forked
@@ -26,6 +25,7 @@ from fencedlock._runtime.loss import report_lost
 from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.scheduler import Scheduler
 from fencedlock._runtime.withdrawing import give_up
+from fencedlock.errors import ConfigurationError, FencedLockError
 
 CLOSE_SECONDS = 5.0
 """How long closing a client waits for a server that does not respond.

@@ -20,11 +20,11 @@ from fencedlock._core.leases import (
     LeaseState,
 )
 from fencedlock._core.responses import Renewed
-from fencedlock._errors import LockLostError, NotOwnedError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.callbacks import CallbackSource
 from fencedlock._runtime.client_state import ClientState
+from fencedlock.errors import LockLostError, NotOwnedError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

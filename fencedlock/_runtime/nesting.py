@@ -18,12 +18,12 @@ from contextvars import ContextVar
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.shared_locks import READ, PermitRequest, is_deadlocked
 from fencedlock._core.waiting import Stalled
-from fencedlock._errors import WouldDeadlockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import LockEntry, holds_named
 from fencedlock._runtime.joining import waiting_for_caller
 from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.takeover import INSPECT_SECONDS
+from fencedlock.errors import WouldDeadlockError
 
 MAX_ENCLOSING = 32
 """How many of its latest holds a context remembers. This bounds the cost of an acquisition."""

@@ -7,12 +7,13 @@ from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager
 
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import is_final
 from fencedlock._core.info import LockInfo
 from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.waiting import SLOW_SECONDS
 from fencedlock._core.wording import blocked_by, counted, who
-from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendUnavailableError, FencedLockError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -94,7 +95,7 @@ class Outage:
     def began(self, error: BackendUnavailableError, server: Hashable) -> None:
         """Record that a request got no response. A final error is left to the caller to report."""
         self.since.setdefault(server, now_seconds())
-        if server not in self._logged and not error.is_final:
+        if server not in self._logged and not is_final(error):
             self._logged.add(server)
             leases = "Held locks stay valid until their leases expire. "
             text = "%s. %sRetrying until each waiting call reaches its timeout"

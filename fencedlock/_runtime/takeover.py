@@ -15,11 +15,11 @@ from functools import cache
 from fencedlock._core.claims import BoundLock, Claim
 from fencedlock._core.info import Detail
 from fencedlock._core.wording import who
-from fencedlock._errors import FencedLockError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.liveness import Neighbour, neighbour_of
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.scheduler import LIVENESS_CHECK_SECONDS
+from fencedlock.errors import FencedLockError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

@@ -18,12 +18,13 @@ from collections.abc import Generator
 from typing import NamedTuple
 
 from fencedlock._core.claims import Claim
+from fencedlock._core.failures import add_context, backdate, began_at
 from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.shared_locks import READ
 from fencedlock._core.waiting import Sleep, Stalled
-from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock.errors import BackendUnavailableError
 
 CHECK_SECONDS = 5.0
 """The interval at which a claim in the backlog checks whether the backlog still moves."""
@@ -168,10 +169,10 @@ class Window:
         is_first = self._error is None
         queued_at = self._queued_at.get(claim)
         if is_first:
-            self._failing_since = error.asked_at or now_seconds()
+            self._failing_since = began_at(error) or now_seconds()
         elif queued_at is not None:
             # Without this, each claim from the backlog would start its outage timeout anew.
-            error.backdate(max(queued_at, self._failing_since))
+            backdate(error, max(queued_at, self._failing_since))
         self._error = copy.copy(error)  # a copy has no traceback, which would keep frames alive
         if is_first:
             for waiter in self.backlog():
@@ -267,5 +268,5 @@ def _is_sponsored(claim: Claim) -> bool:
 def _copy_for(claim: Claim, error: BackendUnavailableError) -> BackendUnavailableError:
     """Return a copy of a member's error that a claim in the backlog can raise as its own."""
     own = copy.copy(error)
-    own.add_context(owner=claim.id)
+    add_context(own, owner=claim.id)
     return own

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from fencedlock._core.claims import Claim
-from fencedlock._errors import FencedLockError
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import release_unused
+from fencedlock.errors import FencedLockError
 
 WITHDRAW_SECONDS = 0.25
 """How long a caller that gives up waits for the withdrawal. The heartbeat takes over after that."""

@@ -23,12 +23,12 @@ from fencedlock._api.candidacy import (
 from fencedlock._api.election import BaseElection
 from fencedlock._api.handle import handle_of
 from fencedlock._api.spec import LockKind, LockSpec
-from fencedlock._errors import BackendError, FencedLockError
 from fencedlock._platform.clock import Deadline
 from fencedlock.asyncio._handles import for_tasks, in_thread
 from fencedlock.asyncio._locks import Lock
 from fencedlock.asyncio._operations import Release
 from fencedlock.asyncio._statements import LostEvent
+from fencedlock.errors import BackendError, FencedLockError
 
 _R = TypeVar("_R")
 

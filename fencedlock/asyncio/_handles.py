@@ -14,7 +14,6 @@ from typing import Any, Generic, NoReturn, TypeVar
 from fencedlock._api.handle import Handle
 from fencedlock._api.spec import LockKind, LockSpec, bind_in_thread
 from fencedlock._core.claims import Hold
-from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.client_state import ClientState
 from fencedlock.asyncio._operations import (
@@ -22,6 +21,7 @@ from fencedlock.asyncio._operations import (
     release,
 )
 from fencedlock.asyncio._session import Session, call_soon, session_of
+from fencedlock.errors import ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

@@ -17,7 +17,6 @@ from fencedlock._core.claims import Hold
 from fencedlock._core.info import LockInfo
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.owners import Owner
-from fencedlock._errors import FencedLockError
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.acquiring import no_such_hold
 from fencedlock._runtime.detaching import detached_by
@@ -44,6 +43,7 @@ from fencedlock.asyncio._statements import (
     leave,
     report_rollback,
 )
+from fencedlock.errors import FencedLockError
 
 
 @explaining("with")

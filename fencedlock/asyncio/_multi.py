@@ -22,7 +22,6 @@ from fencedlock._api.lock_group import (
 from fencedlock._api.multi import BaseMultiLock
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
-from fencedlock._errors import FencedLockError, LockLostError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
@@ -35,6 +34,7 @@ from fencedlock.asyncio._operations import (
     try_together,
 )
 from fencedlock.asyncio._statements import leave, report_rollback
+from fencedlock.errors import FencedLockError, LockLostError
 
 
 @explaining("with")

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from fencedlock._core.backend import SleepOn
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import was_sent
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import ClaimResponse, Gone, Grant, ReleaseResponse, Waiting
@@ -25,13 +26,6 @@ from fencedlock._core.waiting import (
     Stalled,
     Step,
     wait_for_grant,
-)
-from fencedlock._errors import (
-    BackendError,
-    ConfigurationError,
-    FencedLockError,
-    LockLostError,
-    WouldDeadlockError,
 )
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import holding, nesting
@@ -64,6 +58,13 @@ from fencedlock._runtime.takeover import take_over
 from fencedlock._runtime.windows import Window
 from fencedlock._runtime.withdrawing import WITHDRAW_SECONDS, give_up, stop_waiting, withdraw_later
 from fencedlock.asyncio._session import Session, TaskWakeup, retrieve_exception, session_of
+from fencedlock.errors import (
+    BackendError,
+    ConfigurationError,
+    FencedLockError,
+    LockLostError,
+    WouldDeadlockError,
+)
 
 _HELD = LeaseState.HELD  # looking up a member of an enum is slow, and every release needs this one
 
@@ -228,7 +229,7 @@ async def _send_request(
             return error
         raise
     except ConfigurationError as error:
-        if not error.sent:
+        if not was_sent(error):
             claim.not_sent(existed_before=existed_before)
         raise
 

@@ -16,13 +16,13 @@ from fencedlock._api.semaphore import BaseSemaphore
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._core.owners import Owner
-from fencedlock._errors import FencedLockError
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import AwaitableResult, for_tasks, in_thread, session_or_none
 from fencedlock.asyncio._locks import Lock
 from fencedlock.asyncio._operations import Release
+from fencedlock.errors import FencedLockError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

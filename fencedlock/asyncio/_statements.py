@@ -11,7 +11,6 @@ from typing import Any, Protocol
 from fencedlock._api.handle import Handle, HasHandle, handle_of
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
-from fencedlock._errors import LockLostError, NotOwnedError
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.holding import unless_checked
 from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
@@ -19,6 +18,7 @@ from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import in_thread
 from fencedlock.asyncio._operations import Release
 from fencedlock.asyncio._session import call_soon, finish
+from fencedlock.errors import LockLostError, NotOwnedError
 
 
 class _TaskLock(HasHandle[Handle], Protocol):

@@ -33,12 +33,6 @@ from fencedlock._api.handle import handle_of
 from fencedlock._core.checks import MAX_TTL_SECONDS, MIN_TTL_SECONDS
 from fencedlock._core.claims import ExpiringLock
 from fencedlock._core.info import LockInfo
-from fencedlock._errors import (
-    BackendError,
-    BackendUnavailableError,
-    ConfigurationError,
-    LockLostError,
-)
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import reset_if_forked
 from fencedlock.asyncio import Lock as TaskLock
@@ -46,6 +40,12 @@ from fencedlock.asyncio._session import session_of
 from fencedlock.compat._grants import Grant
 from fencedlock.compat._keys import Key, bytes_of, is_redis_error, text_of
 from fencedlock.compat._steps import result_of
+from fencedlock.errors import (
+    BackendError,
+    BackendUnavailableError,
+    ConfigurationError,
+    LockLostError,
+)
 
 _T = TypeVar("_T")
 _NativeLock: TypeAlias = locks.Lock | TaskLock

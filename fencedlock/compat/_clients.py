@@ -13,9 +13,9 @@ import redis
 
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
-from fencedlock._errors import ConfigurationError
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import unlock_in_child
+from fencedlock.errors import ConfigurationError
 
 _OPTIONS = ("host", "port", "path", "db", "username", "password", "credential_provider", "ssl_")
 """The prefixes of the connection options that identify the server and the user."""

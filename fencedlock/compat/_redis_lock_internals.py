@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from fencedlock._errors import ConfigurationError
 from fencedlock.compat._python_redis_lock import Lock
+from fencedlock.errors import ConfigurationError
 
 _REQUIRED = ("_client", "_name", "_stop_lock_renewer", "_lock_renewal_thread")
 

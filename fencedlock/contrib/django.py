@@ -6,8 +6,8 @@ from typing import Any
 
 from django.core.cache.backends import redis
 
-from fencedlock._errors import ConfigurationError
 from fencedlock.compat import redis_py
+from fencedlock.errors import ConfigurationError
 
 __all__ = ["LockMixin", "RedisCache"]
 

@@ -10,9 +10,9 @@ from fastapi import Depends, HTTPException
 
 from fencedlock._api.client import Client
 from fencedlock._core.checks import in_seconds
-from fencedlock._errors import AcquireTimeoutError, BackendUnavailableError, ConfigurationError
 from fencedlock._token import FencingToken
 from fencedlock.asyncio import Lock
+from fencedlock.errors import AcquireTimeoutError, BackendUnavailableError, ConfigurationError
 
 __all__ = ["fenced"]
 

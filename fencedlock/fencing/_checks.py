@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 
 from fencedlock._core.claims import CheckedTransaction
+from fencedlock._core.failures import add_context
 from fencedlock._core.shared_locks import READ
-from fencedlock._errors import ConfigurationError, StaleTokenError
 from fencedlock._runtime.client_state import all_states, holds_named
 from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._token import MAX_TOKEN, FencingToken, slot_name, split_slot
+from fencedlock.errors import ConfigurationError, StaleTokenError
 
 MAX_RESOURCE_BYTES = 2600
 """The maximum length of a lock or resource name, in bytes of UTF-8.
@@ -146,7 +147,7 @@ def other_lock(token: FencingToken, resource: str, lock_name: str) -> Configurat
         "every write to this resource. (If you renamed the lock, stop all writers and update the "
         "lock name that the fence has stored)"
     )
-    error.add_context(lock=token.lock, token=token)
+    add_context(error, lock=token.lock, token=token)
     return error
 
 

@@ -9,15 +9,10 @@ from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.postgresql.open_checks import checked_by_caller, record_check
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._core.claims import KEPT
-from fencedlock._errors import (
-    BackendError,
-    ConfigurationError,
-    StaleTokenError,
-    WouldDeadlockError,
-)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._token import FencingToken
+from fencedlock.errors import BackendError, ConfigurationError, StaleTokenError, WouldDeadlockError
 from fencedlock.fencing._checks import NO_TRANSACTION, READ_ONLY, accepted, count_refusal
 from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
 from fencedlock.fencing._drivers.postgresql import is_disconnect, sqlstate_of

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._drivers.base import Steps
 
 _UNDOING = {1020, 1205, 1206, 1213, 2006, 2013}

@@ -17,7 +17,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.orm import Session, SessionTransaction
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 
 _Guards: TypeAlias = "weakref.WeakKeyDictionary[Transaction, FrameworkGuard]"

@@ -13,7 +13,7 @@ from sqlalchemy import VARBINARY, BigInteger, Column, Integer, MetaData, String,
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.types import TypeEngine
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import MAX_RESOURCE_BYTES, parts_of
 from fencedlock.fencing._portable import MAX_PORTABLE_CHARACTERS
 

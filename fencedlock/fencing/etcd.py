@@ -17,15 +17,15 @@ from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.memory.store import is_held_in_memory
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import in_seconds
-from fencedlock._errors import (
+from fencedlock._runtime.client_state import holds_named
+from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._token import FencingToken, split_slot
+from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
     ConfigurationError,
     StaleTokenError,
 )
-from fencedlock._runtime.client_state import holds_named
-from fencedlock._runtime.nesting import enclosing_holds
-from fencedlock._token import FencingToken, split_slot
 from fencedlock.fencing._checks import accepted, checked_resource, count_refusal
 
 __all__ = ["EtcdFence"]

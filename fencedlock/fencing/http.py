@@ -22,8 +22,8 @@ from http import HTTPStatus
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from fencedlock._api.base_lock import BaseLock
-from fencedlock._errors import ConfigurationError, StaleTokenError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError, StaleTokenError
 from fencedlock.fencing._checks import checked_resource
 
 __all__ = ["ENVIRON_KEY", "HEADER", "ASGIFencing", "TokenHeader", "WSGIFencing", "raise_if_stale"]

@@ -9,10 +9,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 
 from fencedlock._core.owners import Owner
-from fencedlock._errors import WouldDeadlockError
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
+from fencedlock.errors import WouldDeadlockError
 from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
 
 __all__ = ["MonotonicFence"]

@@ -9,8 +9,8 @@ from typing import Any
 from bson import Int64
 from pymongo import ReturnDocument
 
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import (
     NO_TRANSACTION,
     accepted,

@@ -6,8 +6,8 @@ from collections.abc import Generator, Mapping
 from contextlib import closing
 from typing import Any, ClassVar
 
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import parts_of
 from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
 from fencedlock.fencing._drivers.mysql import (

@@ -25,8 +25,8 @@ from fencedlock._api.connecting import default_client_for
 from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.schema import DDL
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing import _lock_checks
 from fencedlock.fencing._checks import parts_of, require_token
 from fencedlock.fencing._drivers.base import AsyncConnection, Driver, Gives, Statement, Steps

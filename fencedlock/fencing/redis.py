@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from fencedlock._backends.redis.scripts import lock_key
 from fencedlock._core.checks import checked_namespace, in_seconds
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken, slot_name, split_slot
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
 
 __all__ = ["FencedScript", "RedisFence"]

@@ -15,13 +15,9 @@ from botocore import exceptions
 
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.waiting import pause_seconds
-from fencedlock._errors import (
-    BackendMisconfiguredError,
-    BackendUnavailableError,
-    ConfigurationError,
-)
 from fencedlock._platform.clock import Deadline
 from fencedlock._token import FencingToken
+from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 from fencedlock.fencing._checks import (
     accepted,
     checked_resource,

@@ -11,8 +11,8 @@ from collections.abc import Coroutine, Generator, Mapping
 from enum import Enum, auto
 from typing import Any, ClassVar, overload
 
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import (
     NO_TRANSACTION,
     READ_ONLY,

@@ -11,8 +11,8 @@ from sqlalchemy.engine import Dialect
 from sqlalchemy.exc import NoSuchModuleError
 from sqlalchemy.schema import CreateTable
 
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import checked_resource, parts_of
 from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
 from fencedlock.fencing._portable import PortableFence

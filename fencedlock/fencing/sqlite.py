@@ -6,8 +6,8 @@ import sqlite3
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
 from fencedlock.fencing._drivers.sqlite import (
     AiosqliteDriver,

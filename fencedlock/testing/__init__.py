@@ -21,11 +21,11 @@ from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent
 from fencedlock._core.responses import Renewed
 from fencedlock._core.shared_locks import PermitRequest
-from fencedlock._errors import ConfigurationError, NotOwnedError
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.client_state import ClientState, holds_named
 from fencedlock._runtime.loss import renewal_failed, renewal_succeeded, report_lost
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError, NotOwnedError
 
 __all__ = ["at_risk", "hold_elsewhere", "lose", "one_of", "shared_fixture"]
 

@@ -14,7 +14,7 @@ from fencedlock._api.arguments import checked_count
 from fencedlock._api.permits import MAX_VALUE
 from fencedlock._api.rwlock import READ_REQUEST, WRITE_REQUEST
 from fencedlock._core.shared_locks import Limit, PermitRequest
-from fencedlock._errors import ConfigurationError, FencedLockError
+from fencedlock.errors import ConfigurationError, FencedLockError
 from fencedlock.testing._pytest_internals import fixtures_of
 
 SHARED = READ_REQUEST

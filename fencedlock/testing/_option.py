@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 
 @contextmanager

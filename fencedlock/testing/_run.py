@@ -38,9 +38,9 @@ from fencedlock._api.spec import LockSpec
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.info import LockInfo
 from fencedlock._core.shared_locks import PermitRequest
-from fencedlock._errors import ConfigurationError, FencedLockError
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.takeover import take_over
+from fencedlock.errors import ConfigurationError, FencedLockError
 from fencedlock.testing._needs import (
     ALONE,
     MARK_ERRORS,

@@ -582,7 +582,7 @@ def test_one_renewal_that_times_out_deposes_nobody(
     def time_out_once(_holds: object, timeout_seconds: float) -> list[Exception]:
         monkeypatch.undo()
         time.sleep(timeout_seconds)
-        return [fencedlock._errors.BackendUnavailableError("no response")]
+        return [fencedlock.errors.BackendUnavailableError("no response")]
 
     with client.Election(name, ttl=TTL_SECONDS).campaign() as term:
         hold = handle_of(term).own_hold()

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._errors import BackendError
+from fencedlock.errors import BackendError
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY

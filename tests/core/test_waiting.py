@@ -17,7 +17,7 @@ from fencedlock._core.waiting import (
     Step,
     wait_for_grant,
 )
-from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock.errors import BackendError, BackendUnavailableError
 from tests.support.claims import LEASE_SECONDS
 
 FOR_EVER = float("inf")

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 import fencedlock.asyncio
-from fencedlock import BackendUnavailableError
-from fencedlock import _errors as errors
+from fencedlock import BackendUnavailableError, errors
 from fencedlock._backends.redis.lock import RedisLock
 from tests.support.any_server import any_kind_of
 from tests.support.fixture_types import Connect

@@ -21,7 +21,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock import _errors as errors
+from fencedlock import errors
 from fencedlock._backends.etcd.keys import FloorHistory, FloorStep
 from fencedlock._backends.redis.cluster import redirects
 from fencedlock._backends.redis.wire import BoundedSocket
@@ -31,7 +31,7 @@ from fencedlock._platform.interrupts import raised_by_handler
 from fencedlock._runtime.bulk import Attempt
 from tests.support.any_server import SLOW_POSTGRESQL, shared_server
 from tests.support.fixture_types import Connect, NewProxy, NewServer, ServerOf
-from tests.support.interrupts import FamiliarError, Interrupt, TimeLimit, TimeLimitError
+from tests.support.interrupts import Interrupt, TimeLimit, TimeLimitError
 from tests.support.proxy import LOSE_REPLY
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free
@@ -165,7 +165,7 @@ def stage(connect: Connect, server: LockServer, name: str) -> _Stage:
     return _Stage(connect, server, name)
 
 
-KINDS = (TimeLimit, TimeLimitError, FamiliarError, KeyboardInterrupt)
+KINDS = (TimeLimit, TimeLimitError, KeyboardInterrupt)
 CALLS = {
     "free": ("nothing", "free"),
     "release": ("hold", "let_go"),

@@ -14,7 +14,8 @@ from fencedlock._backends.redis.connections import ConnectionCallbacks
 from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.subscriber import _Stream
 from fencedlock._core.backend import Listener
-from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
+from fencedlock._core.failures import record_attempt
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from tests.simulation.network import Link
 from tests.simulation.primitives import Waiters, here, now_seconds
 from tests.simulation.redis_comparison import RedisComparison
@@ -252,7 +253,7 @@ class Connections:
                 until = now_seconds() + timeout_seconds
                 continue
             error = BackendUnavailableError(f"the lock server gave no answer ({outcome})")
-            error.sent, error.asked_at = sent > 0, began_at
+            record_attempt(error, sent=sent > 0, asked_at=began_at)
             raise error
 
     def _connect(self) -> bool:

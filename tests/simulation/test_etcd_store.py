@@ -17,7 +17,7 @@ pytest.importorskip("grpc", reason="grpcio is not installed")
 
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import OLDEST_FIRST, messages
-from fencedlock._errors import BackendError
+from fencedlock.errors import BackendError
 from tests.simulation.etcd_store import EtcdStore, RefusedError
 from tests.support.etcd_servers import any_etcd
 

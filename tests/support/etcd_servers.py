@@ -20,7 +20,7 @@ from fencedlock._backends.etcd.keys import after, locks_prefix
 from fencedlock._backends.etcd.messages import messages, put
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._core.info import Waiter
-from fencedlock._errors import BackendError
+from fencedlock.errors import BackendError
 from tests.support.linux_host import LINUX_PROGRAMS
 from tests.support.servers import (
     START_SECONDS,

@@ -20,8 +20,6 @@ from concurrent.futures import ThreadPoolExecutor
 from types import CodeType, FrameType
 from typing import Any
 
-from fencedlock import BackendUnavailableError, LockLostError
-
 _PACKAGES = (
     "fencedlock",
     "redis",
@@ -61,16 +59,6 @@ class TimeLimit(Exception):  # noqa: N818 - job queues name theirs so
 
 class TimeLimitError(TimeoutError):
     """An exception like that of the ``signal.alarm`` recipe. It is an OSError."""
-
-
-class FamiliarError(BackendUnavailableError, LockLostError):
-    """An exception of public classes whose subclasses the library itself raises and handles."""
-
-    sent = False
-    """As if the handler had not reached a server of its own. It says nothing about our call."""
-
-    def __init__(self) -> None:
-        super().__init__("of the program")
 
 
 class _AtPlace:

@@ -9,7 +9,7 @@ from fencedlock._backends.embedded import server
 from fencedlock._backends.redis.connect import single_server_backend
 from fencedlock._backends.urls import Address, Host
 from fencedlock._core.backend import Backend, BackendFactory, BackendSettings
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 
 def from_url(address: Address, settings: BackendSettings) -> BackendFactory:

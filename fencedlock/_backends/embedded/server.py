@@ -24,10 +24,11 @@ from urllib.parse import unquote, urlsplit
 from fencedlock._backends.embedded import guardian
 from fencedlock._backends.redis.clients import RedisClient
 from fencedlock._backends.redis.redis_py import socket_of
-from fencedlock._errors import BackendUnavailableError, ConfigurationError
+from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.threads import Worker
+from fencedlock.errors import BackendUnavailableError, ConfigurationError
 
 assert sys.platform != "win32" or not TYPE_CHECKING  # Type checkers skip the rest on Windows.
 if sys.platform != "win32":
@@ -83,7 +84,7 @@ class EmbeddedServer:
                 try:
                     self._start_and_connect()
                 except ConfigurationError as error:
-                    error.record_unsent()
+                    record_attempt(error, sent=False)
                     raise
 
             def _start_and_connect(self) -> None:

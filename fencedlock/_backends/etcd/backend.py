@@ -32,8 +32,8 @@ from fencedlock._core.responses import (
     Renewed,
     RenewResponse,
 )
-from fencedlock._errors import BackendError, FencedLockError
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError, FencedLockError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

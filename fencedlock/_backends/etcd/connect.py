@@ -14,7 +14,7 @@ from fencedlock._backends.etcd.settings import Settings
 from fencedlock._backends.urls import Address
 from fencedlock._core.backend import BackendFactory, BackendSettings
 from fencedlock._core.passwords import Password
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 ETCD_PORT = 2379
 

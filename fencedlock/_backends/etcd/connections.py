@@ -34,12 +34,13 @@ from fencedlock._backends.etcd.message_types import (
 )
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.settings import Settings
+from fencedlock._core.failures import as_final, is_final, record_attempt
 from fencedlock._core.passwords import Password
-from fencedlock._errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import Mutex, make_mutex, raise_if_handlers, raised_by_handler
 from fencedlock._platform.process import CopiedProcessError, initialized
+from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 
 _CHANNEL_OPTIONS: Final = (
     # A forked child must not reuse the connections of its parent.
@@ -542,7 +543,7 @@ class Connections:
                 self._next_endpoint(index)
                 if give_up_at - now_seconds() >= MIN_TRY_SECONDS:
                     return
-                ours.record_attempt(sent=sent > 0 and not ours.is_final, asked_at=began_at)
+                record_attempt(ours, sent=sent > 0 and not is_final(ours), asked_at=began_at)
             raise ours from error
         finally:
             # An exception refers to the frames in its traceback. A local variable that refers to
@@ -633,7 +634,7 @@ class Connections:
         message = f"{failure}: {details.rpartition('last error: ')[2]}; {advice}"
         if len(self._refusing) < len(self._settings.endpoints):
             return BackendUnavailableError(message)
-        return BackendUnavailableError(message).as_final()
+        return as_final(BackendUnavailableError(message))
 
     # --- channels
 

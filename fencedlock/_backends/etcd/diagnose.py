@@ -8,7 +8,7 @@ from contextlib import closing
 from fencedlock._backends.etcd.connections import MEMBER_LIST, STATUS, Connections
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._core.diagnosis import Diagnosis
-from fencedlock._errors import BackendError
+from fencedlock.errors import BackendError
 
 
 class EtcdDiagnosis(Diagnosis):

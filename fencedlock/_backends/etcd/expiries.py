@@ -19,8 +19,8 @@ from fencedlock._backends.etcd.keys import Expiry, expiry_of
 from fencedlock._backends.etcd.member_clock import ClockReading
 from fencedlock._backends.etcd.message_types import KeyValue, ResponseHeader
 from fencedlock._backends.etcd.messages import messages
-from fencedlock._errors import BackendMisconfiguredError
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendMisconfiguredError
 
 READING_SECONDS = 10.0
 """How long one reading of etcd's clock is used."""

@@ -17,15 +17,11 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from fencedlock._errors import (
-    BackendMisconfiguredError,
-    BackendUnavailableError,
-    ConfigurationError,
-)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex
 from fencedlock._platform.process import around_fork, in_child
 from fencedlock._platform.threads import SharedWeakSet
+from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 
 if TYPE_CHECKING:
     from grpc import Channel

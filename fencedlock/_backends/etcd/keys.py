@@ -28,7 +28,7 @@ from fencedlock._backends.etcd.message_types import (
     KeyValue,
 )
 from fencedlock._core.checks import checked_name, encoded
-from fencedlock._errors import BackendError
+from fencedlock.errors import BackendError
 
 _NEEDS_ENCODING = re.compile(r"[%/\x00-\x1f\x7f-\x9f]")
 _EXPIRY = re.compile(rb" term=(\d+) ends=(\d+)\Z")

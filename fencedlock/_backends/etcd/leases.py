@@ -30,9 +30,9 @@ from fencedlock._backends.etcd.keys import locks_prefix
 from fencedlock._backends.etcd.message_types import LeaseGrantResponse
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._core.leases import TRUSTED_FRACTION
-from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Mutex, make_mutex
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 _Result = TypeVar("_Result")
 

@@ -75,9 +75,9 @@ from fencedlock._core.responses import (
     Waiting,
 )
 from fencedlock._core.shared_locks import refusal
-from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock.errors import BackendUnavailableError
 
 RECHECK_SECONDS = 30.0
 """The interval at which a waiter polls while the watcher follows its queue.
@@ -250,7 +250,7 @@ class EtcdLock:
         return self._acquire_request(claim, shared_id, join=False, pass_over=False)
 
     def _raise_if_shared(self, claim: Claim, response: TxnResponse) -> None:
-        """Raise KindConflictError if a failed transaction has found a shared lock of this name."""
+        """Raise ConfigurationError if a failed transaction has found a shared lock of this name."""
         kvs = list(response.responses[0].response_range.kvs)
         has_joined = len(response.responses) > 1
         if has_joined:

@@ -10,8 +10,8 @@ from fencedlock._backends.etcd.expiries import Expiries
 from fencedlock._backends.etcd.leases import Leases
 from fencedlock._backends.etcd.message_types import TxnResponse
 from fencedlock._backends.etcd.watcher import Watcher
-from fencedlock._errors import BackendMisconfiguredError
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendMisconfiguredError
 
 CLOSING_SECONDS = 1.0
 """The longest wait for the revocation of a lease on closing. Afterwards the lease expires."""

@@ -247,7 +247,7 @@ class EtcdSharedLock:
             state.abandon_place_number()
 
     def _report_holders(self, claim: Claim, view: View) -> None:
-        """Report the holders to the claim. Raises KindConflictError for another kind of lock."""
+        """Report the holders to the claim. Raises ConfigurationError for another kind of lock."""
         assert claim.permit_request is not None
         if view.kind is not None and view.kind != claim.permit_request.kind:
             raise refusal(self._name, claim.permit_request, view.kind)

@@ -27,10 +27,10 @@ from fencedlock._backends.etcd.turns import Turns
 from fencedlock._backends.etcd.view import View
 from fencedlock._core.backend import Listener
 from fencedlock._core.claims import Claim, client_id_of
-from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex, raise_if_handlers
 from fencedlock._platform.threads import Worker
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

@@ -25,7 +25,7 @@ from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse, ReleaseResponse, RenewResponse
-from fencedlock._errors import BackendError
+from fencedlock.errors import BackendError
 
 CHUNK = 50
 """The most operations in one transaction.

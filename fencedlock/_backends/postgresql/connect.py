@@ -20,7 +20,7 @@ from fencedlock._backends.postgresql.settings import (
 from fencedlock._backends.urls import Address, Host, parsed
 from fencedlock._core.backend import BackendFactory, BackendSettings
 from fencedlock._core.passwords import Password
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 _BOOLEANS = {"true": True, "1": True, "on": True, "false": False, "0": False, "off": False}
 

@@ -21,12 +21,13 @@ from psycopg import pq
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.settings import Target
-from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import call_without_blocking_eventlet
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.process import CopiedProcessError, initialized
 from fencedlock._platform.sockets import make_poll
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 _TUPLES_OK = pq.ExecStatus.TUPLES_OK
 _FATAL_ERROR = pq.ExecStatus.FATAL_ERROR
@@ -148,7 +149,7 @@ class Connection:
         except StatementError as error:
             raise refusals.of_statement(error, self.target, "") from None
         except BackendUnavailableError as error:
-            error.record_attempt(sent=False)
+            record_attempt(error, sent=False)
             raise
         server_us, process_id, read_only, role = reply.split(" ", 3)
         if read_only == "on":
@@ -344,7 +345,7 @@ def _parameters(target: Target, timeout_seconds: float, *, was_reached: bool) ->
     try:
         password = target.password.get(timeout_seconds, was_reached=was_reached)
     except BackendError as error:
-        error.record_attempt(sent=False)
+        record_attempt(error, sent=False)
         raise
     return {**target.parameters, "password": password}
 

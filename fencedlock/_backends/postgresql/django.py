@@ -6,7 +6,7 @@ import sys
 from collections.abc import Collection
 from typing import Any
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 
 def require_django() -> None:

@@ -16,9 +16,10 @@ from typing import NamedTuple
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.settings import Target
-from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.threads import run_in_background
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 HEAD_START_SECONDS = 0.25
 """How long a host may take before other hosts are tried too, as in RFC 8305 (Happy Eyeballs)."""
@@ -138,7 +139,7 @@ class Hosts:
             if connection is not None:
                 connection.close()
             if isinstance(error, BackendError):
-                error.record_attempt(sent=False)
+                record_attempt(error, sent=False)
             return _Outcome(error=error.with_traceback(None))
 
 

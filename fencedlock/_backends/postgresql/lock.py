@@ -17,6 +17,7 @@ from fencedlock._backends.postgresql.open_checks import LockId, checked_by_calle
 from fencedlock._backends.postgresql.refusals import BlockedError
 from fencedlock._backends.postgresql.server import Reply, Server
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import was_sent
 from fencedlock._core.info import Blocker, Detail, LockInfo, Waiter
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._core.responses import (
@@ -31,8 +32,8 @@ from fencedlock._core.responses import (
     Waiting,
 )
 from fencedlock._core.wording import blocked_by
-from fencedlock._errors import BackendError
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock.errors import BackendError
 
 MIN_RECHECK_SECONDS = 0.01
 """The shortest delay before a waiter polls a lock whose lease is about to expire."""
@@ -107,7 +108,7 @@ class PostgreSQLLock:
         try:
             reply = self._server.ask(request, timeout_seconds)
         except BackendError as error:
-            if not error.sent:
+            if not was_sent(error):
                 state.settled(earlier_us)
             if isinstance(error, BlockedError) and not claim.detached:
                 return self._blocked_response(claim, error, timeout_seconds)

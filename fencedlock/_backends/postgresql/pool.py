@@ -16,12 +16,12 @@ from functools import partial
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Target
-from fencedlock._errors import BackendError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex
 from fencedlock._platform.process import CopiedProcessError, initialized
 from fencedlock._platform.threads import Worker, interpreter_ends, run_in_background
 from fencedlock._platform.wakeup import Wakeup
+from fencedlock.errors import BackendError
 
 RESERVE_AFTER_SECONDS = 0.2
 """How long a request waits for a busy connection before it opens the reserved one.

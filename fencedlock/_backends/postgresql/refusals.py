@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._backends.postgresql.settings import Target
-from fencedlock._errors import (
-    BackendError,
-    BackendMisconfiguredError,
-    BackendUnavailableError,
-    is_final,
-)
+from fencedlock._core.failures import as_final, is_final, record_attempt
+from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 
 MIN_VERSION = 13
 
@@ -66,7 +62,7 @@ class BlockedError(BackendUnavailableError):
         It would then hold back the renewals and releases of other locks.
         """
         refusal = BackendError(*self.args)
-        refusal.record_attempt(sent=self.sent)
+        record_attempt(refusal, sent=self.sent)
         return refusal
 
 
@@ -76,14 +72,14 @@ def blocked(target: Target) -> BlockedError:
         f"another session at {target.where} has locked the row or the table of the lock, or its "
         "commit is slow: look for that session with `fencedlock show` or in pg_stat_activity"
     )
-    error.record_attempt(sent=False)
+    record_attempt(error, sent=False)
     return error
 
 
 def unavailable(target: Target, why: str, *, sent: bool) -> BackendUnavailableError:
     """Return the error for a server that does not serve requests now."""
     error = BackendUnavailableError(f"the lock server at {target.where} is unavailable: {why}")
-    error.record_attempt(sent=sent)
+    record_attempt(error, sent=sent)
     return error
 
 
@@ -97,7 +93,7 @@ def no_connection(target: Target) -> BackendUnavailableError:
 
 def _not_connected(target: Target, why: str) -> BackendUnavailableError:
     error = BackendUnavailableError(f"can't connect to the lock server at {target.where}: {why}")
-    error.record_attempt(sent=False)
+    record_attempt(error, sent=False)
     return error
 
 
@@ -115,7 +111,7 @@ def unconfirmed(target: Target) -> BackendUnavailableError:
 def misconfigured(target: Target, why: str) -> BackendMisconfiguredError:
     """Return the error for a server that can't be used until somebody changes something."""
     error = BackendMisconfiguredError(f"can't use the lock server at {target.where}: {why}")
-    error.record_attempt(sent=False)
+    record_attempt(error, sent=False)
     return error
 
 
@@ -140,7 +136,7 @@ def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendEr
     if was_reached:
         return _not_connected(target, words)
     why = f"{words}; check the address, and that PostgreSQL is running"
-    return _not_connected(target, why).as_final()
+    return as_final(_not_connected(target, why))
 
 
 def of_hosts(errors: list[Exception]) -> Exception:
@@ -194,7 +190,7 @@ def of_statement(error: StatementError, target: Target, role: str) -> BackendErr
     if error.sqlstate.startswith(_TEMPORARY):
         return unavailable(target, str(error), sent=False)
     refusal = BackendError(f"the lock server at {target.where} refused the request: {error}")
-    refusal.record_attempt(sent=False)
+    record_attempt(refusal, sent=False)
     return refusal
 
 

@@ -20,8 +20,9 @@ from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
 from fencedlock._core.backend import BackendSettings
-from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock._core.failures import is_final, record_attempt, was_sent
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 _READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
 
@@ -128,13 +129,13 @@ class Server:
         try:
             return self.ask(together, timeout_seconds, is_urgent=is_urgent)
         except BlockedError as error:  # Isolation costs a subtransaction for each operation.
-            was_sent = error.sent
+            sent_before = was_sent(error)
         try:
             reply = self.ask(isolated, timeout_seconds, is_urgent=is_urgent)
         except BackendError as error:
-            error.record_attempt(sent=was_sent or error.sent)
+            record_attempt(error, sent=sent_before or was_sent(error))
             raise
-        return reply._replace(is_replayed=was_sent or reply.is_replayed)
+        return reply._replace(is_replayed=sent_before or reply.is_replayed)
 
     def ask(
         self,
@@ -167,8 +168,8 @@ class Server:
                 reply = self._converse(connection, statements, loan)
                 return reply._replace(is_replayed=True) if is_replayed else reply
             except BackendUnavailableError as error:
-                is_replayed = is_replayed or error.sent
-                if connection is not None and error.sent:
+                is_replayed = is_replayed or was_sent(error)
+                if connection is not None and was_sent(error):
                     if not isinstance(error, BrokenConnectionError):
                         self._hosts.demote(connection.target)
                     self.pool.discard_idle()
@@ -177,11 +178,11 @@ class Server:
                     timeout_seconds = max(0.0, loan.until - now_seconds())
                     continue
                 attempts -= 1
-                if attempts == 0 or error.is_final:
-                    error.record_attempt(sent=is_replayed, asked_at=began_at)
+                if attempts == 0 or is_final(error):
+                    record_attempt(error, sent=is_replayed, asked_at=began_at)
                     raise
             except BackendError as error:
-                error.record_attempt(sent=is_replayed)
+                record_attempt(error, sent=is_replayed)
                 raise
             finally:
                 try:

@@ -23,9 +23,9 @@ from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import RELEASED, ClaimResponse, ReleaseResponse, RenewResponse
-from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.wakeup import Wakeup
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 _SCAN_COUNT = "1000"
 

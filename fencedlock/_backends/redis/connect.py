@@ -29,7 +29,7 @@ from fencedlock._backends.redis.sentinels import SentinelConnector
 from fencedlock._backends.urls import Address
 from fencedlock._core.backend import BackendFactory, BackendSettings
 from fencedlock._core.capabilities import Feature
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 
 MIN_SERVERS = 3
 """The smallest number of servers in a quorum."""

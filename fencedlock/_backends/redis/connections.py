@@ -20,12 +20,13 @@ from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.refusals import Meaning, meaning_of
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
-from fencedlock._errors import BackendUnavailableError, FencedLockError
+from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers, raised_by_handler
 from fencedlock._platform.process import CopiedProcessError, initialized
 from fencedlock._platform.sockets import is_plain
 from fencedlock._platform.wakeup import Wakeup
+from fencedlock.errors import BackendUnavailableError, FencedLockError
 
 MAX_CONNECTIONS = 32
 """The maximum number of requests in flight.
@@ -328,7 +329,7 @@ class Connections:
                     return _Retry(now, now + timeout_seconds, attempts - 1)
             ours = self.refusal(error)
             if isinstance(ours, BackendUnavailableError):
-                ours.record_attempt(sent=sent > 0, asked_at=began_at)
+                record_attempt(ours, sent=sent > 0, asked_at=began_at)
             raise ours from (None if ours is error else error)
         finally:
             # A local variable that refers to the error would form a cycle with its traceback, which
@@ -593,7 +594,7 @@ class ConfirmedConnections(Connections):
                 f"confirmed the write to {self._connector.where}: check that the replicas are "
                 "connected"
             )
-            error.record_attempt(sent=True, asked_at=asked_at)
+            record_attempt(error, sent=True, asked_at=asked_at)
             raise error
 
 

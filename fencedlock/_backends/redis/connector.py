@@ -35,19 +35,20 @@ from fencedlock._backends.redis.refusals import (
 )
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import BoundedSocket, Wire
+from fencedlock._core.failures import as_final
 from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
-from fencedlock._errors import (
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.greenlets import raise_if_patched_too_late
+from fencedlock._platform.interrupts import innermost_module, raised_by_handler
+from fencedlock._platform.process import CopiedProcessError
+from fencedlock.errors import (
     BackendError,
     BackendMisconfiguredError,
     BackendUnavailableError,
     ConfigurationError,
     FencedLockError,
 )
-from fencedlock._platform.clock import Deadline, now_seconds
-from fencedlock._platform.greenlets import raise_if_patched_too_late
-from fencedlock._platform.interrupts import innermost_module, raised_by_handler
-from fencedlock._platform.process import CopiedProcessError
 
 _UNCOPIED_SETTINGS = (
     "maint_notifications",
@@ -194,9 +195,11 @@ class Connector:
         """Raise BackendMisconfiguredError if the client uses TLS, and the server does not."""
         self._lacked_tls = self._uses_tls and replies_without_tls(self._endpoint)
         if self._lacked_tls:
-            raise BackendMisconfiguredError(
-                f"can't connect to the lock server at {self.where}: {NO_TLS_ADVICE}"
-            ).as_final()
+            raise as_final(
+                BackendMisconfiguredError(
+                    f"can't connect to the lock server at {self.where}: {NO_TLS_ADVICE}"
+                )
+            )
 
     def _check_kind(self, wire: Wire, deadline: Deadline) -> None:
         """Raise BackendMisconfiguredError if the server is a sentinel or a node of a cluster.
@@ -296,14 +299,14 @@ class Connector:
     def _first_connection_error(self, error: Exception, ours: BackendError) -> BackendError:
         """Return what replaces the usual translation, ``ours``, if the address may be wrong."""
         if not isinstance(ours, BackendUnavailableError):
-            return ours.as_final()
+            return as_final(ours)
         if ours is error or meaning_of(error).meaning is not Meaning.REFUSED:
             return ours  # For example, the server has replied that it is loading its data.
         if self.is_timeout(error):
             return self._cannot_connect(explain_timeout(error))
         if is_hang_up(error) and self._may_be_redis():
             return ours
-        return self._cannot_connect(explain_failure(error, uses_tls=self._uses_tls)).as_final()
+        return as_final(self._cannot_connect(explain_failure(error, uses_tls=self._uses_tls)))
 
     def _cannot_connect(self, reason: str) -> BackendUnavailableError:
         message = f"can't connect to the lock server at {self.where}: {reason}"

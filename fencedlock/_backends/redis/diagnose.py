@@ -14,7 +14,7 @@ from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.sentinels import SentinelConnector, Sentinels
 from fencedlock._backends.redis.settings import ServerSettings
 from fencedlock._core.diagnosis import Diagnosis
-from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 PROBE_FRACTION = 1 / 4
 """The fraction of the timeout for a request to a server that may well be down."""

@@ -12,8 +12,8 @@ from fencedlock._backends.redis.refusals import (
     causes_of,
     words_of,
 )
-from fencedlock._errors import BackendMisconfiguredError
 from fencedlock._platform.interrupts import raise_if_handlers
+from fencedlock.errors import BackendMisconfiguredError
 
 HANDSHAKE_SECONDS = 1.0
 """How long the first TLS handshake may take before :func:`replies_without_tls` is tried."""

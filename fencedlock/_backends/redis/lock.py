@@ -15,6 +15,7 @@ from fencedlock._backends.redis.server import RedisServer
 from fencedlock._backends.redis.wire import LineReply
 from fencedlock._backends.server_time import MAX_LATE, clock_jump_error
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import was_sent
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (
     RELEASED,
@@ -24,12 +25,8 @@ from fencedlock._core.responses import (
     ReleaseResponse,
 )
 from fencedlock._core.shared_locks import Allocation, PermitRequest, info_of
-from fencedlock._errors import (
-    BackendError,
-    BackendUnavailableError,
-    FencedLockError,
-)
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 
 class RedisClaimState:
@@ -121,7 +118,7 @@ class RedisLock:
                     arguments,
                 )
             except BackendUnavailableError as error:
-                if not error.sent:
+                if not was_sent(error):
                     backend_state.not_after_us = before_us
                 raise
             if type(reply) is not bytes:

@@ -29,9 +29,10 @@ from fencedlock._backends.server_time import MAX_LATE, clock_jump_error
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, Listener, SleepOn
 from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.failures import was_sent
 from fencedlock._core.responses import ClaimResponse, Gone, ReleaseResponse, Waiting
-from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendUnavailableError, FencedLockError
 
 _DRAIN_POLL_SECONDS = 0.005
 
@@ -109,7 +110,7 @@ class RedisLoopCalls:
             try:
                 reply, sent = await self._call(make, timeout_seconds, on_waiting if sleep else None)
             except BackendUnavailableError as error:
-                if not error.sent:
+                if not was_sent(error):
                     backend_state.settled(before_us)
                 raise
             if sent == 1:  # No other copy of the request can still reach the server.

@@ -24,10 +24,11 @@ from fencedlock._backends.redis.connections import (
 )
 from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.wire import NOT_NOW, SIGNS, LineReply, Wire, as_lines
-from fencedlock._errors import BackendUnavailableError, FencedLockError
+from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
 from fencedlock._platform.readiness import Readiness
+from fencedlock.errors import BackendUnavailableError, FencedLockError
 
 OnReply: TypeAlias = Callable[[LineReply, int], object]
 """A callback that receives the reply and how often the request was sent.
@@ -404,7 +405,7 @@ class Pipe:
                 # Each request gets its own copy, because its caller modifies the error.
                 own = copy.copy(error)
                 own.__cause__ = error.__cause__
-                own.record_attempt(sent=request.sent > 0, asked_at=request.asked_at)
+                record_attempt(own, sent=request.sent > 0, asked_at=request.asked_at)
                 request.deliver(own)
             elif isinstance(error, FencedLockError):
                 request.deliver(error)

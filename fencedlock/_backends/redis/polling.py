@@ -12,9 +12,9 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple
 
-from fencedlock._errors import BackendError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock.errors import BackendError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 

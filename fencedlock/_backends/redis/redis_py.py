@@ -12,7 +12,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, TypeAlias
 
-from fencedlock._errors import BackendMisconfiguredError
+from fencedlock.errors import BackendMisconfiguredError
 
 ClientConnection: TypeAlias = Any
 """A connection object of redis-py or valkey-py. The two packages have no common base class."""

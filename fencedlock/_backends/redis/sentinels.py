@@ -15,16 +15,12 @@ from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.first_connection import NO_REPLY
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
+from fencedlock._core.failures import as_final, is_final
 from fencedlock._core.passwords import Password
-from fencedlock._errors import (
-    BackendMisconfiguredError,
-    BackendUnavailableError,
-    ConfigurationError,
-    is_final,
-)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.threads import Worker
+from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -214,8 +210,8 @@ class Sentinels:
         if not lasting or len(lasting) < len(self._clients):  # A silent one may only be slow.
             return BackendUnavailableError(f"{failure}: {errors[0] if errors else NO_REPLY}")
         if isinstance(lasting[0], BackendUnavailableError):
-            return BackendUnavailableError(f"{failure}: {lasting[0]}").as_final()
-        return BackendMisconfiguredError(f"{failure}: {lasting[0]}").as_final()
+            return as_final(BackendUnavailableError(f"{failure}: {lasting[0]}"))
+        return as_final(BackendMisconfiguredError(f"{failure}: {lasting[0]}"))
 
     # --- the monitor thread
 

@@ -32,11 +32,8 @@ from fencedlock._core.responses import (
     Waiting,
 )
 from fencedlock._core.shared_locks import Allocation, refusal
-from fencedlock._errors import (
-    BackendError,
-    FencedLockError,
-)
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError, FencedLockError
 
 MAX_TOKEN = 2**53
 """The upper limit of tokens. Lua's numbers are exact up to here, and the scripts reject more."""

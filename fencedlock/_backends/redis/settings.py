@@ -9,7 +9,7 @@ from typing import Any
 
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.scripts import pack
-from fencedlock._errors import BackendError, BackendUnavailableError
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 
 class ServerSettings:

@@ -19,8 +19,8 @@ from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import NOT_NOW, Wire
 from fencedlock._core.backend import Listener
+from fencedlock._core.failures import is_final
 from fencedlock._core.shared_locks import Allocation
-from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import (
     Event,
@@ -33,6 +33,7 @@ from fencedlock._platform.readiness import Readiness
 from fencedlock._platform.sockets import Poll, limit_waiting, make_poll
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -347,7 +348,7 @@ class Subscriber:
         try:
             wire = self._wire = self._connections.open_dedicated(self._timeout_seconds)
         except BackendError as error:
-            if error.is_final:  # The address is wrong, which says nothing about subscriptions.
+            if is_final(error):  # The address is wrong, which says nothing about subscriptions.
                 raise BackendUnavailableError(str(error)) from error
             raise
         self._opened_at = now_seconds()

@@ -14,12 +14,10 @@ import threading
 from typing import Any, TypeAlias
 
 from fencedlock._backends.redis.redis_py import ClientConnection, error_parser_of, socket_of
-from fencedlock._errors import (
-    BackendMisconfiguredError,
-)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
 from fencedlock._platform.sockets import Poll, is_plain, limit_waiting, make_poll
+from fencedlock.errors import BackendMisconfiguredError
 
 LineReply: TypeAlias = bytes | Exception
 """The reply of a script: one line including its type byte and line end, or the server's error."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._drivers.base import Driver, Gives
 
 IN_TRANSACTION = 1

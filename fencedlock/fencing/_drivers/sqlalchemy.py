@@ -15,7 +15,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import NO_TRANSACTION
 from fencedlock.fencing._drivers.base import Driver, Gives, Statement
 

@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Callable
 from typing import Any
 
-from fencedlock._errors import ConfigurationError
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._drivers.base import Driver, Gives, Style
 
 

@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from fencedlock._errors import ConfigurationError
 from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import checked_resource, parts_of
 from fencedlock.fencing._drivers.django import DjangoDriver, connection_of
 from fencedlock.fencing._portable import PortableFence

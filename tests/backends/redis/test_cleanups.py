@@ -9,7 +9,7 @@ import pytest
 
 import fencedlock
 from fencedlock._api.handle import handle_of
-from fencedlock._errors import BackendUnavailableError
+from fencedlock.errors import BackendUnavailableError
 from tests.support.fixture_types import Connect, NewProxy
 from tests.support.proxy import LOSE
 from tests.support.servers import RedisServer

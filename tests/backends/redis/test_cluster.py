@@ -23,8 +23,8 @@ from fencedlock import ConfigurationError
 from fencedlock._api.handle import handle_of
 from fencedlock._cli import main
 from fencedlock._cli.doctor import examine
-from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import Deadline
+from fencedlock.errors import BackendUnavailableError
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.servers import (
     ClusterServer,

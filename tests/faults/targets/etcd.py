@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import messages
-from fencedlock._errors import BackendError
+from fencedlock.errors import BackendError
 from tests.faults.nemeses import EVERYBODY, NEMESES, Deed, Nemesis, down, frozen
 from tests.faults.rules import Bounds
 from tests.faults.targets.base import Target

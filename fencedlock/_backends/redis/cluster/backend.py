@@ -26,11 +26,11 @@ from fencedlock._core.responses import (
     RenewResponse,
 )
 from fencedlock._core.waiting import MIN_REQUEST_SECONDS
-from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.threads import ThreadPool
 from fencedlock._platform.wakeup import Wakeup
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

@@ -29,8 +29,8 @@ from fencedlock._core.responses import (
     ReleaseResponse,
     Waiting,
 )
-from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock.errors import BackendUnavailableError
 
 MAX_MOVES = 5
 """The number of nodes that one request tries in turn."""

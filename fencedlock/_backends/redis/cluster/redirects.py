@@ -18,8 +18,8 @@ from fencedlock._backends.redis.redis_py import ClientConnection, parse_cluster_
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.passwords import Password
-from fencedlock._errors import BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import Deadline
+from fencedlock.errors import BackendUnavailableError, FencedLockError
 
 
 class Redirect(NamedTuple):

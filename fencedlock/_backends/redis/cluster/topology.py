@@ -19,10 +19,11 @@ from fencedlock._backends.redis.cluster.subscribers import Subscribers
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._core.backend import BackendSettings
+from fencedlock._core.failures import is_final, record_attempt
 from fencedlock._core.passwords import Password
-from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 SLOTS = 16384
 """The number of hash slots in a cluster."""
@@ -224,7 +225,7 @@ class Topology:
             if error is not None and deadline.left():  # The cluster may just be slow.
                 error = self._ask_for_slots(endpoints, deadline.left(), deadline)
             if error is not None:
-                error.record_attempt(sent=False)  # Without a map, no request for a lock was sent.
+                record_attempt(error, sent=False)  # Without a map, no request for a lock was sent.
                 raise error
         finally:
             self._refresh_from = now_seconds() + REFRESH_SECONDS
@@ -246,7 +247,7 @@ class Topology:
             try:
                 found = self._ask_slots(endpoint, min(each_seconds, deadline.left()))
             except BackendError as error:
-                if last_error is None or not error.is_final:
+                if last_error is None or not is_final(error):
                     last_error = error
                 self._doubted[endpoint] = now_seconds()
                 if not deadline.left():

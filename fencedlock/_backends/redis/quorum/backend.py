@@ -25,9 +25,9 @@ from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse, Gone, NotOurs, Renewed, RenewResponse, Waiting
-from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 AHEAD_US = 2000
 """How far a proposed token is ahead of the servers' clocks, so that they all accept it unchanged.

@@ -13,10 +13,11 @@ from typing import NamedTuple, TypeVar
 from fencedlock._backends.redis.connections import remaining_timeout
 from fencedlock._backends.redis.quorum.nodes import Node, RequestPendingError, Steps
 from fencedlock._backends.redis.wire import Wire
-from fencedlock._errors import BackendError, BackendUnavailableError, FencedLockError, is_final
+from fencedlock._core.failures import as_final, is_final, record_attempt, was_sent
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.sockets import make_poll
 from fencedlock._platform.wakeup import Wakeup
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 _T = TypeVar("_T")
 
@@ -134,7 +135,7 @@ class _Calls:
         """Finish a call, unless it has waited for a free thread until the timeout."""
         if now_seconds() >= self._late_at:
             error = RequestPendingError("the server has not responded to earlier requests yet")
-            error.record_attempt(sent=False)
+            record_attempt(error, sent=False)
             steps.throw(error)
         return finish(steps, reply)
 
@@ -252,11 +253,11 @@ def no_majority_error(nodes: Sequence[Node], results: Sequence[object]) -> Excep
     responded = len(nodes) - len(errors) - undecided
     if responded > len(nodes) // 2:
         return None
-    unsent = [each for each in errors if isinstance(each, BackendError) and not each.sent]
+    unsent = [each for each in errors if isinstance(each, BackendError) and not was_sent(each)]
     refusals = [error for error in errors if not isinstance(error, BackendUnavailableError)]
     if len(refusals) > len(nodes) // 2:
         if isinstance(refusals[0], BackendError):
-            refusals[0].record_attempt(sent=len(unsent) < len(nodes))
+            record_attempt(refusals[0], sent=len(unsent) < len(nodes))
         return refusals[0]
     reasons = "; ".join(dict.fromkeys(map(str, errors))) or "the others did not respond"
     error = BackendUnavailableError(
@@ -265,6 +266,6 @@ def no_majority_error(nodes: Sequence[Node], results: Sequence[object]) -> Excep
     )
     # Only servers that have never responded count, so a majority that once worked is waited for.
     if len(nodes) - sum(map(is_final, errors)) <= len(nodes) // 2:
-        error = error.as_final()
-    error.record_attempt(sent=len(unsent) < len(nodes))
+        error = as_final(error)
+    record_attempt(error, sent=len(unsent) < len(nodes))
     return error

@@ -56,9 +56,9 @@ from fencedlock._core.responses import (
     ReleaseResponse,
     Waiting,
 )
-from fencedlock._errors import BackendUnavailableError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Mutex
+from fencedlock.errors import BackendUnavailableError
 
 CLOCK_TIMEOUT_SECONDS = 0.5
 """How long the first claim of a client waits for the servers to report their time."""

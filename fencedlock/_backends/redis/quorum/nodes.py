@@ -21,11 +21,11 @@ from fencedlock._backends.redis.scripts import keys_of, lock_key, pack
 from fencedlock._core.backend import BackendSettings, Listener
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse, Gone, NotOurs, ReleaseResponse
-from fencedlock._errors import BackendError, BackendUnavailableError
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.threads import ThreadPool, Worker
 from fencedlock._platform.wakeup import Wakeup
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
