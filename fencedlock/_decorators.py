@@ -199,8 +199,8 @@ def limited(
 
     A nested call in the same thread or task reuses the permit of the outer call. A nested call in
     another thread or task needs its own permit. This can deadlock: outer calls may hold all the
-    permits while each waits for a nested call that needs one more. A nested call then raises
-    :class:`WouldDeadlockError`.
+    permits while each waits for a nested call that needs one more. The calls then wait until
+    their ``timeout`` expires, or forever if they have none.
 
     Args:
         name: The name of the semaphore. A parameter name in braces, as in ``"llm/{customer}"``, is

@@ -200,13 +200,17 @@ class WouldDeadlockError(FencedLockError, RuntimeError):
     - A blocking ``acquire()`` waits for a lock that another task or web request in the same thread
       holds. That holder cannot run while the thread is blocked.
     - A task waits for a lock that the thread running its event loop holds.
-    - A thread waits for a lock that it already holds through another client of the same server.
     - A reader of an :class:`~fencedlock.RWLock` tries to acquire the write lock.
-    - Every holder of a semaphore waits for another permit of that semaphore.
     - The leader of an :class:`~fencedlock.Election` campaigns in the same election.
+    - A fence would wait for a guard or a transaction that the calling thread has left open.
 
-    The library does not detect two callers that acquire different locks in opposite orders. Use
-    :class:`~fencedlock.MultiLock` to prevent that deadlock.
+    The library does not detect the following deadlocks. Pass a timeout if one of them can occur.
+
+    - Two callers acquire different locks in opposite orders. :class:`~fencedlock.MultiLock`
+      prevents this.
+    - A holder waits for another thread or task that needs the same lock.
+    - Every holder of a semaphore waits for another permit of that semaphore.
+    - A thread waits for a lock that it already holds through another client.
     """
 
 

@@ -198,9 +198,6 @@ class ClaimWindow(Protocol):
     def leave(self, claim: Claim) -> None:
         """Record that a claim has got the lock or has given up."""
 
-    def waiting_since(self, claim: Claim) -> float:
-        """Return since when a claim from the backlog has seen no progress, or 0 for any other."""
-
 
 class Sponsorship(NamedTuple):
     """Why a reader may skip the queue of a read-write lock. See ``_runtime/nesting.py``."""
@@ -208,9 +205,7 @@ class Sponsorship(NamedTuple):
     own_write: Hold | None = None
     """The write hold that the owner of the reader had when it asked to read."""
     root: Hold | None = None
-    """The outermost of the read holds that have sponsored each other without a stall."""
-    generation: int = 0
-    """How many readers in a row, including this one, have skipped the queue after a stall."""
+    """The outermost of the read holds that have sponsored each other."""
 
 
 class Notification(NamedTuple):
@@ -346,11 +341,6 @@ class Claim:
     def first_keepalive_at(self) -> float:
         """When the first keepalive is due after a ``Waiting`` response."""
         return self.alive_until - 2 * self.keepalive_interval_seconds
-
-    @property
-    def stall_seconds(self) -> float:
-        """The interval at which a waiter checks whether a holder is waiting for it in turn."""
-        return math.inf if self.permit_request is None else self.waiter_ttl_seconds / 2
 
     @property
     def is_paused(self) -> bool:
@@ -494,24 +484,15 @@ class Claim:
         """Make this a claim on a semaphore or a read-write lock."""
         self.permit_request = permit_request
 
-    def sponsor_by(self, hold: Hold, *, has_stalled: bool = False) -> None:
+    def sponsor_by(self, hold: Hold) -> None:
         """Let this reader skip the queue for as long as the server knows the sponsoring hold."""
         assert self.permit_request is not None
-        theirs = hold.claim.sponsorship
         if hold.permits == WRITE:
-            ours = self.sponsorship._replace(own_write=hold)
-        elif has_stalled:
-            ours = self.sponsorship._replace(root=None, generation=theirs.generation + 1)
+            sponsorship = Sponsorship(own_write=hold)
         else:
-            ours = self.sponsorship._replace(root=theirs.root or hold, generation=theirs.generation)
+            sponsorship = Sponsorship(root=hold.claim.sponsorship.root or hold)
         self.permit_request = self.permit_request._replace(sponsor=hold.claim_id)
-        self.sponsorship = ours
-
-    def start_over(self, parents: tuple[str, ...]) -> None:
-        """End this claim, so that its replacement joins the queue with these parents."""
-        assert self.permit_request is not None
-        self.permit_request = self.permit_request._replace(parents=parents)
-        self.spent = True
+        self.sponsorship = sponsorship
 
     def allot(self, grant: int, allocation: Allocation) -> None:
         """Record the allocation that belongs to the grant with this number."""
@@ -701,13 +682,6 @@ class Hold:
         """The slots of the permits that are still held."""
         allocation = self.claim.allocations.get(self.token)
         return () if allocation is None else allocation.slots[: self.permits]
-
-    @property
-    def held_since(self) -> float:
-        """When the hold began. A sponsored reader counts from the beginning of its sponsor."""
-        sponsorship = self.claim.sponsorship
-        outer = sponsorship.own_write or sponsorship.root
-        return self.granted_at if outer is None else outer.held_since
 
     @property
     def fencing_tokens(self) -> tuple[FencingToken, ...]:

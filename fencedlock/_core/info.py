@@ -23,12 +23,6 @@ class Waiter:
     """The number of permits requested. 0 for a reader, and -1 for a writer or an ordinary lock."""
     limit: int = 0
     """The limit of the waiter's semaphore object, or 0 if the lock is not a semaphore."""
-    parents: tuple[str, ...] = ()
-    """For a nested call, the :attr:`Holder.owner` IDs of the enclosing ``with`` blocks.
-
-    The library uses this field to detect deadlocks. The field is filled in only if the call has no
-    timeout, and waits for a lock or semaphore that an enclosing block already holds.
-    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,8 +50,6 @@ class PermitRequest(NamedTuple):
     limit: Limit = Limit(0)
     sponsor: str = ""
     """The id of a hold that lets this reader skip the queue. See :func:`is_sponsored`."""
-    parents: tuple[str, ...] = ()
-    """The ids of the holds inside which the claim was made, and which may be waiting for it."""
 
     @property
     def kind(self) -> str:
@@ -59,17 +57,17 @@ class PermitRequest(NamedTuple):
         return kind_of(self.permits)
 
     def __str__(self) -> str:
-        return ",".join([str(self.permits), str(self.limit.value), self.sponsor, *self.parents])
+        return f"{self.permits},{self.limit.value},{self.sponsor}"
 
     @classmethod
     def read(cls, text: str) -> PermitRequest:
         """Parse the result of ``str(permit_request)``. Raises ValueError."""
-        permits, limit, sponsor, *parents = text.split(",")
-        return cls(int(permits), Limit(int(limit)), sponsor, tuple(parents))
+        permits, limit, sponsor = text.split(",")
+        return cls(int(permits), Limit(int(limit)), sponsor)
 
     def waiter(self, claim_id: str, holder: str, remaining: float) -> Waiter:
         """Describe a claim that waits with this request."""
-        return Waiter(claim_id, holder, remaining, self.permits, self.limit.value, self.parents)
+        return Waiter(claim_id, holder, remaining, self.permits, self.limit.value)
 
 
 class Allocation(NamedTuple):
@@ -144,15 +142,6 @@ def free_slots(permits: int, holders: Sequence[Holder]) -> tuple[int, ...]:
     taken = {slot for each in holders for slot in each.slots}
     free = itertools.filterfalse(taken.__contains__, itertools.count())
     return tuple(itertools.islice(free, max(0, permits)))
-
-
-def is_deadlocked(info: LockInfo) -> bool:
-    """Return True if the queue waits for the holders, and every holder waits for a queued claim."""
-    parents = {parent for waiter in info.waiters for parent in waiter.parents}
-    if not info.holders or any(each.owner not in parents for each in info.holders):
-        return False
-    first = info.waiters[0]
-    return not fits(first.permits, [each.permits for each in info.holders], first.limit)
 
 
 def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> LockInfo:

@@ -68,15 +68,7 @@ class LogHolder(NamedTuple):
     """Log who holds the lock."""
 
 
-class Stalled(NamedTuple):
-    """Check whether a holder is waiting for this claim. See ``_runtime/nesting.py``."""
-
-    waiting_since: float
-    is_endless: bool
-    """True if the claim waits without a timeout."""
-
-
-Step: TypeAlias = SendRequest | Sleep | Pause | KeepPlace | LogHolder | Stalled
+Step: TypeAlias = SendRequest | Sleep | Pause | KeepPlace | LogHolder
 Outcome: TypeAlias = ClaimResponse | BackendUnavailableError
 Steps: TypeAlias = Generator[Step, Outcome | None, Grant | None]
 
@@ -113,10 +105,7 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
     """
     # The driver may already have slept once since the first request.
     asked_at = outcome.asked_at if isinstance(outcome, Waiting) else now_seconds()
-    backlog_since = 0.0 if claim.window is None else claim.window.waiting_since(claim)
-    waiting_since = backlog_since or asked_at
     log_at = asked_at + SLOW_SECONDS
-    stalled_at = waiting_since + claim.stall_seconds
     has_keepalives = False
     failing_since: float | None = None
     failures = 0
@@ -131,16 +120,12 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
                     claim.close()
                     _raise_if_no_service(claim, outcome)
                     return None
-                if claim.is_paused or claim.spent:  # its permit request has changed
+                if claim.is_paused:  # its limit was lowered
                     claim.mark_spent()
                     return None
-                if now >= stalled_at:
-                    stalled_at = now + claim.stall_seconds
-                    yield Stalled(waiting_since, is_endless=deadline == math.inf)
-                    continue
                 if claim.take_poll_request() or now >= claim.recheck_at:
                     break
-                until = min(deadline, claim.recheck_at, log_at, stalled_at)
+                until = min(deadline, claim.recheck_at, log_at)
                 # Most claims are granted before their first keepalive, so it is scheduled late.
                 if not has_keepalives:
                     keepalive_at = claim.first_keepalive_at

@@ -16,7 +16,7 @@ from fencedlock._core.failures import add_context, is_final, is_kind_conflict, w
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse, Grant
-from fencedlock._core.shared_locks import PermitRequest
+from fencedlock._core.shared_locks import READ, PermitRequest
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import nesting
 from fencedlock._runtime.client_state import ClientState
@@ -122,7 +122,9 @@ class Acquisition:
                 f"limit of {request.limit.value}: request fewer permits",
                 lock=entry.name,
             )
-        nesting.prepare(entry, claim, request, previous, is_endless=self.deadline == math.inf)
+        claim.request_permits(request)
+        if request.permits == READ and (sponsor := nesting.find_sponsor(entry, claim)):
+            claim.sponsor_by(sponsor)
         return Busy() if claim.is_paused else None
 
     def join_window(self, claim: Claim, windows: Windows) -> Window | None:

@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -22,7 +21,6 @@ from fencedlock._core.waiting import (
     Pause,
     SendRequest,
     Sleep,
-    Stalled,
     Step,
     wait_for_grant,
 )
@@ -31,7 +29,6 @@ from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.process import CopiedProcessError, initialized, reset_if_forked
 from fencedlock._platform.wakeup import Wakeup
-from fencedlock._runtime import nesting
 from fencedlock._runtime.acquiring import (
     LISTENING_SECONDS,
     Acquisition,
@@ -47,7 +44,7 @@ from fencedlock._runtime.callbacks import is_callback_thread
 from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
 from fencedlock._runtime.client_state import ClientState, LockEntry
 from fencedlock._runtime.cohort import CHECK_SECONDS, FIRST_CHECK_SECONDS
-from fencedlock._runtime.deadlocks import raise_if_deadlocked, raise_if_held_by_another_client
+from fencedlock._runtime.deadlocks import raise_if_deadlocked
 from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.takeover import take_over
@@ -64,12 +61,6 @@ MAX_SLEEP_SECONDS = 5.0
 """The interval at which a waiting thread checks whether its process has been forked.
 
 A signal handler may fork in the middle of a wait, and nothing would wake the thread in the child.
-"""
-
-SUSPICION_SECONDS = 0.1
-"""After waiting this long without a timeout, a thread checks whether it is waiting for itself.
-
-The check may need a request, and most waits are shorter.
 """
 
 _T = TypeVar("_T")
@@ -224,9 +215,6 @@ class ThreadWait:
         self._claim = claim
         self._deadline = deadline
         self._cancel = cancel
-        self._longest_sleep_seconds = (
-            SUSPICION_SECONDS if deadline == math.inf else MAX_SLEEP_SECONDS
-        )
         self._wakeup = Wakeup()
         claim.sleeps_on(self._wakeup)
         entry.state.register(claim)
@@ -241,8 +229,6 @@ class ThreadWait:
     def in_backlog(self, window: Window) -> ClaimResponse | None:
         """Wait in the backlog of a window. Return None if the claim must send a request."""
         raise_if_deadlocked(self._entry, self._claim)
-        if self._deadline == math.inf:
-            raise_if_held_by_another_client(self._state, self._claim)
         self._cancellably(partial(self._take_backlog_steps, window))
         return Gone() if self._claim.closed else None
 
@@ -287,8 +273,6 @@ class ThreadWait:
                 self._wakeup.sleep(min(left, FIRST_CHECK_SECONDS + extra_seconds))
             else:
                 raise_if_deadlocked(self._entry, claim)
-                if checks == 1 and left == math.inf:
-                    raise_if_held_by_another_client(state, claim)
                 seconds = min(left, CHECK_SECONDS + extra_seconds)
                 wait_without_mutexes(partial(self._wakeup.sleep, seconds))
             if not initialized[0] or cohorts is not state.cohorts:
@@ -301,11 +285,8 @@ class ThreadWait:
     def _take_backlog_steps(self, window: Window) -> None:
         for step in window.wait(self._claim, self._deadline, self._state.outage_timeout):
             self._raise_if_ended()
-            if isinstance(step, Stalled):
-                nesting.review(self._entry, self._claim, step)
-            else:
-                seconds = min(step.until - now_seconds(), MAX_SLEEP_SECONDS)
-                wait_without_mutexes(partial(self._wakeup.wait, seconds))
+            seconds = min(step.until - now_seconds(), MAX_SLEEP_SECONDS)
+            wait_without_mutexes(partial(self._wakeup.wait, seconds))
             self._raise_if_ended()
 
     def _sleep_once(self, response: Waiting) -> Grant | None:
@@ -359,9 +340,6 @@ class ThreadWait:
         elif isinstance(step, Pause):
             self._wakeup.wait(step.until - now_seconds())
             self._raise_if_ended()
-        elif isinstance(step, Stalled):
-            if nesting.review(self._entry, claim, step):
-                nesting.raise_if_parents_wait(self._entry, claim)
         else:
             log_holder(state, claim)
         return None
@@ -371,11 +349,7 @@ class ThreadWait:
         state = self._state
         if self._cancel is not None or state.closed or state.at_exit:
             self._raise_if_ended()
-        longest = self._longest_sleep_seconds
-        state.backend.wait(claim, self._wakeup, min(until - now_seconds(), longest))
-        if longest == SUSPICION_SECONDS and claim.grant is None:
-            self._longest_sleep_seconds = MAX_SLEEP_SECONDS
-            raise_if_held_by_another_client(state, claim)
+        state.backend.wait(claim, self._wakeup, min(until - now_seconds(), MAX_SLEEP_SECONDS))
         raise_if_copied(self._state, self._claim)
         if self._cancel is not None or state.closed or state.at_exit:
             self._raise_if_ended()

@@ -1,7 +1,4 @@
-"""Detects a thread that is about to wait for a lock which only that same thread could release.
-
-``nesting.py`` handles a related case: the holder of a shared lock waits for work that needs it too.
-"""
+"""Detects a thread that is about to wait for a lock which only that same thread could release."""
 
 from __future__ import annotations
 
@@ -9,9 +6,9 @@ from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import fits
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.client_state import ClientState, LockEntry, holds_named
+from fencedlock._runtime.client_state import LockEntry
 from fencedlock._runtime.owners import current_owner, this_thread
-from fencedlock.errors import FencedLockError, WouldDeadlockError
+from fencedlock.errors import WouldDeadlockError
 
 
 def raise_if_deadlocked(entry: LockEntry, claim: Claim) -> None:
@@ -22,8 +19,13 @@ def raise_if_deadlocked(entry: LockEntry, claim: Claim) -> None:
     stuck = [hold for hold in _competing_holds(entry, claim) if _needs_this_thread(hold, claim)]
     if stuck and not _has_room_beside(stuck, claim):
         holder = stuck[0].acquirer or stuck[0].owner
-        advice = "wait in another thread (from a coroutine, use asyncio.to_thread)"
-        raise _deadlock(stuck[0], f"{holder.name()} in the calling thread", advice)
+        raise WouldDeadlockError(
+            f"waiting for lock {entry.name!r} would deadlock, because it is held by "
+            f"{holder.name()} in the calling thread: wait in another thread (from a coroutine, "
+            "use asyncio.to_thread)",
+            lock=entry.name,
+            owner=stuck[0].claim_id,
+        )
 
 
 def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:
@@ -44,22 +46,6 @@ def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:
                 lock=entry.name,
                 owner=hold.claim_id,
             )
-
-
-def raise_if_held_by_another_client(state: ClientState, claim: Claim) -> None:
-    """Raise WouldDeadlockError if this thread already holds the lock through another client.
-
-    The other client may use a different server, so a suspicion is confirmed by asking the server.
-    """
-    for entry, hold in holds_named(claim.bound.name):
-        if entry.state is not state and _is_in_thread(hold, claim.owner):
-            try:
-                info = claim.bound.inspect(state.request_seconds(claim.lease_seconds))
-            except FencedLockError:
-                return  # the wait goes on, and reports the server's problem itself
-            if hold.claim_id in [holder.owner for holder in info.holders]:
-                holder = f"{hold.owner.name()} through another client"
-                raise _deadlock(hold, holder, "use one client for both acquisitions")
 
 
 def _competing_holds(entry: LockEntry, claim: Claim) -> list[Hold]:
@@ -101,12 +87,3 @@ def _is_in_thread(hold: Hold, owner: Owner) -> bool:
 
 def _is_valid(hold: Hold) -> bool:
     return hold.is_active() and now_seconds() < hold.deadline
-
-
-def _deadlock(hold: Hold, holder: str, advice: str) -> WouldDeadlockError:
-    return WouldDeadlockError(
-        f"waiting for lock {hold.bound.name!r} would deadlock, because it is held by {holder}: "
-        f"{advice}",
-        lock=hold.bound.name,
-        owner=hold.claim_id,
-    )

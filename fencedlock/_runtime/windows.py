@@ -20,8 +20,7 @@ from typing import NamedTuple
 from fencedlock._core.claims import Claim
 from fencedlock._core.failures import add_context, backdate, began_at
 from fencedlock._core.responses import ClaimResponse, Waiting
-from fencedlock._core.shared_locks import READ
-from fencedlock._core.waiting import Sleep, Stalled
+from fencedlock._core.waiting import Sleep
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock.errors import BackendUnavailableError
@@ -48,7 +47,6 @@ class WindowKey(NamedTuple):
     permits: int = 0
     limit: int = 0
     """The limit of a semaphore, or 0 if the limit has been changed."""
-    parents: tuple[str, ...] = ()
     changed_limit_id: int = 0
     """Identifies a changed limit, so that its claims keep their window when it changes again."""
 
@@ -59,7 +57,7 @@ class WindowKey(NamedTuple):
         request = claim.permit_request
         if request is None:
             return cls(name, claim.fair)
-        key = cls(name, is_fair=True, permits=request.permits, parents=request.parents)
+        key = cls(name, is_fair=True, permits=request.permits)
         if request.limit.was_changed:
             return key._replace(changed_limit_id=id(request.limit))
         return key._replace(limit=request.limit.value)
@@ -83,7 +81,7 @@ class Windows:
         Returns:
             The window if the claim has to wait in its backlog, or None if it may send a request.
         """
-        if _is_sponsored(claim):
+        if claim.permit_request is not None and claim.permit_request.sponsor:
             return None  # the members may be waiting for its sponsor, which waits for this claim
         key = WindowKey.of(claim)
         with STATE_MUTEX:
@@ -110,16 +108,13 @@ class Window:
         """The table from which the window removes itself when it is empty."""
         self._key = key
         self._size = size
-        self._members: dict[Claim, float] = {}
-        """The members, each with the result of :meth:`waiting_since`."""
+        self._members: dict[Claim, None] = {}
         self._backlog: OrderedDict[Claim, None] = OrderedDict()
         self._queued_at: dict[Claim, float] = {}
         """When each claim joined the backlog. The entry stays while the claim is a member."""
         self._moving: Claim | None = None
         """The claim of the thread that became a member last, until the server responds to it."""
         self._moved_at = 0.0
-        self._progress_at = 0.0
-        """When a member last got the lock while other claims were in the backlog."""
         self._has_service = True
         """False while the servers cannot grant the lock to anybody."""
         self._error: BackendUnavailableError | None = None
@@ -129,7 +124,7 @@ class Window:
     def add(self, claim: Claim, *, had_place: bool) -> bool:
         """Add a claim, and return True if it is a member. The caller holds ``STATE_MUTEX``."""
         if had_place or (len(self._members) < self._size and not self._backlog):
-            self._members[claim] = 0.0
+            self._members[claim] = None
             return True
         self._queued_at[claim] = now_seconds()
         self._backlog[claim] = None
@@ -139,9 +134,6 @@ class Window:
         """Return the claims in the backlog, in order of arrival."""
         with STATE_MUTEX:
             return list(self._backlog)
-
-    def waiting_since(self, claim: Claim) -> float:
-        return self._members.get(claim, 0.0)
 
     def leave(self, claim: Claim) -> None:
         with STATE_MUTEX:
@@ -154,8 +146,6 @@ class Window:
             if is_empty and self._windows.get(self._key) is self:
                 self._windows.pop(self._key, None)
         if self._backlog:
-            if claim.has_entered:
-                self._progress_at = now_seconds()
             self._fill()
 
     def answered(self, claim: Claim, response: ClaimResponse) -> None:
@@ -180,7 +170,7 @@ class Window:
 
     def wait(
         self, claim: Claim, deadline: float, outage_timeout: float
-    ) -> Generator[Sleep | Stalled, None, None]:
+    ) -> Generator[Sleep, None, None]:
         """Yield the steps of a claim in the backlog, until it is a member or is closed.
 
         The claim is closed if it times out, or if it has to be replaced because its key has
@@ -190,11 +180,11 @@ class Window:
             BackendUnavailableError: The members have had no response for too long.
         """
         queued_at = self._queued_at.get(claim, 0.0)  # closing the client may have removed it
-        interval = min(CHECK_SECONDS, claim.stall_seconds) + len(self._backlog) * SECONDS_PER_PLACE
+        interval = CHECK_SECONDS + len(self._backlog) * SECONDS_PER_PLACE
         check_at = queued_at + interval
-        while claim in self._backlog and not claim.closed and not _is_sponsored(claim):
+        while claim in self._backlog and not claim.closed:
             claim.take_poll_request()  # whatever has changed is checked below
-            if claim.spent or claim.is_paused or WindowKey.of(claim) != self._key:
+            if claim.is_paused or WindowKey.of(claim) != self._key:
                 claim.close()
                 break
             now = now_seconds()
@@ -210,11 +200,9 @@ class Window:
                 continue
             check_at = now + interval
             self._fill()  # a signal may have interrupted the thread that should have done this
-            if self._may_be_awaited(claim, now):
-                yield Stalled(queued_at, is_endless=deadline == math.inf)
         with STATE_MUTEX:
             if claim in self._backlog and not claim.closed:
-                self._members[claim] = 0.0
+                self._members[claim] = None
                 self._backlog.pop(claim, None)
 
     def _time_out(self, claim: Claim, error: BackendUnavailableError | None) -> None:
@@ -236,7 +224,7 @@ class Window:
             claim = next(iter(self._backlog), None)
             if claim is None or len(self._members) >= self._room():
                 return None
-            self._members[claim] = max(self._queued_at.get(claim, 0.0), self._progress_at)
+            self._members[claim] = None
             self._backlog.pop(claim, None)
             self._moving = claim if claim.loop is None and claim.fair else None
             self._moved_at = now_seconds()
@@ -252,17 +240,6 @@ class Window:
         if self._moving is None or now_seconds() >= self._moved_at + MOVING_SECONDS:
             return self._size
         return 0 if self._moving.permit_request is None else self._size // 2
-
-    def _may_be_awaited(self, claim: Claim, now: float) -> bool:
-        """Return True if a holder may be waiting for this claim. See ``nesting.py``."""
-        request = claim.permit_request
-        if request is None:
-            return False
-        return request.permits == READ or now - self._progress_at >= claim.stall_seconds
-
-
-def _is_sponsored(claim: Claim) -> bool:
-    return claim.permit_request is not None and bool(claim.permit_request.sponsor)
 
 
 def _copy_for(claim: Claim, error: BackendUnavailableError) -> BackendUnavailableError:

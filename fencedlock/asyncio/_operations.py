@@ -23,12 +23,11 @@ from fencedlock._core.waiting import (
     Pause,
     SendRequest,
     Sleep,
-    Stalled,
     Step,
     wait_for_grant,
 )
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import holding, nesting
+from fencedlock._runtime import holding
 from fencedlock._runtime.acquiring import (
     LISTENING_SECONDS,
     Acquisition,
@@ -98,7 +97,7 @@ async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
             if outcome is None and (state.claims or not session.listening):
                 window = acquisition.join_window(claim, session.windows)
                 if window is not None:
-                    outcome = await _wait_in_backlog(entry, session, claim, window, deadline)
+                    outcome = await _wait_in_backlog(session, claim, window, deadline)
             if outcome is None:
                 seconds = acquisition.first_request_seconds(claim)
                 if claim.blocking and session.listening:
@@ -162,17 +161,14 @@ async def _wait_in_cohort(session: Session, claim: Claim, deadline: float) -> Cl
 
 
 async def _wait_in_backlog(
-    entry: LockEntry, session: Session, claim: Claim, window: Window, deadline: float
+    session: Session, claim: Claim, window: Window, deadline: float
 ) -> ClaimResponse | None:
     """Wait in the backlog of a window. Return None if the claim must send a request."""
     state = session.state
     wakeup = _begin_waiting(session, claim)
     for step in window.wait(claim, deadline, state.outage_timeout):
         raise_if_client_closed(state, claim.bound.name)
-        if isinstance(step, Stalled):
-            nesting.review(entry, claim, step)
-        else:
-            await wakeup.wait(step.until - now_seconds())
+        await wakeup.wait(step.until - now_seconds())
     return Gone() if claim.closed else None
 
 
@@ -282,9 +278,6 @@ async def _take(
         return outcome
     elif isinstance(step, KeepPlace):
         session.keep_alive(claim)
-    elif isinstance(step, Stalled):
-        if nesting.review(entry, claim, step):
-            await session.in_thread(claim.bound, nesting.raise_if_parents_wait, entry, claim)
     else:
         logging = session.start(session.in_thread(claim.bound, log_holder, state, claim))
         logging.add_done_callback(retrieve_exception)

@@ -172,8 +172,6 @@ class Semaphore(BaseSemaphore[Permit]):
             AcquireCancelledError: The client was closed during the wait.
             ConfigurationError: ``n`` is greater than the limit, the name is in use by a lock or a
                 read-write lock, or the client is closed.
-            WouldDeadlockError: Every holder is waiting for another permit inside its ``with``
-                block, so no permit can become free. Only raised for calls without a timeout.
             BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
                 timeout, the limit is the client's ``outage_timeout``.
             BackendError: The server returned an error.

@@ -22,7 +22,6 @@ from fencedlock import (
     Client,
     LockLostError,
     MultiLock,
-    WouldDeadlockError,
 )
 from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
@@ -141,25 +140,6 @@ def test_changes_of_the_limit_do_not_widen_the_window(
         await semaphore.release(count)
 
     asyncio.run(main())
-
-
-@needs_shared_locks
-def test_a_holder_that_waits_for_a_crowd_of_its_own_is_told(
-    backend: LockServer, connect: Connect, name: str
-) -> None:
-    client = connect(backend.url, ttl=4)
-    semaphore = make("Semaphore", name, client)
-
-    async def child() -> None:
-        async with semaphore:
-            pass
-
-    async def main() -> list[Any]:
-        async with semaphore:
-            children = [child() for _ in range(3 * window_of(client))]
-            return await asyncio.gather(*children, return_exceptions=True)
-
-    assert all(isinstance(each, WouldDeadlockError) for each in asyncio.run(main()))
 
 
 @pytest.mark.parametrize("cls", ["FairLock", "RLock"])

@@ -16,7 +16,6 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, ConfigurationError, LockLostError
-from fencedlock._core.claims import Claim
 from fencedlock._platform import liveness
 from fencedlock._runtime import lifecycle
 from fencedlock.testing import lose
@@ -112,9 +111,8 @@ def test_wrong_arguments_are_refused_before_any_request(connect: Connect) -> Non
 
 
 def test_readers_enter_together_up_to_the_next_writer(
-    client: Client, name: str, queued: Queue, monkeypatch: pytest.MonkeyPatch
+    client: Client, name: str, queued: Queue
 ) -> None:
-    monkeypatch.setattr(Claim, "stall_seconds", 600)  # however slowly the queue forms
     rw, together = client.RWLock(name), threading.Barrier(2)
 
     def visit(lock: Any, meet: Callable[[float], object] = bool) -> Any:

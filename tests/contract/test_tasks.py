@@ -153,16 +153,3 @@ def test_a_task_that_ends_while_holding_has_lost_the_lock(
     )
     with client.RLock(name):
         assert kept.locked()
-
-
-def test_a_thread_that_waits_for_itself_by_another_client_is_told(
-    client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
-) -> None:
-    second = connect(backend.url, ttl=10).RLock(name)
-    with client.RLock(name):
-        assert not second.acquire(False)
-        with pytest.raises(fencedlock.WouldDeadlockError, match="through another client"):
-            second.acquire()
-        assert client.inspect(name).waiters == ()
-    assert second.acquire()
-    second.release()

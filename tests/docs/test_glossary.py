@@ -88,7 +88,6 @@ def test_each_thing_of_the_core_is_a_word() -> None:
         "membership",
         "sponsorship",
         "update",
-        "stalled",
         "call",
         "password",
     }

@@ -14,12 +14,12 @@ from fencedlock._core.responses import Grant, Waiting
 from fencedlock._core.waiting import Sleep, Step, wait_for_grant
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._runtime import blocking
-from fencedlock._runtime.blocking import MAX_SLEEP_SECONDS, SUSPICION_SECONDS, ThreadWait
+from fencedlock._runtime.blocking import MAX_SLEEP_SECONDS, ThreadWait
 from fencedlock._runtime.client_state import LockEntry
 
 NOW = 100.0
 ASKED_AT = NOW - 0.01
-LEASE_SECONDS = 0.15  # the heartbeat runs every 0.05 s: sooner than a suspicion
+LEASE_SECONDS = 0.15  # the heartbeat runs every 0.05 s
 NOTIFICATIONS = (None, (5, False), (9, True))
 """None has come, an old one, and one that grants."""
 
@@ -95,8 +95,7 @@ def test_the_first_sleep_is_as_long_as_its_step_says(
     grant = wait._sleep_once(answer)
 
     if isinstance(step, Sleep):
-        longest = SUSPICION_SECONDS if deadline == float("inf") else MAX_SLEEP_SECONDS
-        assert backend.slept == [pytest.approx(min(step.until - NOW, longest))]
+        assert backend.slept == [pytest.approx(min(step.until - NOW, MAX_SLEEP_SECONDS))]
         assert grant is backend._grant
     else:
         assert backend.slept == []

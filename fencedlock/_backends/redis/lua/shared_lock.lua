@@ -2,7 +2,7 @@
 -- in _core/shared_locks.py. scripts.py builds one script from this file for each operation. Each
 -- script has the KEYS, ARGV and replies of the exclusive lock's script of the same name, with these
 -- differences:
--- - A holder is 'lease_msms permits,limit,sponsor,parent... host/pid/thread', where permits is 0 for
+-- - A holder is 'lease_msms permits,limit,sponsor host/pid/thread', where permits is 0 for
 --   a reader and -1 for a writer. The pattern DEMAND parses this permit request.
 -- - A grant, whether in a reply or in a notification, is followed by its allocation, which the code
 --   calls share: 'joined,limit,slot,slot...'.
@@ -37,7 +37,7 @@
 --@include now
 local OPERATION, claim, format = '@operation@', ARGV[1], string.format
 local HOLD = '^(%d+) (%S+) (%S+) (%d+) (%d+) (.*)$'
-local DEMAND = '^(%d+)ms (%-?%d+),(%d+),([^, ]*)%S* (.*)$'
+local DEMAND = '^(%d+)ms (%-?%d+),(%d+),(%S*) (.*)$'
 local SUMMARY = '^([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^ ]*) ([^ ]*) (.*)'
 local PAGE, MAX_CLIENT_BYTES = 128, 1024
 local IDLE = '0 0 0 0 0 0   ,'
