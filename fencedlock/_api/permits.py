@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from contextlib import suppress
 from datetime import timedelta
-from typing import NoReturn, Protocol
+from typing import NoReturn
 
 from fencedlock._api.arguments import checked_count, lock_timeout, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
-from fencedlock._api.handle import Handle, ObjectOwned, handle_of
+from fencedlock._api.handle import ObjectOwned
 from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.holding import sync_depth
-from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._runtime.nesting import enclose
 from fencedlock._token import FencingToken
-from fencedlock.errors import ConfigurationError, FencedLockError, NotOwnedError
+from fencedlock.errors import ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -145,15 +141,10 @@ class BasePermit(BaseLock):
         raise TypeError(f"can't pickle a {type(self).__name__}: pickle its semaphore instead")
 
 
-class _Releasable(Protocol):
-    def release(self) -> None: ...
-
-
 class Counter:
     """The limit of one semaphore object, and the requests that concern the whole semaphore.
 
-    Any thread may replace the limit, which is a single assignment. Raising the limit reads it
-    first, so that happens under ``STATE_MUTEX``, which also guards ``_has_warned``.
+    Any thread may raise the limit, under ``STATE_MUTEX``, which also guards ``_has_warned``.
     """
 
     def __init__(self, spec: LockSpec, value: int) -> None:
@@ -168,23 +159,21 @@ class Counter:
         return self._limit.value
 
     def request(self, n: int) -> PermitRequest:
-        """Return the request for ``n`` permits. It follows later changes of the limit."""
+        """Return the request for ``n`` permits. It follows the limit if that is raised."""
         if n == 1:
             return self._request_for_one
         return self._request_for_one._replace(permits=checked_count("n", n, 1, MAX_AT_ONCE))
 
-    def set_limit(self, limit: int) -> None:
-        """Change the limit, or raise ConfigurationError if the new limit is not valid."""
-        self._limit.set(checked_count("limit", limit, 0, MAX_VALUE))
-        self._notify_waiters()
-
     def raise_limit(self, count: int) -> None:
         """Add ``count`` to the limit, as ``threading.Semaphore`` does for surplus releases."""
         with STATE_MUTEX:
-            self._limit.set(min(MAX_VALUE, self._limit.value + count))
+            self._limit.raise_to(min(MAX_VALUE, self._limit.value + count))
             is_first = not self._has_warned
             self._has_warned = True
-        self._notify_waiters()
+        binding = self._spec.binding
+        if binding is not None:
+            reset_if_forked()
+            binding.entry.state.limit_raised(self._limit)
         if is_first:
             logger.warning(
                 "semaphore %r was released more often than it was acquired, which raised the "
@@ -193,43 +182,10 @@ class Counter:
                 self._limit.value,
             )
 
-    def _notify_waiters(self) -> None:
-        binding = self._spec.binding
-        if binding is not None:
-            reset_if_forked()
-            binding.entry.state.limit_changed(self._limit)
-
     def free_permits(self) -> int:
         """Ask the server how many permits are free under this limit."""
         info = self._spec.bind().client.inspect(self._spec.name)
         return max(0, self._limit.value - sum(len(each.slots) for each in info.holders))
-
-
-def give_back(whole: Iterable[_Releasable], partly: Iterable[BasePermit]) -> None:
-    """Send the releases that a ledger has decided on. The first error is raised at the end."""
-    errors = []
-    for permit in whole:
-        try:
-            permit.release()
-        except FencedLockError as error:
-            errors.append(error)
-    for shrunk in partly:
-        try:
-            _report_fewer_permits(handle_of(shrunk))
-        except FencedLockError as error:
-            errors.append(error)
-    if errors:
-        raise errors.pop(0)
-
-
-def _report_fewer_permits(handle: Handle) -> None:
-    """Send the new number of a hold's permits. If the server is down, a renewal sends it later."""
-    hold = handle.hold()
-    state = handle.settings.state
-    if hold is not None:
-        sync_depth(state, hold)
-        with suppress(NotOwnedError):  # another thread has released the remaining permits
-            raise_if_lost(state, hold)
 
 
 def timeout_of(permit: BasePermit) -> float:

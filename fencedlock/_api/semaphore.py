@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 from fencedlock._api.arguments import checked_count, explaining_arguments
 from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import handle_of
-from fencedlock._api.ledger import Ledger, Returned, Statement
+from fencedlock._api.ledger import Ledger, Statement
 from fencedlock._api.locks import Lock
 from fencedlock._api.permits import (
     MAX_VALUE,
@@ -22,7 +22,6 @@ from fencedlock._api.permits import (
     BasePermit,
     Counter,
     PermitHandle,
-    give_back,
     timeout_of,
 )
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
@@ -124,6 +123,11 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         self._counter = Counter(self._spec, value)
         self._ledger: Ledger[_Permit] = Ledger()
 
+    @property
+    def limit(self) -> int:
+        """The limit of this semaphore object. Reading it does not contact the server."""
+        return self._counter.limit
+
     def permit(self, n: int = 1, *, timeout: float | timedelta | None = None) -> _Permit:
         """Acquire permits in a ``with`` or ``async with`` statement.
 
@@ -132,6 +136,10 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         The permits belong to the returned object and not to a thread, so the block can begin in one
         thread or task and end in another. Calling the semaphore's :meth:`release` does not release
         these permits.
+
+        Several permits are acquired together and released together. A caller that waits for them
+        keeps its place in the queue, and later callers with the same limit wait behind it, even if
+        enough permits are free for them.
 
         Args:
             n: The number of permits, from 1 to 1000. Defaults to 1.
@@ -142,50 +150,44 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
             A :class:`Permit`, which acquires the permits when the block is entered.
 
         Raises:
-            ConfigurationError: ``n`` is out of range.
+            ConfigurationError: ``n`` is out of range. If ``n`` is greater than the limit, the
+                error is raised when the block is entered.
             AcquireTimeoutError: Too few permits were free when the timeout expired. Raised when the
                 block is entered.
             FencedLockError: Entering the block can raise any error that :meth:`acquire` raises.
         """
         return self._permit_class(self._spec, self._counter.request(n), timeout)
 
-    def _permit_for_acquire(
-        self, blocking: bool, timeout: float | timedelta | None, n: int
-    ) -> _Permit:
+    def _permit_for_acquire(self, blocking: bool, timeout: float | timedelta | None) -> _Permit:
         """Check the arguments of ``acquire``, and return a permit that has their timeout."""
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
         if blocking is not True and blocking not in (0, 1):
             raise TypeError(
                 "the first argument of acquire() is 'blocking', not the number of permits: write "
-                f"acquire(n={blocking!r})"
+                f"permit({blocking!r}) to take several permits"
             )
         if not blocking:
-            return self.permit(n, timeout=0)
+            return self.permit(timeout=0)
         # A negative timeout makes one attempt, as in threading.Semaphore.
-        return self.permit(n, timeout=None if timeout is None else max(0, in_seconds(timeout)))
+        return self.permit(timeout=None if timeout is None else max(0, in_seconds(timeout)))
 
-    def _take_back(
-        self, n: int, *, ends_statement: bool = False, entered: Hold | None = None
-    ) -> Returned[_Permit]:
+    def _take_back(self, n: int, entered: Hold | None = None) -> list[_Permit]:
         """Remove ``n`` permits from the ledger, and raise the limit if the ledger has too few."""
-        returned = self._ledger.take(
-            1 if n == 1 else checked_count("n", n, 1, MAX_VALUE),
-            allow_surplus=not (self._is_bounded or self._is_unpickled),
-            ends_statement=ends_statement,
-            entered=entered,
-        )
-        if returned is None and self._is_bounded:
+        count = 1 if n == 1 else checked_count("n", n, 1, MAX_VALUE)
+        may_raise_limit = not (self._is_bounded or self._is_unpickled)
+        permits = self._ledger.take(count, allow_fewer=may_raise_limit, entered=entered)
+        if permits is None and self._is_bounded:
             raise ValueError("Semaphore released too many times")
-        if returned is None:
+        if permits is None:
             raise NotOwnedError(
                 f"this unpickled copy of semaphore {self.name!r} can't release the permits of the "
                 "original: call release() on the semaphore object that acquired them",
                 lock=self.name,
             )
-        if returned.surplus:
-            self._counter.raise_limit(returned.surplus)
-        return returned
+        if len(permits) < count:
+            self._counter.raise_limit(count - len(permits))
+        return permits
 
     def __reduce__(self) -> tuple[Any, ...]:
         make = partial(
@@ -200,9 +202,16 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         return f"<{cls} at {id(self):#x} {self.name!r}: value={limit - len(self._ledger)}{bound}>"
 
 
-def limit_of(semaphore: BaseSemaphore[_Permit]) -> int:
-    """Return the limit of a semaphore for threads or for tasks."""
-    return semaphore._counter.limit  # noqa: SLF001 - this module defines the field
+def _release_all(permits: list[Permit]) -> None:
+    """Release these permits. The first error is raised at the end."""
+    errors = []
+    for permit in permits:
+        try:
+            permit.release()
+        except FencedLockError as error:
+            errors.append(error)
+    if errors:
+        raise errors.pop(0)
 
 
 class Semaphore(WithStatement, BaseSemaphore[Permit]):
@@ -254,32 +263,25 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         blocking: bool = True,
         timeout: float | timedelta | None = None,
         *,
-        n: int = 1,
         cancel: Cancellation | None = None,
     ) -> bool:
-        """Acquire ``n`` permits, either all of them or none.
-
-        A caller that needs several permits keeps its place in the queue. Callers that arrive later
-        wait behind it, even if enough permits are free for them. This order is guaranteed only
-        among semaphore objects that have the same limit.
+        """Acquire one permit. To acquire several permits at once, use :meth:`permit`.
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
             timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
                 without waiting. The default, None, waits forever.
-            n: The number of permits, from 1 to 1000. Defaults to 1.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 
         Returns:
-            True if the permits were acquired. False if too few permits were free when the timeout
-            expired.
+            True if a permit was acquired. False if no permit was free when the timeout expired.
 
         Raises:
             AcquireCancelledError: ``cancel.cancel()`` was called, or the client was closed during
                 the wait.
-            ConfigurationError: ``n`` is greater than the limit, the name is in use by a lock or a
-                read-write lock, or the client is closed.
+            ConfigurationError: The name is in use by a lock or a read-write lock, or the client is
+                closed.
             WouldDeadlockError: The permits are held by tasks of the event loop that this call would
                 block.
             BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
@@ -287,19 +289,19 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
             BackendError: The server returned an error.
             ValueError: ``timeout`` is combined with ``blocking=False``.
         """
-        permit = self._permit_for_acquire(blocking, timeout, n)
+        permit = self._permit_for_acquire(blocking, timeout)
         seconds = timeout_of(permit)
         if not Lock.acquire(permit, True, seconds, cancel=cancel):
             return False
-        self._ledger.add(current_owner(), permit, n, None)
+        self._ledger.add(current_owner(), permit, None)
         return True
 
     def release(self, n: int = 1) -> None:
         """Release permits that were acquired through this semaphore object.
 
-        Any thread can call this method. If the object holds several permits, the caller's own
-        permits are released first, and then those of other callers. Among the caller's permits, the
-        method picks lost permits first, and then the newest.
+        Any thread can call this method. It releases the newest permit that the caller has acquired.
+        If the caller has none, it releases the oldest permit of another caller. If one of the
+        caller's permits was lost, that permit is released first, so that the caller gets the error.
 
         If you release more permits than the object holds, the object's limit increases by the
         difference, as in ``threading.Semaphore``. A warning is logged the first time. Other objects
@@ -313,8 +315,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
             NotOwnedError: This object is an unpickled copy and holds fewer than ``n`` permits. A
                 copy cannot release the permits of the original.
         """
-        returned = self._take_back(n)
-        give_back(returned.whole, returned.partly)
+        _release_all(self._take_back(n))
 
     def __enter__(self) -> FencingToken:
         permit = self.permit()
@@ -322,7 +323,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         try:
             Lock.acquire(permit)
             caller = current_owner()
-            self._ledger.add(caller, permit, 1, statement)
+            self._ledger.add(caller, permit, statement)
             hold = handle_of(permit).latest_hold()
             enclose(hold)
             token = hold.fencing_token
@@ -345,32 +346,12 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
     ) -> None:
         try:
             entered = watches[0].hold if watches else None
-            returned = self._take_back(1, ends_statement=True, entered=entered)
-            give_back(returned.whole, returned.partly)
+            _release_all(self._take_back(1, entered))
             watches.clear()  # after an interrupt before this line, the heartbeat releases
         except FencedLockError as ours:
             if error is None:
                 raise
             error.add_note(f"the release also failed: {ours}")
-
-    def set_limit(self, limit: int) -> None:
-        """Change the limit of this semaphore object.
-
-        The new limit also applies to calls that are already waiting. Current holders keep their
-        permits. Other objects and processes keep their own limits.
-
-        Args:
-            limit: The new number of permits. With 0, callers wait until you raise the limit again.
-
-        Raises:
-            ConfigurationError: ``limit`` is negative or greater than ``2**31``.
-        """
-        self._counter.set_limit(limit)
-
-    @property
-    def limit(self) -> int:
-        """The current limit of this semaphore object. Reading it does not contact the server."""
-        return self._counter.limit
 
     @property
     def value(self) -> int:

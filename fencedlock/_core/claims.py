@@ -520,7 +520,7 @@ class Hold:
     each other, so that mutex must be reentrant. The fields are changed as follows:
 
     - ``deadline``, ``lease_seconds``, ``lasts_until``, ``unconfirmed``, ``depth``, ``operation``,
-      ``returned``, ``reason``, ``reported_at_risk``, ``has_notice`` and the private fields: by any
+      ``reason``, ``reported_at_risk``, ``has_notice`` and the private fields: by any
       thread, under ``STATE_MUTEX``.
     - ``state``: likewise, except that :meth:`take_from_owner` sets RELEASED without the mutex, for
       speed. If that races with :meth:`happened`, the state may be overwritten, but the hold is out
@@ -558,8 +558,6 @@ class Hold:
     """The operation that last changed the lease length."""
     _last_update: HoldUpdate | None = None
     """The update that was last put into a request. None if nothing has changed since the grant."""
-    returned: int = 0
-    """How many permits were released ahead of the others."""
 
     # --- what the user has learned
     reported_at_risk: bool = False
@@ -669,19 +667,15 @@ class Hold:
 
     @property
     def permits(self) -> int:
-        """The number of permits that are still held, or ``READ`` or ``WRITE``."""
+        """The number of permits, or ``READ`` or ``WRITE``."""
         request = self.claim.permit_request
-        return WRITE if request is None else request.permits - self.returned
-
-    def return_permit(self) -> None:
-        """Give back one of several permits. The caller holds ``STATE_MUTEX``."""
-        self.returned += 1
+        return WRITE if request is None else request.permits
 
     @property
     def slots(self) -> tuple[int, ...]:
-        """The slots of the permits that are still held."""
+        """The slots of the permits."""
         allocation = self.claim.allocations.get(self.token)
-        return () if allocation is None else allocation.slots[: self.permits]
+        return () if allocation is None else allocation.slots
 
     @property
     def fencing_tokens(self) -> tuple[FencingToken, ...]:

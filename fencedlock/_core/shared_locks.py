@@ -31,15 +31,16 @@ LONG_HOLD_SECONDS = 5.0
 class Limit:
     """The limit of one semaphore object. Its claims share it, so waiting claims see a change.
 
-    Only :meth:`set` changes the fields. Any thread may read them without a mutex.
+    A release without a permit raises the limit, as in ``threading.Semaphore``. It never falls.
+    Only :meth:`raise_to` changes the fields. Any thread may read them without a mutex.
     """
 
     value: int
     was_changed: bool = False
 
-    def set(self, value: int) -> None:
-        """Change the limit for all later requests."""
-        self.was_changed = self.was_changed or value != self.value
+    def raise_to(self, value: int) -> None:
+        """Raise the limit for all later requests."""
+        self.was_changed = True
         self.value = value
 
 
@@ -91,7 +92,7 @@ class Allocation(NamedTuple):
     def holder(
         self, claim_id: str, who: str, *, grant: int, permits: int, remaining: float, since: float
     ) -> Holder:
-        """Describe a hold with this allocation that has not yet returned ``permits`` permits."""
+        """Describe a hold with this allocation and these ``permits``."""
         return Holder(
             owner=claim_id,
             holder=who,
@@ -100,7 +101,7 @@ class Allocation(NamedTuple):
             held_since=since,
             grant=grant,
             permits=permits,
-            slots=self.slots[:permits],
+            slots=self.slots,
             limit=self.limit,
         )
 

@@ -78,7 +78,7 @@ _LOG_HOLDER = LogHolder()
 
 # This is one generator because of signals: Python ignores the exception of a signal handler while
 # it closes an unfinished generator, and each nested generator would add such a moment.
-def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for each outcome
+def wait_for_grant(  # noqa: C901, PLR0912, PLR0915 - one branch for each outcome
     claim: Claim,
     outcome: Outcome,
     deadline: float,
@@ -119,9 +119,6 @@ def wait_for_grant(  # noqa: C901, PLR0911, PLR0912, PLR0915 - one branch for ea
                 if now >= deadline:
                     claim.close()
                     _raise_if_no_service(claim, outcome)
-                    return None
-                if claim.is_paused:  # its limit was lowered
-                    claim.mark_spent()
                     return None
                 if claim.take_poll_request() or now >= claim.recheck_at:
                     break

@@ -67,7 +67,6 @@ class Acquisition:
 
     _claim: Claim | None = None
     _previous: Claim | None = None
-    _last_in_backlog: Claim | None = None
     _ended_holder_id = ""
     """The holder whose process was found to have ended. The lock is taken from it only once."""
     _has_retried_conflict = False
@@ -110,13 +109,7 @@ class Acquisition:
                 limit is 0, or is being raised from 0.
         """
         entry = self._settings.entry
-        previous = self._previous
-        was_paused = (
-            previous is not None
-            and previous.issued is None
-            and previous is not self._last_in_backlog
-        )
-        if request.permits > request.limit.value > 0 and not was_paused:
+        if request.permits > request.limit.value > 0 and self._previous is None:
             raise ConfigurationError(
                 f"you requested {request.permits} permits, but semaphore {entry.name!r} has a "
                 f"limit of {request.limit.value}: request fewer permits",
@@ -134,10 +127,7 @@ class Acquisition:
         if is_head or claim.detached or not claim.blocking:
             return None
         had_place = self._previous is not None and self._previous.issued is not None
-        window = windows.add(claim, self._settings.state.backend.window_size, had_place=had_place)
-        if window is not None:
-            self._last_in_backlog = claim
-        return window
+        return windows.add(claim, self._settings.state.backend.window_size, had_place=had_place)
 
     def first_request_seconds(self, claim: Claim) -> float:
         """Return the timeout for the first request of a claim."""
@@ -246,8 +236,6 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
         return False
     hold = Hold(claim, token, deadline, abandoned, settings.handle, entry.holds, now)
     if claim.permit_request is not None:
-        if claim.allocations[token].limit > claim.permit_request.limit.value:
-            return False  # the limit was lowered before the server learned of it
         if owner.thread is not None:  # a permit can be handed on, so only its statement encloses
             nesting.enclose(hold)
     elif claim.cohort is not None:

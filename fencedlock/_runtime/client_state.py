@@ -96,7 +96,6 @@ class ClientState:
       That mutex also guards the progress of claims and the schedules of the heartbeat.
     - ``claims``, ``withdrawing``, ``sessions``: by any thread, in single operations that need no
       mutex. Readers iterate over a copy.
-    - ``losses``: under ``STATE_MUTEX``.
     - ``closed``, ``at_exit``, ``has_ended``, ``listening``, ``closer``: set by any thread, without
       a mutex, and never cleared while the client is in use.
     - Everything that ``_init_process_state`` creates is replaced by :meth:`reset`, in a forked
@@ -140,9 +139,6 @@ class ClientState:
         self.closed: bool = False
         self.at_exit: bool = False
         """True once the interpreter has begun to exit. Later exit handlers may still use locks."""
-        self.losses: int = 0
-        """The number of holds that were lost. While it is unchanged, no search for one is needed.
-        """
         self.entries: weakref.WeakValueDictionary[str | tuple[str, str], LockEntry] = (
             weakref.WeakValueDictionary()
         )
@@ -278,10 +274,6 @@ class ClientState:
         holds = [hold for each in entries if each is not None for hold in list(each.holds.values())]
         return [hold for hold in holds if hold.is_active()]
 
-    def count_loss(self) -> None:
-        """Record that a hold was lost. The caller holds ``STATE_MUTEX``."""
-        self.losses += 1
-
     def enable_statistics(self, groups: tuple[str, ...]) -> Recorder:
         """Return the recorder of statistics, creating it with these groups on the first call."""
         with self.mutex:
@@ -334,7 +326,7 @@ class ClientState:
 
     # --- the limits of semaphores
 
-    def limit_changed(self, limit: Limit) -> None:
+    def limit_raised(self, limit: Limit) -> None:
         """Make the claims that wait under this limit poll the server."""
         for claim in self.registered_claims():
             if claim.permit_request is not None and claim.permit_request.limit is limit:

@@ -150,7 +150,6 @@ def _mark_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -
     with STATE_MUTEX:
         if not hold.happened(event, reason):
             return False
-        state.count_loss()
         if on_lost is not None and not hold.has_notice:
             what = f"the lock was lost: {reason}"
             state.callback_threads.add("on_lost", hold.bound.name, what, partial(on_lost, reason))

@@ -184,7 +184,7 @@ class Window:
         check_at = queued_at + interval
         while claim in self._backlog and not claim.closed:
             claim.take_poll_request()  # whatever has changed is checked below
-            if claim.is_paused or WindowKey.of(claim) != self._key:
+            if WindowKey.of(claim) != self._key:
                 claim.close()
                 break
             now = now_seconds()

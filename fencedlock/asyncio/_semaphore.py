@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
 from datetime import timedelta
@@ -10,8 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 from fencedlock._api.handle import handle_of
-from fencedlock._api.ledger import Returned, Statement
-from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, give_back, timeout_of
+from fencedlock._api.ledger import Statement
+from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, timeout_of
 from fencedlock._api.semaphore import BaseSemaphore
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
@@ -19,12 +18,10 @@ from fencedlock._core.owners import Owner
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
-from fencedlock.asyncio._handles import AwaitableResult, for_tasks, in_thread, session_or_none
+from fencedlock.asyncio._handles import AwaitableResult, for_tasks, in_thread
 from fencedlock.asyncio._locks import Lock
 from fencedlock.asyncio._operations import Release
 from fencedlock.errors import FencedLockError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 
 class Permit(BasePermit, Lock):
@@ -83,6 +80,12 @@ class _Releases(tuple[Release, ...]):
     def __await__(self) -> Generator[Any, None, None]:
         for release in self:
             yield from release.__await__()
+
+
+def _release_all(permits: list[Permit]) -> Awaitable[None]:
+    """Begin to release these permits, and return an awaitable for the server's responses."""
+    releases = [permit.release() for permit in permits]
+    return releases[0] if len(releases) == 1 else _Releases(releases)
 
 
 _entering: ContextVar[list[Hold] | None] = ContextVar("fencedlock", default=None)
@@ -154,41 +157,40 @@ class Semaphore(BaseSemaphore[Permit]):
     _permit_class = Permit
 
     def acquire(
-        self, blocking: bool = True, timeout: float | timedelta | None = None, *, n: int = 1
+        self, blocking: bool = True, timeout: float | timedelta | None = None
     ) -> Coroutine[Any, Any, bool]:
-        """Acquire ``n`` permits, either all of them or none.
+        """Acquire one permit. To acquire several permits at once, use :meth:`permit`.
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
             timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
                 without waiting. The default, None, waits forever.
-            n: The number of permits, from 1 to 1000. Defaults to 1.
 
         Returns:
-            A coroutine that returns True if the permits were acquired, or False if too few permits
-            were free when the timeout expired.
+            A coroutine that returns True if a permit was acquired, or False if no permit was free
+            when the timeout expired.
 
         Raises:
             AcquireCancelledError: The client was closed during the wait.
-            ConfigurationError: ``n`` is greater than the limit, the name is in use by a lock or a
-                read-write lock, or the client is closed.
+            ConfigurationError: The name is in use by a lock or a read-write lock, or the client is
+                closed.
             BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
                 timeout, the limit is the client's ``outage_timeout``.
             BackendError: The server returned an error.
             ValueError: ``timeout`` is combined with ``blocking=False``.
         """
-        permit = self._permit_for_acquire(blocking, timeout, n)
+        permit = self._permit_for_acquire(blocking, timeout)
         seconds = timeout_of(permit)
-        return self._take(permit, n, seconds, current_owner(), None)
+        return self._take(permit, seconds, current_owner(), None)
 
     async def _take(
-        self, permit: Permit, n: int, seconds: float, caller: Owner, statement: Statement | None
+        self, permit: Permit, seconds: float, caller: Owner, statement: Statement | None
     ) -> bool:
         if not await Lock.acquire(permit, True, seconds):
             return False
         # The running task is not the caller under wait_for() of Python 3.11, which has its own.
         handle_of(permit).latest_hold().acquired_by(caller)
-        self._ledger.add(caller, permit, n, statement)
+        self._ledger.add(caller, permit, statement)
         return True
 
     def release(self, n: int = 1) -> Awaitable[None]:
@@ -209,35 +211,13 @@ class Semaphore(BaseSemaphore[Permit]):
                 await the result.
             NotOwnedError: This object is an unpickled copy and holds fewer than ``n`` permits.
         """
-        return self._release(self._take_back(n))
-
-    def _release(self, returned: Returned[Permit]) -> Awaitable[None]:
-        releases = [permit.release() for permit in returned.whole]
-        if returned.partly:
-            entry = handle_of(returned.partly[0]).settings.entry
-            session = session_or_none(entry.state)
-            outcome = Release(session)
-            releases.append(outcome)
-            if session is None:
-                self._report_fewer_permits(returned.partly, outcome)
-            else:  # not in a task, which the end of the loop would cancel
-                session.submit(entry.bound, self._report_fewer_permits, returned.partly, outcome)
-        return releases[0] if len(releases) == 1 else _Releases(releases)
-
-    def _report_fewer_permits(self, partly: list[Permit], outcome: Release) -> None:
-        try:
-            give_back([], partly)
-        except Exception as error:
-            outcome.end(error)
-            logger.warning("a release of semaphore %r failed: %s", self.name, error)
-        else:
-            outcome.end(None)
+        return _release_all(self._take_back(n))
 
     async def __aenter__(self) -> FencingToken:
         entered = _entering.get()
         _entering.set(None)
         permit = self.permit()
-        await self._take(permit, 1, -1, current_owner(), Statement())
+        await self._take(permit, -1, current_owner(), Statement())
         hold = handle_of(permit).latest_hold()
         if entered is not None:
             entered.append(hold)
@@ -256,33 +236,11 @@ class Semaphore(BaseSemaphore[Permit]):
     ) -> None:
         try:
             hold = entered[0] if entered else None
-            await self._release(self._take_back(1, ends_statement=True, entered=hold))
+            await _release_all(self._take_back(1, hold))
         except FencedLockError as ours:
             if error is None:
                 raise
             error.add_note(f"the release also failed: {ours}")
-
-    async def set_limit(self, limit: int) -> None:
-        """Change the limit of this semaphore object.
-
-        The new limit also applies to calls that are already waiting. Current holders keep their
-        permits. Other objects and processes keep their own limits.
-
-        Args:
-            limit: The new number of permits. With 0, callers wait until you raise the limit again.
-
-        Raises:
-            ConfigurationError: ``limit`` is negative or greater than ``2**31``.
-        """
-        self._counter.set_limit(limit)
-
-    async def limit(self) -> int:
-        """Return the current limit of this semaphore object, without contacting the server.
-
-        Returns:
-            The number of permits that can be held at the same time.
-        """
-        return self._counter.limit
 
     async def value(self) -> int:
         """Fetch the number of free permits from the server.

@@ -15,7 +15,7 @@ from fencedlock._api.handle import ObjectOwned, handle_of
 from fencedlock._api.locks import Lock
 from fencedlock._api.multi import BaseMultiLock
 from fencedlock._api.rwlock import WRITE_REQUEST, BaseRWLock
-from fencedlock._api.semaphore import BaseSemaphore, limit_of
+from fencedlock._api.semaphore import BaseSemaphore
 from fencedlock._api.spec import LockKind, LockSpec, spec_of
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent
@@ -140,7 +140,7 @@ def hold_elsewhere(
     if isinstance(lock, str):
         lock = Lock(lock, client=client)
     elif isinstance(lock, BaseSemaphore):
-        lock = lock.permit(limit_of(lock))
+        lock = lock.permit(lock.limit)
     if isinstance(lock, BaseElection | BaseRWLock):
         spec = spec_of(lock)
         request = WRITE_REQUEST if isinstance(lock, BaseRWLock) else None

@@ -148,7 +148,7 @@ def permit_beside(url: str, name: str, holders: int) -> Figures:
             pass
     middle = time.perf_counter()
     for _ in range(500):
-        assert not semaphore.acquire(blocking=False, n=2)
+        assert not semaphore.permit(2).acquire(blocking=False)
     return {"granted": (middle - began_at) / 500, "refused": (time.perf_counter() - middle) / 500}
 
 

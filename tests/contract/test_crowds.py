@@ -130,14 +130,15 @@ def test_changes_of_the_limit_do_not_widen_the_window(
         return sum(task.done() for task in tasks) == limit
 
     async def main() -> None:
-        tasks = [asyncio.create_task(semaphore.acquire()) for _ in range(count)]
+        permits = [semaphore.permit() for _ in range(count)]
+        tasks = [asyncio.create_task(permit.acquire()) for permit in permits]
         for limit in range(2, 7):
-            await semaphore.set_limit(limit)
+            await semaphore.release()  # a surplus release raises the limit
             await until(partial(have_entered, tasks, limit))
         assert len(observer.inspect(name).waiters) <= 2 * window_of(client) + 1
-        await semaphore.set_limit(count)
-        assert all(await asyncio.gather(*tasks))
         await semaphore.release(count)
+        assert all(await asyncio.gather(*tasks))
+        await asyncio.gather(*[permit.release() for permit in permits])
 
     asyncio.run(main())
 

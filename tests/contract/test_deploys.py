@@ -63,44 +63,26 @@ def test_a_smaller_limit_neither_blocks_a_larger_one_nor_starves(
 
 def test_a_paused_object_blocks_nobody_and_resumes(actor: NewActor, name: str) -> None:
     waiter, other = actor(), actor()
-    semaphore = waiter.make("Semaphore", name, 1)
-    held = other.take("permit", name)
-    waiting = waiter.queue(name, semaphore.acquire)
-    other.do(semaphore.set_limit, 0)
-    other.do(held.release)
+    semaphore = waiter.make("Semaphore", name, 0)
+    waiting = waiter.begin(semaphore.acquire)
+    eventually(lambda: waiter.client._state.claims)
     other.do(other.take("permit", name).release)
     eventually(lambda: is_free(other.client, name))
     assert not waiting.done()
-    other.do(semaphore.set_limit, 1)
+    other.do(semaphore.release)
     assert waiting.result(60)
 
 
 def test_a_waiter_keeps_its_place_when_its_limit_changes(actor: NewActor, name: str) -> None:
     holder, first, second = actor(), actor(), actor()
-    held, ours = holder.make("Semaphore", name, 3), first.make("Semaphore", name, 2)
-    holder.do(held.acquire, n=3)
+    held, ours = holder.make("Semaphore", name, 3).permit(3), first.make("Semaphore", name, 2)
+    holder.do(held.acquire)
     waiting = first.queue(name, ours.acquire)
-    behind = second.queue(name, second.make("Semaphore", name, 4).acquire, n=2)
-    holder.do(ours.set_limit, 4)
+    two = second.make("Semaphore", name, 4).permit(2)
+    behind = second.queue(name, two.acquire)
+    holder.do(ours.release, 2)
     assert waiting.result(60)
     assert not behind.done()
-
-
-def test_a_grant_under_a_limit_that_was_lowered_is_not_used(actor: NewActor, name: str) -> None:
-    holder, waiter = actor(), actor()
-    held, ours = holder.make("Semaphore", name, 2), waiter.make("Semaphore", name, 2)
-    holder.do(held.acquire, n=2)
-    waiting = waiter.queue(name, ours.acquire)
-    ours._counter._limit.set(1)  # as if the request that tells the server were still on its way
-    holder.do(held.release)
-    eventually(
-        lambda: (
-            waiting.done() or [each.limit for each in holder.client.inspect(name).waiters] == [1]
-        )
-    )
-    assert not waiting.done()
-    holder.do(held.release)
-    assert waiting.result(60)
 
 
 def test_a_release_without_a_permit_changes_only_its_object(
@@ -124,10 +106,10 @@ def test_a_copy_cannot_release_for_the_original(client: Client, name: str) -> No
         assert copy.limit == 2
 
 
-def test_a_copy_has_the_limit_that_was_set_last(client: Client, name: str) -> None:
+def test_a_copy_has_the_raised_limit(client: Client, name: str) -> None:
     semaphore = client.Semaphore(name, 5)
-    semaphore.set_limit(2)
-    assert pickle.loads(pickle.dumps(semaphore)).limit == 2
+    semaphore.release(2)
+    assert pickle.loads(pickle.dumps(semaphore)).limit == 7
 
 
 def test_kinds_conflict_only_while_the_name_is_in_use(actor: NewActor, name: str) -> None:
@@ -163,7 +145,8 @@ def test_a_smaller_limit_does_not_block_while_long_holds_last(actor: NewActor, n
 def test_a_waiter_outlasts_a_limit_that_rises_in_steps(actor: NewActor, name: str) -> None:
     waiter, other = actor(), actor()
     semaphore, claims = waiter.make("Semaphore", name, 0), waiter.client._state.claims
-    waiting = waiter.begin(semaphore.acquire, n=2)
+    permits = semaphore.permit(2)
+    waiting = waiter.begin(permits.acquire)
     first = eventually(lambda: set(claims))
     other.do(semaphore.release)
     eventually(lambda: waiting.done() or set(claims) - first)

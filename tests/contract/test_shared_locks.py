@@ -71,13 +71,15 @@ def test_who_waits_for_several_permits_is_not_overtaken(
     client: Client, name: str, queued: Queue
 ) -> None:
     ours, theirs = client.Semaphore(name, 3), client.Semaphore(name, 3)
-    ours.acquire(n=2)
-    large, small = queued(theirs.acquire, n=2), queued(theirs.acquire)
+    ours.acquire()
+    ours.acquire()
+    two = theirs.permit(2)
+    large, small = queued(two.acquire), queued(theirs.acquire)
     assert not ours.acquire(False)
     ours.release()
     assert large.result(60)
     assert not small.done()
-    theirs.release(2)
+    two.release()
     assert small.result(60)
     assert ours.value == 1
     ours.release()
@@ -87,7 +89,7 @@ def test_who_waits_for_several_permits_is_not_overtaken(
 def test_who_gives_up_lets_those_behind_it_in(client: Client, name: str, queued: Queue) -> None:
     semaphore, cancel = client.Semaphore(name, 2), fencedlock.Cancellation()
     with semaphore:
-        queued(semaphore.acquire, n=2, cancel=cancel)
+        queued(semaphore.permit(2).acquire, cancel=cancel)
         behind = queued(semaphore.acquire)
         cancel.cancel()
         assert behind.result(60)
@@ -98,10 +100,10 @@ def test_wrong_arguments_are_refused_before_any_request(connect: Connect) -> Non
     semaphore: Any = connect("redis://nowhere.invalid").Semaphore("x", 2)
     for n in (0, -1, 10**9):
         with pytest.raises(ConfigurationError, match="n must be"):
-            semaphore.acquire(n=n)
+            semaphore.permit(n)
     with pytest.raises(ConfigurationError, match="request fewer permits"):
-        semaphore.acquire(n=3)
-    with pytest.raises(TypeError, match=r"acquire\(n=2\)"):
+        semaphore.permit(3).acquire()
+    with pytest.raises(TypeError, match=r"permit\(2\)"):
         semaphore.acquire(2)
     with pytest.raises(ConfigurationError, match="only by RLock"):
         semaphore.permit().detach()
@@ -153,8 +155,8 @@ def test_a_lost_writer_is_told_of_until_the_next_one_has_repaired(
 
 
 def _hold(semaphore: fencedlock.Semaphore) -> None:
-    semaphore.acquire(n=3)
-    threading.Event().wait()
+    with semaphore.permit(3):
+        threading.Event().wait()
 
 
 @pytest.mark.not_in_memory
@@ -170,11 +172,12 @@ def test_a_killed_process_keeps_nothing(who: str, client: Client, name: str, que
     with ours.permit(4 if who == "waiter" else 1):
         process.start()
         eventually(lambda: len((info := client.inspect(name)).holders + info.waiters) == 2)
-        waiting = queued(ours.acquire, n=4)
+        everything = ours.permit(4)
+        waiting = queued(everything.acquire)
         process.kill()
         process.join()
     assert waiting.result(60)
-    ours.release(4)
+    everything.release()
 
 
 def test_the_same_for_tasks(client: Client, name: str) -> None:
@@ -193,28 +196,19 @@ def test_the_same_for_tasks(client: Client, name: str) -> None:
 
     async def main() -> None:
         assert sorted(await asyncio.gather(*(work() for _ in range(9)))) == sorted([0, 1, 2] * 3)
-        await semaphore.acquire(n=3)
+        for _ in range(3):
+            await semaphore.acquire()
         assert await semaphore.locked()
         assert await call() is None
         await semaphore.release()
         assert await call()
         await semaphore.release(3)
-        assert await semaphore.value() == 4
+        assert await semaphore.value() == semaphore.limit == 4
         async with rw.write as token:
             assert await rw.downgrade() > token
 
     asyncio.run(main())
     assert not list(client.locks(name))
-
-
-def test_who_needs_more_than_a_lowered_limit_is_refused(
-    client: Client, name: str, queued: Queue
-) -> None:
-    semaphore = client.Semaphore(name, 4, ttl=5)
-    with semaphore.permit(2):
-        large = queued(semaphore.acquire, n=3)
-        semaphore.set_limit(2)
-        assert isinstance(large.exception(60), ConfigurationError)
 
 
 def test_another_thread_does_not_release_the_permit_of_a_statement(
@@ -233,7 +227,8 @@ def test_a_release_that_nobody_awaits_outlasts_its_loop(client: Client, name: st
     semaphore = fencedlock.asyncio.Semaphore(name, 2, client=client)
 
     async def main() -> None:
-        await semaphore.acquire(n=2)
+        await semaphore.acquire()
+        await semaphore.acquire()
         semaphore.release(n)
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()  # as the shutdown of a service does
@@ -254,6 +249,18 @@ def test_lost_permits_are_given_back_first(client: Client, name: str) -> None:
         semaphore.acquire()
     assert semaphore.value == 0
     semaphore.release(3)
+
+
+def test_a_release_is_not_spent_on_an_interrupted_statement(client: Client, name: str) -> None:
+    semaphore = client.BoundedSemaphore(name, 2)
+    with ThreadPoolExecutor(1) as other:
+        other.submit(semaphore.acquire).result()
+    exit_ = semaphore.__exit__
+    semaphore.__enter__()
+    del exit_  # as an interrupt at the end of the block does
+    eventually(lambda: semaphore.value == 1)
+    semaphore.release()
+    assert semaphore.value == 2
 
 
 def test_a_statement_releases_its_own_permit(client: Client, name: str) -> None:
@@ -303,8 +310,7 @@ def test_a_permit_has_one_hold_and_its_timeout(client: Client, name: str) -> Non
         with pytest.raises(ConfigurationError, match="in use"):
             permit.acquire()
         assert not semaphore.permit(2, timeout=0.01).acquire()
-    semaphore.set_limit(0)
-    assert not semaphore.acquire(False, n=3)  # a pause says nothing of the next limit
+    assert not client.Semaphore(name, 0).permit(3).acquire(False)  # the limit may still rise
 
 
 def test_other_work_of_a_writer_s_thread_does_not_read(client: Client, name: str) -> None:
@@ -335,10 +341,9 @@ def test_only_a_wait_that_cannot_end_is_called_a_deadlock(client: Client, name: 
         async with fencedlock.asyncio.Semaphore(semaphore.name, 2, client=client):
             assert not semaphore.acquire(timeout=0.01)
             with pytest.raises(fencedlock.WouldDeadlockError):
-                semaphore.acquire(n=2)
-            semaphore.set_limit(1)
+                semaphore.permit(2).acquire()
             with pytest.raises(fencedlock.WouldDeadlockError):
-                semaphore.acquire()
+                client.Semaphore(semaphore.name, 1).acquire()
 
     with rw.write, pytest.raises(fencedlock.WouldDeadlockError):
         asyncio.run(main())

@@ -50,8 +50,9 @@ def test_one_of_several_tokens_is_not_checked_by_accident(client: Client, name: 
 
 def test_only_the_slots_of_a_lost_hold_are_abandoned(client: Client, name: str) -> None:
     semaphore = client.Semaphore(name, 1000, ttl=600)
-    semaphore.acquire(n=1000)
-    semaphore.release(999)
+    semaphore.acquire()
+    with semaphore.permit(999):
+        pass
     lose(semaphore)
     with semaphore.permit() as first, semaphore.permit(999) as rest:
         assert (first.abandoned, rest.abandoned) == (True, False)

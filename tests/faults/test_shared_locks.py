@@ -111,7 +111,7 @@ def test_a_shared_lock_does_what_its_model_does(
 
 PLANTS = {
     "one permit too many": ("semaphore", "permits <= limit", "permits <= limit + 1"),
-    "a leaked permit": ("semaphore", "0, ending)", "1, ending)"),
+    "a leaked permit": ("semaphore", "used = used - 1\n  end", "end"),
     "a reader beside a writer": ("rwlock", "and writer == '' ", ""),
     "a starved writer": ("rwlock", "not is_blocked and ", ""),
     "two writers": ("rwlock", " and count == 0 or", " or"),

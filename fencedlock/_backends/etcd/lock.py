@@ -359,10 +359,9 @@ class EtcdLock:
         update = hold.next_update()
         key = self.hold_key(state)
         value = _value_of(hold, update.operation, hold.claim_id, update.depth)
-        returned_marks = state.marks[hold.permits :] if hold.returned else []
         request = messages().TxnRequest(
             compare=self._may_write(state, value),
-            success=[put(key, value, lease.id), *mark_deletions(hold.claim, returned_marks)],
+            success=[put(key, value, lease.id)],
             failure=[get(key)],
         )
         response: TxnResponse = self.session.connections.call(TXN, request, timeout_seconds)

@@ -169,16 +169,13 @@ class StoredLock:
         return grant.token, math.inf, grant.abandoned, False
 
     def update(self, hold: Hold, update: HoldUpdate) -> None:
-        """Store the depth and the lease length of a hold, and take back the permits it returned."""
+        """Store the depth and the lease length of a hold."""
         with _mutex:
             grant = self.grants.get(hold.claim_id)
             if grant is None:
                 return
             grant.depth = update.depth
             grant.lease_seconds = update.lease_seconds
-            returned = grant.allocation.slots[hold.permits : grant.permits]
-            self._abandoned_slots.difference_update(returned)
-            grant.permits = hold.permits
 
     def release(self, hold: Hold) -> bool:
         """End a hold, or leave it to its successor. Return False if it had already ended."""
@@ -352,9 +349,9 @@ class StoredLock:
         if grant.permits == WRITE:
             self._abandoned = abandoned
         elif abandoned:
-            self._abandoned_slots.update(grant.allocation.slots[: grant.permits])
+            self._abandoned_slots.update(grant.allocation.slots)
         else:
-            self._abandoned_slots.difference_update(grant.allocation.slots[: grant.permits])
+            self._abandoned_slots.difference_update(grant.allocation.slots)
 
 
 class Store:

@@ -171,10 +171,7 @@ class RedisLock:
             last = [str(depth)]
         else:
             script = self._scripts.shared.renew
-            last = [str(hold.permits), self._server.channels]
-            if hold.returned:
-                script = self._scripts.shared.shrink
-                keys = self._keys
+            last = []
         return script.pack(
             keys,
             hold.claim_id,

@@ -165,9 +165,7 @@ class SharedLockScripts:
             return Script("shared_lock", arguments, {**constants, "operation": operation}, keys)
 
         self.acquire: Script = script("acquire", 6)
-        self.renew: Script = script("renew", 7, keys=1)
-        self.shrink: Script = script("renew", 7)
-        """Renews a hold that has released some of its permits, and hands off those permits."""
+        self.renew: Script = script("renew", 5, keys=1)
         self.leave: Script = script("release", 7)
         self.release: Script = script("release", 4)
         self.withdraw: Script = script("withdraw", 4)

@@ -172,7 +172,7 @@ def test_a_larger_limit_overtakes_from_far_back(
     with ThreadPoolExecutor() as threads, crowd.waiting():
         acquired = threads.submit(semaphore.acquire)
         eventually(lambda: len(client.inspect(name).waiters) > CLIENTS)
-        semaphore.set_limit(2)
+        semaphore.release()  # raises the limit to 2
         assert acquired.result(20)
         semaphore.release()
 

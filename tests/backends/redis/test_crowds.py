@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import random
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -49,13 +50,12 @@ def test_a_permit_writes_as_little_beside_many_holders(
 ) -> None:
     server = own_server()
     semaphore = connect(server.url, ttl=600).Semaphore("x", 10_000)
-    with server.client() as raw:
+    with server.client() as raw, ExitStack() as stack:
         for _ in range(5):
-            semaphore.acquire(n=1000)
+            stack.enter_context(semaphore.permit(1000))
         with semaphore:
             fields: Any = raw.hgetall("fencedlock:{x}")
         assert max(len(value) for key, value in fields.items() if b"held" not in key) < 300
-        semaphore.release(5000)
 
 
 def test_the_slots_of_an_earlier_version_are_taken_over(

@@ -9,7 +9,7 @@
 -- - busy and waiting list the clients that may hold the lock, instead of the owner.
 -- - granted, busy and waiting end with the limit of the latest grant, or 0 if there was no holder.
 --   Only the advice of polling.lua follows it.
--- - The count argument of renew is the number of permits that the hold keeps.
+-- - renew has no count argument.
 -- - 'refused kind' is the reply to a claim on a name that is in use as another kind.
 --
 -- The lock's hash has the fields token, ahead, at, uses, last and abandoned (which refers to the
@@ -192,17 +192,11 @@ local function lowest_free_slot()
   return number * PAGE + (string.find(page_of(number), '[0a]') or #page_of(number) + 1) - 1
 end
 
--- Frees all but the first `kept` slots of an allocation, and returns the remaining allocation.
-local function keep_slots(share, kept, ending)
-  local head, taken = string.match(share, '^(%d+,%d+)(.*)')
-  return head .. string.gsub(taken, ',(%d+)', function(slot)
-    kept = kept - 1
-    if kept < 0 then
-      set_slot(slot, ending[slot_state(slot)])
-      used = used - 1
-      return ''
-    end
-  end)
+local function free_slots(share, ending)
+  for slot in string.gmatch(string.match(share, '^%d+,%d+(.*)'), '%d+') do
+    set_slot(slot, ending[slot_state(slot)])
+    used = used - 1
+  end
 end
 
 -- Returns '1' if the last writer, or the previous holder of one of these slots, did not release.
@@ -217,7 +211,7 @@ end
 
 local function remove(owner, hold, ending)
   call('HDEL', lock, 'held ' .. owner)
-  keep_slots(string.match(hold, '^%d+ (%S+)'), 0, ending)
+  free_slots(string.match(hold, '^%d+ (%S+)'), ending)
   count = count - 1
   clients = count == 0 and ',' or clients
   if owner == writer then
@@ -306,7 +300,7 @@ local function serve(channels)
   for _ = 1, MAX_PLACES do
     local place, ticket, beat = next_place(passed_over)
     if not place then
-      widest = queue and widest_passed or widest
+      widest = widest_passed
       return (limit or 0) <= blocked_limit
     end
     local owner, left_us, _, span_ms, floor, holder, missed_us = waiter(place, ticket, beat)
@@ -315,7 +309,7 @@ local function serve(channels)
     if not permits or (permits > 0) ~= (kind == 'semaphore') then
       leave_queue(owner or '', place)
     elseif shortest_ms == MAX_SPAN_MS and is_full() then
-      return true -- so that renewals and keepalives of a full lock skip a dead client's entries
+      return true -- so that keepalives of a full lock skip a dead client's entries
     elseif owner ~= claim and not listens(channels, owner) then
       if blocked_limit < 0 and awaits(channels, place, ticket, left_us, missed_us, claim) then
         return true
@@ -350,12 +344,10 @@ local function serve(channels)
 end
 
 -- Extends the caller's hold until this time. Returns the hold's token and allocation.
-local function extend(until_us, operation, kept)
+local function extend(until_us, operation)
   local token, share, permits, before_us, stored, who = string.match(own, HOLD)
   if operation < tonumber(stored) then
     until_us, operation = math.max(until_us, before_us), stored
-  elseif kept < tonumber(permits) then
-    share, permits = keep_slots(share, kept, RELEASED), kept
   end
   soonest_us = math.min(soonest_us, until_us)
   call('HSET', lock, 'held ' .. claim, table.concat({ token, share, permits, format('%d', until_us), operation, who }, ' '))
@@ -443,15 +435,14 @@ if is_acquire then
 end
 
 local is_ours = own and string.match(own, '^%d+') == ARGV[2]
-if OPERATION == 'renew' then -- ARGV[7] is channels
+if OPERATION == 'renew' then
   if not is_ours then
     return { ok = 'lost ' .. now }
   end
-  extend(now_us + ARGV[3] * 1000, tonumber(ARGV[5]), tonumber(ARGV[6]))
+  extend(now_us + ARGV[3] * 1000, tonumber(ARGV[5]))
   if call('PTTL', lock) < tonumber(ARGV[3]) then
     call('PEXPIRE', lock, ARGV[3])
   end
-  serve(ARGV[7])
   return save('renewed ' .. now .. ' ' .. ARGV[3])
 elseif OPERATION == 'inspect' then
   return kind and { issued, holds, living_waiters() } or {}
@@ -462,7 +453,7 @@ local reply, channels = is_forced and 'forced' or 'lost', ARGV[2]
 if OPERATION == 'release' then
   add_tombstone(claim, tonumber(ARGV[3]))
   if is_ours and ARGV[5] then -- a lost hold keeps its permits for the lock_delay
-    extend(now_us + ARGV[6] * 1000, 2 ^ 31, math.huge)
+    extend(now_us + ARGV[6] * 1000, 2 ^ 31)
   elseif own then
     remove(claim, own, is_ours and RELEASED or ABANDONED)
   end
