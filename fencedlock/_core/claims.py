@@ -204,8 +204,8 @@ class Sponsorship(NamedTuple):
 
     own_write: Hold | None = None
     """The write hold that the owner of the reader had when it asked to read."""
-    root: Hold | None = None
-    """The outermost of the read holds that have sponsored each other."""
+    generation: int = 0
+    """How many readers in a row, including this one, were sponsored by another reader."""
 
 
 class Notification(NamedTuple):
@@ -490,7 +490,7 @@ class Claim:
         if hold.permits == WRITE:
             sponsorship = Sponsorship(own_write=hold)
         else:
-            sponsorship = Sponsorship(root=hold.claim.sponsorship.root or hold)
+            sponsorship = Sponsorship(generation=hold.claim.sponsorship.generation + 1)
         self.permit_request = self.permit_request._replace(sponsor=hold.claim_id)
         self.sponsorship = sponsorship
 

@@ -19,6 +19,13 @@ from fencedlock._runtime.client_state import LockEntry
 MAX_ENCLOSING = 32
 """How many of its latest holds a context remembers. This bounds the cost of an acquisition."""
 
+MAX_GENERATIONS = 8
+"""How many readers in a row may skip the queue, each sponsored by the one before.
+
+Without a limit, readers that start their successors would starve writers. A reader's sponsor is its
+outermost enclosing hold, so a chain grows only if readers outlive their sponsors.
+"""
+
 _enclosing: ContextVar[tuple[weakref.ref[Hold], ...]] = ContextVar("fencedlock", default=())
 """The holds inside which the calling code runs. Tasks and ``asyncio.to_thread`` inherit them."""
 
@@ -45,8 +52,6 @@ def find_sponsor(entry: LockEntry, claim: Claim) -> Hold | None:
     if writers is not None and (own_write := writers.holds.get(claim.owner.id)):
         return own_write
     for hold in enclosing_holds(entry.name):
-        # A chain of readers that start each other would starve writers if it outlived its root.
-        root = hold.claim.sponsorship.root or hold
-        if hold.permits == READ and root.is_active():
+        if hold.permits == READ and hold.claim.sponsorship.generation < MAX_GENERATIONS:
             return hold
     return None

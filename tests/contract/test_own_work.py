@@ -13,6 +13,7 @@ import pytest
 import fencedlock
 from fencedlock import Client
 from fencedlock._core.capabilities import Feature
+from fencedlock._runtime.nesting import MAX_GENERATIONS
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
@@ -80,31 +81,51 @@ def test_nested_limited_calls_share_a_permit(client: Client, name: str) -> None:
     assert call(3) < asyncio.run(await_call(2))
 
 
-def test_readers_that_start_each_other_do_not_starve_a_writer(
+def test_a_reader_that_outlives_its_sponsor_can_wait_for_its_own_tasks(
     client: Client, name: str, threads: ThreadPoolExecutor
 ) -> None:
     rw = fencedlock.asyncio.RWLock(name, client=client)
     step = asyncio.Barrier(2)
 
-    async def grandchild() -> bool:
-        return await rw.read.acquire(False)
+    async def grandchild() -> None:
+        async with rw.read.within(0):
+            pass
 
-    async def child() -> bool:
+    async def child() -> None:
         async with rw.read:
             await step.wait()
             await step.wait()
-            return await asyncio.create_task(grandchild())
+            await asyncio.create_task(grandchild())
 
     async def main() -> None:
         async with rw.read:
-            writing = queue_writer(client, name, threads)
             orphan = asyncio.create_task(child())
             await step.wait()
+        writing = queue_writer(client, name, threads)
         await step.wait()
-        assert not await orphan
+        await orphan
         assert writing.result(60)
 
     asyncio.run(main())
+
+
+def test_readers_that_start_each_other_do_not_starve_a_writer(
+    client: Client, name: str, threads: ThreadPoolExecutor
+) -> None:
+    read = client.RWLock(name).read
+    context = copy_context()
+    with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+        holder, successor = first, second
+        holder.submit(context.run, read.acquire).result()
+        writing = queue_writer(client, name, threads)
+        for generation in range(1, MAX_GENERATIONS + 2):
+            inherited = context.copy()
+            has_entered = successor.submit(inherited.run, read.acquire, False).result()
+            holder.submit(context.run, read.release).result()
+            assert has_entered == (generation <= MAX_GENERATIONS)
+            holder, successor = successor, holder
+            context = inherited
+    assert writing.result(60)
 
 
 def test_limited_does_not_share_a_permit_that_may_have_been_handed_on(
