@@ -3,7 +3,8 @@
 A child inherits the client ids, sockets and holds of its parent, but none of its threads.
 ``os.fork`` calls a hook that resets them. A fork from C does not, and that is how uWSGI forks its
 workers by default. All code that creates a claim or sends a request therefore reads
-``initialized[0]`` first, and calls :func:`reset_if_forked` if it is 0.
+``initialized[0]`` first, and calls :func:`reset_if_forked` if it is 0. The connection pools
+do so as well, so that a request never uses a connection of the parent.
 """
 
 from __future__ import annotations
@@ -105,13 +106,6 @@ RESET_TIMEOUT_SECONDS = 5.0
 The wait is limited because the parent may have held the mutex during the fork, in which case nobody
 will release it.
 """
-
-
-class CopiedProcessError(RuntimeError):
-    """An operation was about to use a connection or a claim inherited from the parent process.
-
-    The library always handles this error itself.
-    """
 
 
 def in_child(stage: str, action: Callable[[], object]) -> None:

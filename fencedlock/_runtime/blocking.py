@@ -29,7 +29,7 @@ from fencedlock._core.waiting import (
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import wait_without_mutexes
-from fencedlock._platform.process import CopiedProcessError, initialized, reset_if_forked
+from fencedlock._platform.process import initialized
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime import nesting
 from fencedlock._runtime.acquiring import (
@@ -49,7 +49,6 @@ from fencedlock._runtime.client_state import ClientState, LockEntry
 from fencedlock._runtime.cohort import CHECK_SECONDS, FIRST_CHECK_SECONDS
 from fencedlock._runtime.deadlocks import raise_if_deadlocked, raise_if_held_by_another_client
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.takeover import take_over
 from fencedlock._runtime.windows import Window
 from fencedlock._runtime.withdrawing import give_up
@@ -61,10 +60,7 @@ from fencedlock.errors import (
 )
 
 MAX_SLEEP_SECONDS = 5.0
-"""The interval at which a waiting thread checks whether its process has been forked.
-
-A signal handler may fork in the middle of a wait, and nothing would wake the thread in the child.
-"""
+"""The longest single sleep of a waiting thread."""
 
 SUSPICION_SECONDS = 0.1
 """After waiting this long without a timeout, a thread checks whether it is waiting for itself.
@@ -119,18 +115,16 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
                 if type(outcome) is tuple
                 else _wait(entry, claim, outcome, deadline, cancel)
             )
-            if grant is not None and enter(settings, owner, claim, grant):
-                if claim.id.startswith(state.client_id):
-                    return True
-                undo_enter(settings, claim)  # a signal handler has forked after the response
-                raise CopiedProcessError
+            has_entered = grant is not None and enter(settings, owner, claim, grant)
+            if is_inherited(state, claim):
+                raise forked_in_handler(entry.name)
+            if has_entered:
+                return True
             give_up(state, claim)
-        except CopiedProcessError:  # the claim is the parent's; a fork from C ran no hooks
-            reset_if_forked()
-            owner = owner if owner.kind == "handle" else current_owner()
-            continue
         except BaseException as error:
             undo_enter(settings, claim)
+            if is_inherited(state, claim):
+                raise  # a withdrawal would take the lock away from the parent
             give_up(state, claim, reachable=not isinstance(error, BackendUnavailableError))
             if not acquisition.retries_after_error(claim, error):
                 raise
@@ -156,8 +150,6 @@ def send_request(state: ClientState, claim: Claim, join: bool, timeout_seconds: 
         record_response(state, claim, response)
         return response
     except BackendError as error:
-        # If a signal handler has forked, the error comes from using the parent's connection.
-        raise_if_copied(state, claim)
         if record_failure(error, state, claim, existed_before=existed_before):
             return error
         raise
@@ -184,10 +176,17 @@ def _wait(
     return ThreadWait(entry, claim, deadline, cancel).for_grant(outcome)
 
 
-def raise_if_copied(state: ClientState, claim: Claim) -> None:
-    """Raise CopiedProcessError in a forked child. The claim belongs to the parent."""
-    if not initialized[0] or not claim.id.startswith(f"{state.client_id}/"):
-        raise CopiedProcessError
+def is_inherited(state: ClientState, claim: Claim) -> bool:
+    """Return True if the process was forked during the acquisition, and this is the child."""
+    return not (initialized[0] and claim.id.startswith(state.client_id))
+
+
+def forked_in_handler(name: str) -> RuntimeError:
+    """Return the error for a child process that has continued an acquisition of its parent."""
+    return RuntimeError(
+        f"this process was forked while its parent was acquiring lock {name!r}: do not fork in a "
+        "signal handler. Set a flag in the handler, and fork after the handler has returned"
+    )
 
 
 def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -> None:
@@ -212,8 +211,7 @@ def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -
 class ThreadWait:
     """Blocks the calling thread while its claim waits in a cohort, a backlog or the server's queue.
 
-    All public methods raise AcquireCancelledError if the acquisition is cancelled, and
-    CopiedProcessError if the thread finds itself in a forked child.
+    All public methods raise AcquireCancelledError if the acquisition is cancelled.
     """
 
     def __init__(
@@ -291,9 +289,6 @@ class ThreadWait:
                     raise_if_held_by_another_client(state, claim)
                 seconds = min(left, CHECK_SECONDS + extra_seconds)
                 wait_without_mutexes(partial(self._wakeup.sleep, seconds))
-            if not initialized[0] or cohorts is not state.cohorts:
-                raise_if_ended(state, claim.bound.name, None)
-                raise CopiedProcessError
             checks += 1
             if cohorts.has_offer(claim) and not claim.closed:
                 return cohorts.stop_following(claim, now, self._deadline)
@@ -376,10 +371,8 @@ class ThreadWait:
         if longest == SUSPICION_SECONDS and claim.grant is None:
             self._longest_sleep_seconds = MAX_SLEEP_SECONDS
             raise_if_held_by_another_client(state, claim)
-        raise_if_copied(self._state, self._claim)
         if self._cancel is not None or state.closed or state.at_exit:
             self._raise_if_ended()
 
     def _raise_if_ended(self) -> None:
-        raise_if_copied(self._state, self._claim)
         raise_if_ended(self._state, self._claim.bound.name, self._cancel)

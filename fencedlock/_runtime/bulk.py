@@ -17,7 +17,6 @@ from fencedlock._core.leases import LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.process import CopiedProcessError
 from fencedlock._runtime.acquiring import enter, undo_enter
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.handle_settings import HandleSettings
@@ -126,11 +125,7 @@ class Attempt:
                 give_up(state, claim, reachable=False)
             return
         sent_at = now_seconds()
-        try:
-            responses = self._backend.try_each(claims, self.seconds)
-        except CopiedProcessError:
-            self._open.clear()  # the claims belong to the parent process
-            return
+        responses = self._backend.try_each(claims, self.seconds)
         self._responses = dict(zip(claims, responses, strict=True))
         for claim, response in self._responses.items():
             if isinstance(response, BackendUnavailableError):

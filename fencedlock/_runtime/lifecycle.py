@@ -206,12 +206,8 @@ def become_child(state: ClientState) -> None:
         )
     if state.statistics is not None:
         state.statistics.reset()
-    waiting = state.registered_claims()
     state.backend.forget_connections()
     state.reset()
-    # If a signal handler has forked in the middle of a wait, the woken thread makes a new claim.
-    for claim in waiting:
-        claim.wake()
 
 
 def _become_children() -> None:

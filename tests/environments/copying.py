@@ -11,8 +11,6 @@ import atexit
 import ctypes
 import faulthandler
 import gc
-import itertools
-import linecache
 import os
 import pickle
 import signal
@@ -21,19 +19,17 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
+from types import FrameType
 from typing import Any
-
-import psutil
 
 import fencedlock
 from fencedlock._api import connecting
 from fencedlock._api.handle import handle_of
-from fencedlock._runtime import blocking
-from tests.support.forks import FORKS, fork_in_c, fork_in_python, libc, settle
-from tests.support.interrupts import Handler
+from fencedlock._runtime import acquiring
+from tests.support.forks import FORKS, fork_in_c, fork_in_python, libc
 from tests.support.waiting import eventually
 
 PATIENCE_SECONDS = 45
@@ -544,208 +540,40 @@ class _notifications:  # noqa: N801 - a context manager
 # --- a copy that is made in a signal handler, in the middle of acquire
 
 
-def handler_while_waiting(url: str, name: str, how: str, cls: str) -> None:
-    """The copy continues in the middle of an acquire in which its original waits.
-
-    Each gets the lock in its turn, as a client of its own.
-    """
-    client, stranger = fencedlock.connect(url, ttl=30), fencedlock.connect(url, ttl=30)
-    blocker, lock, blocked = stranger.RLock(name), getattr(client, cls)(name), threading.Event()
-    pids: list[int] = []
-    original, (reader, writer) = os.getpid(), os.pipe()
-
-    def fork(*_: object) -> None:
-        pids.append(FORKS[how]())
-        os.write(writer, b".")
-
-    def interrupt() -> None:
-        blocker.acquire()
-        blocked.set()
-        # The copy may still read from a connection of the client, and take the answer.
-        eventually(lambda: stranger.inspect(name).waiters)
-        os.kill(original, signal.SIGUSR1)
-        os.read(reader, 1)
-        eventually(lambda: len(stranger.inspect(name).waiters) == 2)
-        blocker.release()
-
-    signal.signal(signal.SIGUSR1, fork)
-    thread = threading.Thread(target=interrupt)
-    thread.start()
-    assert blocked.wait(20)
-    before = client.id
-    with lock as token:
-        if pids == [0]:
-            finish(lambda: _check_held(client, lock, before))
-        assert client.inspect(name).token == int(token)
-    thread.join()
-    assert os.waitstatus_to_exitcode(os.waitpid(pids[0], 0)[1]) == 0
-    assert not client.inspect(name).locked
-
-
-def _check_held(client: fencedlock.Client, lock: fencedlock.RLock, id_before: str) -> None:
-    info = client.inspect(lock.name)
-    assert info.token == int(lock.token)
-    assert client.id != id_before
-    assert (info.owner or "").startswith(client.id), (
-        f"{info.owner} holds, and this client is {client.id}"
-    )
-    lock.ensure_held()
-
-
-def handler_while_asking(
-    url: str, name: str, how: str, first: str, server_pid: str, replies: str = "one"
-) -> None:
-    """The server is silent, and both processes continue in the middle of one call.
-
-    An answer to the original must not be a grant to the copy. ``first`` is the process that
-    continues first. The other one stays in its signal handler until the first is done. With "two"
-    ``replies``, the original sends another request on the connection that they share.
-    """
-    client = fencedlock.connect(url, ttl=30)
-    lock = client.RLock(name)
-    with lock:
-        pass
-    ours, theirs = socket.socketpair()
-    pids: list[int] = []
-    original, server = os.getpid(), psutil.Process(int(server_pid))
-
-    def fork(_signal: int, frame: Any) -> None:
-        if replies == "two":
-            frame.f_locals["self"].post(b"PING\r\n")
-        pids.append(FORKS[how]())
-        me = "copy" if pids == [0] else "original"
-        if me == "original":
-            server.resume()
-        if first != me:
-            theirs.recv(1)
-
-    def awaits_reply() -> bool:
-        frame = sys._current_frames()[threading.main_thread().ident or 0]
-        return "poll(" in linecache.getline(frame.f_code.co_filename, frame.f_lineno)
-
-    def interrupt() -> None:
-        eventually(awaits_reply)
-        os.kill(original, signal.SIGUSR1)
-
-    signal.signal(signal.SIGUSR1, fork)
-    settle()  # the heartbeat's first check of the server's settings needs the connection too
-    server.suspend()
-    eventually(lambda: server.status() == psutil.STATUS_STOPPED)
-    thread = threading.Thread(target=interrupt)
-    before = client.id
-    thread.start()
-    try:
-        got = lock.acquire(timeout=4)
-    except fencedlock.BackendUnavailableError:
-        got = False  # the other process has taken the answer
-    if pids == [0]:
-        finish(lambda: _after_asking(client, lock, before, got, ours))
-    ours.send(b".")
-    thread.join()
-    assert os.waitstatus_to_exitcode(os.waitpid(pids[0], 0)[1]) == 0
-    ours.close()
-    theirs.close()
-    assert got or first == "copy"
-    if got:
-        lock.ensure_held()
-        lock.renew()
-        info = client.inspect(name)
-        assert (info.token, (info.owner or "").partition("/")[0]) == (int(lock.token), client.id), (
-            "the copy has taken the original's lock"
-        )
-        lock.release()
-    with lock:
-        lock.ensure_held()
-
-
-def _after_asking(
-    client: fencedlock.Client,
-    lock: fencedlock.RLock,
-    id_before: str,
-    got: bool,
-    original: socket.socket,
-) -> None:
-    try:
-        assert got == lock._is_owned(), (
-            f"acquire returned {got}, and the copy is {'' if lock._is_owned() else 'no '}owner"
-        )
-        assert got == (client.inspect(lock.name).owner or "").startswith(f"{client.id}/")
-        assert client.id != id_before
-    finally:
-        original.send(b".")
-
-
-def handler_after_the_grant(url: str, name: str) -> None:
+def handler_after_the_grant(url: str, name: str, how: str) -> None:
     """A handler forks when a grant has been received, and is not a hold yet."""
     client = fencedlock.connect(url, ttl=30)
     lock = client.RLock(name)
-    runtime: Any = blocking
-    enter = runtime.enter
     pids: list[int] = []
 
-    def fork_and_enter(*arguments: object) -> object:
-        runtime.enter = enter
-        pids.append(fork_in_python())
-        return enter(*arguments)
+    def fork_before_enter(frame: FrameType, event: str, _argument: object) -> None:
+        if event == "call" and frame.f_code is acquiring.enter.__code__:
+            sys.setprofile(None)
+            pids.append(FORKS[how]())
 
     def check_copy() -> None:
-        assert not got
+        assert "do not fork in a signal handler" in refusal
+        assert not lock._is_owned()
 
-    runtime.enter = fork_and_enter
-    got = lock.acquire(False)
+    refusal = ""
+    sys.setprofile(fork_before_enter)
+    try:
+        lock.acquire()
+    except RuntimeError as error:
+        refusal = str(error)
     if pids == [0]:
         finish(check_copy)
     assert os.waitpid(pids[0], 0)[1] == 0
-    assert got
+    lock.renew()
     lock.release()
 
 
-def handler_at_each_place(url: str, name: str, how: str) -> None:
-    """A handler forks at each place at which a request uses its PostgreSQL connection.
-
-    The copy finishes the call and ends, and then the original continues in the same session.
-    """
-    client = fencedlock.connect(url, ttl=600)
-    backend: Any = client._state.backend
-    before = client.id
-
-    def session() -> str:
-        return str(backend._server.value("SELECT pg_backend_pid()", PATIENCE_SECONDS))
-
-    def try_with_fork(number: int) -> Handler:
-        lock = client.RLock(f"{name}/{number}")
-        pids: list[int] = []
-
-        def fork() -> None:
-            if handler.where.startswith("connection.py"):
-                pids.append(FORKS[how]())
-                if pids != [0]:
-                    assert os.waitpid(pids[0], 0)[1] == 0, handler.where
-
-        def check_copy() -> None:
-            owner = client.inspect(lock.name).owner or ""
-            assert client.id != before
-            assert lock._is_owned() == owner.startswith(f"{client.id}/")
-
-        handler = Handler(number, fork)
-        with suppress(fencedlock.BackendUnavailableError):
-            handler.run(lambda: lock.acquire(False))
-        if pids == [0]:
-            finish(check_copy)
-        assert lock._is_owned(), handler.where
-        lock.release()
-        return handler
-
+def request_without_reset(url: str, name: str) -> None:
+    """A copy calls the backend of its original directly, which no public method does."""
+    client = fencedlock.connect(url, ttl=30)
+    backend = client._state.backend
     with client.RLock(name):
-        settle()
-    first = session()
-    for number in itertools.count(1):
-        signal.alarm(PATIENCE_SECONDS)
-        handler = try_with_fork(number)
-        assert session() == first, handler.where
-        if not handler.came:
-            break
-    assert number > 50
+        Copy(lambda _: raises(fencedlock.BackendUnavailableError, lambda: backend.ping(20))).end()
 
 
 def orphan(url: str, name: str) -> None:
@@ -768,9 +596,11 @@ def used_on_etcd(url: str, name: str) -> None:
     """
     client = fencedlock.connect(url, ttl=30)
     lock, other = client.RLock(name), client.RLock(f"{name}/other")
+    fence = import_module("fencedlock.fencing.etcd").EtcdFence(client)
 
     def try_all(_: Copy) -> None:
         calls: list[Callable[[], object]] = [
+            lambda: fence.get(name),  # first, so that only the connection can notice the fork
             lambda: lock.acquire(False),
             lambda: other.acquire(timeout=20),
             other.acquire,
@@ -888,10 +718,8 @@ SCENARIOS: dict[str, Callable[..., None]] = {
         looking,
         mutexes,
         waiting,
-        handler_while_waiting,
-        handler_while_asking,
         handler_after_the_grant,
-        handler_at_each_place,
+        request_without_reset,
         orphan,
         used_on_etcd,
         used_by_another_on_etcd,

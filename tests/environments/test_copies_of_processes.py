@@ -6,12 +6,9 @@ The copy notices this, and becomes a client of its own.
 from __future__ import annotations
 
 import ctypes
-import re
 import sys
-from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -100,69 +97,19 @@ def test_a_copy_of_a_process_that_waits_has_a_place_and_a_subscriber_of_its_own(
     finished(program("copying", "waiting", socket_server.url, name), socket_server, name)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("cls", ["FairLock", "Lock"])
-@pytest.mark.parametrize("fork", FORKS)
-def test_a_copy_that_a_signal_handler_makes_of_a_waiter_waits_for_itself(
-    fork: str, cls: str, socket_server: LockServer, program: Callable[..., Program], name: str
-) -> None:
-    running = program("copying", "handler_while_waiting", socket_server.url, name, fork, cls)
-    finished(running, socket_server, name)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", ["copy", "original"])
-@pytest.mark.parametrize("fork", FORKS)
-def test_a_copy_that_a_signal_handler_makes_in_a_call_does_not_take_its_original_s_grant(
-    fork: str,
-    first: str,
-    own_server: Callable[..., Any],
-    program: Callable[..., Program],
-    name: str,
-) -> None:
-    server = own_server()
-    finished(
-        program(
-            "copying", "handler_while_asking", server.url, name, fork, first, server.process.pid
-        ),
-        server,
-        name,
-    )
-
-
-@pytest.mark.slow
-def test_a_copy_that_reads_a_reply_to_another_request_of_its_original_begins_anew(
-    own_server: Callable[..., Any], program: Callable[..., Program], name: str
-) -> None:
-    server = own_server()
-    arguments = (server.url, name, "C", "copy", server.process.pid, "two")
-    finished(program("copying", "handler_while_asking", *arguments), server, name)
-
-
-@pytest.mark.slow
-def test_a_child_that_is_forked_after_a_grant_does_not_take_it(
+def test_a_copy_never_uses_a_connection_of_its_original(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
-    running = program("copying", "handler_after_the_grant", socket_server.url, name)
+    running = program("copying", "request_without_reset", socket_server.url, name)
     finished(running, socket_server, name)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fork", FORKS)
-def test_a_copy_never_uses_the_postgresql_session_of_its_original(
-    fork: str,
-    server_of: ServerOf,
-    proxy: Callable[..., Any],
-    program: Callable[..., Program],
-    name: str,
+def test_a_child_that_is_forked_after_a_grant_does_not_take_it(
+    fork: str, server: RedisServer, program: Callable[..., Program], name: str
 ) -> None:
-    server = server_of("postgresql")
-    wire = proxy(server)
-    finished(program("copying", "handler_at_each_place", wire.url, name, fork), server, name)
-    # Each request has its own claim and deadline, so a second one was sent by a copy.
-    sent = Counter(re.findall(rb"acquire_v1[^\0]*", b"".join(wire.requests)))
-    assert [request for request, count in sent.items() if count > 1] == []
-    assert len(sent) > 50
+    finished(program("copying", "handler_after_the_grant", server.url, name, fork), server, name)
 
 
 @pytest.mark.slow

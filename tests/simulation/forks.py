@@ -28,9 +28,6 @@ def client_of_child(parent: Client, make_backend: BackendFactory) -> tuple[Clien
     table._make_backend = make_backend
     table.bind_to_new_lock = weakref.WeakMethod(child._bind_to_new_lock)
     table.backend = _memory_of(table.backend)
-    table.claims = {id_: copy.copy(claim) for id_, claim in table.claims.items()}
-    for claim in table.claims.values():
-        claim.wakeup = None  # the thread that slept is not in the child
     resources = [copy.copy(resource) for resource in table.entries.values()]
     table.entries = weakref.WeakValueDictionary({each.name: each for each in resources})
     for resource in resources:

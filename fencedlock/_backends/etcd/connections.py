@@ -39,7 +39,7 @@ from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import Mutex, make_mutex, raise_if_handlers, raised_by_handler
-from fencedlock._platform.process import CopiedProcessError, initialized
+from fencedlock._platform.process import reset_if_forked
 from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 
 _CHANNEL_OPTIONS: Final = (
@@ -478,6 +478,7 @@ class Connections:
         attempt does not count if it failed because of an expired token, a fork or an idle
         connection. An exception from a signal handler propagates unchanged.
         """
+        reset_if_forked()
         began_at = now_seconds()
         give_up_at = began_at + timeout_seconds * attempts
         tries = max(attempts, len(self._settings.endpoints))
@@ -490,8 +491,6 @@ class Connections:
             visit = object()
             is_probe = False
             try:
-                if not initialized[0]:
-                    raise CopiedProcessError  # the channels belong to the original process
                 gate.admit(visit, give_up_at)
                 now = now_seconds()
                 seconds = max(MIN_TRY_SECONDS, (give_up_at - now) / tries)

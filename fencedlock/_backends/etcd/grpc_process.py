@@ -263,6 +263,9 @@ class Forkable(Protocol):
     def before_fork(self) -> bool:
         """End all calls and hold back new ones. Return True if any channel had to be closed."""
 
+    def forget(self) -> None:
+        """In a forked child, drop the channels of the parent."""
+
     def after_fork_in_parent(self) -> None:
         """Allow calls again."""
 
@@ -362,6 +365,8 @@ class Core:
             self.is_used = False
         elif self.is_used:
             self.is_broken = True
+            for forkable in self._forkables:  # The connections of a fence belong to no client.
+                forkable.forget()
         self._forking_threads.clear()
 
 

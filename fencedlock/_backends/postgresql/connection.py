@@ -25,7 +25,7 @@ from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import call_without_blocking_eventlet
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
-from fencedlock._platform.process import CopiedProcessError, initialized
+from fencedlock._platform.process import initialized
 from fencedlock._platform.sockets import make_poll
 from fencedlock.errors import BackendError, BackendUnavailableError
 
@@ -177,15 +177,12 @@ class Connection:
         pgconn = self._pgconn
         values = []
         refusal = None
-        request = sql.encode()  # not after the check, because a signal handler may fork in a call
-        if not initialized[0]:
-            raise CopiedProcessError
         self.is_usable = False
         self.is_running = True
         self._warnings.is_unconfirmed = False
         try:
-            pgconn.send_query(request)
-            if self._flush():
+            pgconn.send_query(sql.encode())
+            if pgconn.flush():
                 self._send_rest(until)
             while (result := self._next_result(until)) is not None:
                 if result.status == _TUPLES_OK:
@@ -228,21 +225,13 @@ class Connection:
         """Wait for data, and let libpq read it. Return False if there is none by this time."""
         if not self._poll.poll(max(0.0, until - now_seconds()) * 1000):
             return False
-        if not initialized[0]:
-            raise CopiedProcessError  # A signal handler has forked, and the data is the parent's.
         self._pgconn.consume_input()
         return True
-
-    def _flush(self) -> int:
-        """Send what libpq has buffered. Return 0 if nothing is left."""
-        if not initialized[0]:
-            raise CopiedProcessError  # A signal handler has forked, and the parent sends the rest.
-        return self._pgconn.flush()
 
     def _send_rest(self, until: float) -> None:
         with selectors.DefaultSelector() as selector:
             selector.register(self._socket, selectors.EVENT_READ | selectors.EVENT_WRITE)
-            while self._flush():
+            while self._pgconn.flush():
                 if not selector.select(until - now_seconds()):
                     raise refusals.no_response(self.target)
                 self._receive(0.0)  # The server may be unable to read until we do.
@@ -328,7 +317,7 @@ class Connection:
     def forget(self) -> None:
         """In a forked child, drop the copy of the socket without ending the parent's session.
 
-        The number stays reserved, because a signal handler may have forked during a query.
+        The number stays reserved, because libpq still refers to it.
         """
         self.is_usable = False
         self._mutex = make_mutex()

@@ -18,7 +18,7 @@ from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Target
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex
-from fencedlock._platform.process import CopiedProcessError, initialized
+from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.threads import Worker, interpreter_ends, run_in_background
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError
@@ -186,8 +186,6 @@ class Pool:
     def give_back(self, loan: Loan) -> None:
         """End a loan, and pass its slot to the next caller."""
         slot = loan.slot
-        if not initialized[0]:
-            return
         if slot is not None and slot.connection is not None:
             if slot.connection.is_usable and not self._is_closed:
                 slot.used_at = now_seconds()
@@ -204,8 +202,7 @@ class Pool:
                 self._serve_queue()
 
     def _take_slot(self, loan: Loan) -> _Slot:
-        if not initialized[0]:
-            raise CopiedProcessError
+        reset_if_forked()
         loan.thread = threading.get_ident()
         if self._is_closing:
             loan.is_urgent = True
@@ -231,8 +228,6 @@ class Pool:
         while True:
             if loan.slot is None:
                 wakeup.wait(min(loan.until, check_at) - now_seconds())
-            if not initialized[0]:
-                raise CopiedProcessError
             if not loan.is_urgent:
                 loan.until = max(loan.until, self._responded_at + loan.timeout_seconds)
             if self._is_closed or now_seconds() >= loan.until:

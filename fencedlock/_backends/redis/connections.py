@@ -23,7 +23,7 @@ from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
 from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers, raised_by_handler
-from fencedlock._platform.process import CopiedProcessError, initialized
+from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.sockets import is_plain
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendUnavailableError, FencedLockError
@@ -170,8 +170,6 @@ class Connections:
         reply: bytes | None = None
         try:
             received = wire.sock.recv(_LINE_BYTES)
-            if not initialized[0]:
-                raise CopiedProcessError  # The reply belongs to the parent process.
             if received[-2:] == b"\r\n" and received.find(b"\n") == len(received) - 1:
                 if received[:1] in SIGNS:
                     reply = received
@@ -191,7 +189,7 @@ class Connections:
             self._wake_waiter_or_close()
         return reply
 
-    def converse(  # noqa: C901, PLR0912, PLR0915 - inlined, because every request runs it
+    def converse(  # noqa: C901, PLR0912 - inlined, because every request runs it
         self,
         packed: bytes,
         timeout_seconds: float,
@@ -220,6 +218,8 @@ class Connections:
         Raises:
             BackendUnavailableError: The last attempt got no reply.
         """
+        if not initialized[0]:
+            reset_if_forked()
         sent = 0
         began_at = now
         until = now + timeout_seconds
@@ -228,8 +228,6 @@ class Connections:
         while True:
             wire: Wire | None = None
             try:
-                if not initialized[0]:
-                    raise CopiedProcessError  # The connections belong to the parent process.
                 try:
                     wire = self._idle.pop()
                 except IndexError:
@@ -258,9 +256,6 @@ class Connections:
                         reply = wire.lines(reply, 1)[0]
                 else:
                     reply = talk(wire, packed)
-                if not initialized[0]:
-                    # A signal handler forked during the request, so the reply is for the parent.
-                    raise CopiedProcessError
                 wire.replied(now)
                 self._idle.append(wire)
             except BaseException as error:
@@ -378,8 +373,7 @@ class Connections:
 
         Raises BackendError if the connection can't be opened.
         """
-        if not initialized[0]:
-            raise CopiedProcessError  # The connections belong to the parent process.
+        reset_if_forked()
         return self._open(self._kept, now_seconds() + timeout_seconds)
 
     def _open(self, known: set[weakref.ref[Wire]], until: float) -> Wire:

@@ -41,7 +41,6 @@ from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler
-from fencedlock._platform.process import CopiedProcessError
 from fencedlock.errors import (
     BackendError,
     BackendMisconfiguredError,
@@ -267,11 +266,7 @@ class Connector:
 
         Return False if a signal handler or the application raised it.
         """
-        if (
-            not isinstance(error, Exception)
-            or isinstance(error, CopiedProcessError)
-            or raised_by_handler(error) is not None
-        ):
+        if not isinstance(error, Exception) or raised_by_handler(error) is not None:
             return False
         if isinstance(error, (OSError, self.exceptions.RedisError, FencedLockError)):
             return True

@@ -448,7 +448,7 @@ class _Stream:
                     if descriptor == self.descriptor:
                         self._receive()
                     else:
-                        self._take_wake_ups()
+                        self._wake_reader.recv(_CHUNK_BYTES)
                 if wakeup.woken:
                     return
                 now = now_seconds()
@@ -510,12 +510,6 @@ class _Stream:
             self._wake_writer.send(b".")
         except OSError:
             pass  # A wake-up is already pending, or the reader is gone.
-
-    def _take_wake_ups(self) -> None:
-        try:
-            self._wake_reader.recv(_CHUNK_BYTES)
-        except BlockingIOError:
-            pass  # A forked child that still polls the same socket was faster.
 
     def _ping_or_give_up(self, now: float) -> None:
         if self._pinged:

@@ -13,10 +13,9 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -447,20 +446,3 @@ def test_a_sleeping_thread_becomes_the_reader_wherever_the_reader_is_interrupted
             if not interrupt.came:
                 break
     assert number > 10
-
-
-def test_a_reader_does_not_block_if_a_forked_child_has_taken_its_wake_up() -> None:
-    """After a fork from C, the child polls the same sockets until it notices the fork."""
-    ours, theirs = socket.socketpair()
-    listener: Any = None
-    stream: Any = _Stream(ours, listener, lambda _token: True)
-
-    def poll_and_lose_the_byte(_timeout_ms: float) -> list[tuple[int, int]]:
-        stream.wake()
-        stream._wake_reader.recv(1)
-        return [(stream._wake_reader.fileno(), 0)]
-
-    stream._poll = SimpleNamespace(poll=poll_and_lose_the_byte)
-    with ours, theirs, closing(stream):
-        stream.read_until(Wakeup(), now_seconds())
-    assert not stream.cut
