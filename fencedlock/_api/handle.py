@@ -342,10 +342,6 @@ class Handle:
             indexes = [i for i, each in enumerate(statements) if each.hold is current][:1]
         return statements.pop(indexes[-1]).hold if indexes else None
 
-    def is_innermost_statement(self, caller: Owner) -> bool:
-        """Return True if the latest ``async with`` is the caller's, and has the current hold."""
-        return self._task_statements[-1:] == [(caller, self.hold())]
-
     def take_over(self, _entered: Hold | None, /) -> None:
         """Record that the caller ends the statement that has entered this hold."""
 

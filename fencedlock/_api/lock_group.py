@@ -1,16 +1,15 @@
 """The part of a MultiLock that threads and tasks share: the order of its locks, and its holds.
 
 Two callers that acquire the same locks in different orders can deadlock, so every MultiLock sorts
-its locks in the same way. To save round trips, it tries consecutive locks of one client in a single
-request, and waits separately for the first one that is busy. An earlier lock may be lost during
-that wait. The caller then releases what it has acquired, and starts again.
+its locks in the same way, and acquires them one after the other. An earlier lock may be lost while
+the caller waits for a later one. The caller then releases what it has acquired, and starts again.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
@@ -19,23 +18,10 @@ from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import handle_of
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.bulk import (
-    MIN_LOCKS,
-    Wanted,
-    can_release_in_bulk,
-    can_share_requests,
-)
-from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.owners import current_owner
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, FencedLockError
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
-
-FIRST_AT_ONCE = 100
-"""How many locks the first request tries. :func:`next_size` chooses the later numbers."""
-
-MAX_AT_ONCE = 1000
-"""The most locks that one request tries."""
 
 MAX_LISTED = 10
 """How many names, or further errors, a message lists."""
@@ -66,16 +52,13 @@ class LockGroup(Generic[_Lock]):
 
     Args:
         locks: The locks, in the order in which the user gave them.
-        plain: The classes whose locks may share a request. That bypasses their methods, so it is
-            not done for subclasses, which may have overridden them.
 
     Raises:
         ConfigurationError: A lock occurs twice, or the order of two locks is not defined.
     """
 
-    def __init__(self, locks: tuple[_Lock, ...], plain: tuple[type[BaseLock], ...]) -> None:
+    def __init__(self, locks: tuple[_Lock, ...]) -> None:
         self._locks = locks
-        self._plain = plain
         self.in_order: list[_Lock] = _sorted(locks)
         self._following = [handle_of(lock) for lock in locks if handle_of(lock).route is not None]
         """The handles of the locks that follow the default client."""
@@ -126,35 +109,6 @@ class LockGroup(Generic[_Lock]):
             ):
                 yield lock
 
-    def wanted_from(self, first: int, most: int) -> list[Wanted]:
-        """Return up to ``most`` locks from index ``first`` on, if one request can try them."""
-        state = handle_of(self.in_order[first]).settings.state
-        if len(self.in_order) - first < MIN_LOCKS or not can_share_requests(state):
-            return []
-        wanted = []
-        for lock in self.in_order[first : first + most]:
-            settings = handle_of(lock).settings
-            if type(lock) not in self._plain or settings.state is not state or settings.entry.holds:
-                break
-            wanted.append(Wanted(settings, handle_of(lock).acquiring_owner()))
-        return wanted if len(wanted) >= MIN_LOCKS else []
-
-    def releasable(self, locks: Iterable[_Lock]) -> dict[ClientState, dict[_Lock, Hold]]:
-        """Return the caller's holds of these locks that can be released together, by client."""
-        found: dict[ClientState, dict[_Lock, Hold]] = {}
-        for lock in locks:
-            handle = handle_of(lock)
-            hold = handle.hold() if type(lock) in self._plain else None
-            if hold is None or not can_release_in_bulk(hold):
-                continue
-            if handle.depth() and not handle.settings.superseded:
-                found.setdefault(handle.settings.state, {})[lock] = hold
-        return {
-            state: holds
-            for state, holds in found.items()
-            if len(holds) >= MIN_LOCKS and can_share_requests(state)
-        }
-
     def timeout_error(self, timeout: float) -> AcquireTimeoutError:
         """Return the error for locks that were not free in time. Asks the server for the holder."""
         if timeout:
@@ -199,20 +153,11 @@ def is_callers(hold: Hold) -> bool:
     return (hold.acquirer or hold.owner) is current_owner()
 
 
-def next_size(taken: int) -> int:
-    """Return how many locks to try together, after ``taken`` locks in a row were free."""
-    return min(MAX_AT_ONCE, max(2 * taken, 2 * MIN_LOCKS))
-
-
-def timeout_until(deadline: float, *, timed_out: bool) -> float:
-    """Return the timeout for the next lock.
-
-    ``timed_out`` means that the previous request timed out. The result is then never 0, because a
-    non-blocking attempt would wait for a whole request timeout again.
-    """
+def timeout_until(deadline: float) -> float:
+    """Return the timeout for the next lock."""
     if deadline == FOR_EVER:
         return -1
-    return max(0.001 if timed_out else 0.0, deadline - now_seconds())
+    return max(0.0, deadline - now_seconds())
 
 
 def raise_first(errors: list[FencedLockError]) -> None:

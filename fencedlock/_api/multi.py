@@ -14,34 +14,25 @@ from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.lock_group import (
-    FIRST_AT_ONCE,
-    MAX_LISTED,
     AttemptResult,
     HeldBefore,
     LockGroup,
     is_callers,
-    next_size,
     raise_first,
     timeout_until,
 )
-from fencedlock._api.locks import BlockingLock, FairLock, Lock, RLock
+from fencedlock._api.locks import BlockingLock
 from fencedlock._api.statement import leave
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.greenlets import raise_if_patched_too_late
-from fencedlock._runtime.bulk import (
-    Attempt,
-    Releases,
-    Tried,
-    Wanted,
-)
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
+_T = TypeVar("_T")
 
 
 class BaseMultiLock(Generic[_Lock]):
@@ -51,8 +42,6 @@ class BaseMultiLock(Generic[_Lock]):
     """The package from which users import the class."""
     _lock_class: ClassVar[type[BaseLock]]
     """The base class of the locks that it accepts."""
-    _plain: ClassVar[tuple[type[BaseLock], ...]]
-    """The classes whose locks may share a request."""
 
     def __init__(self, locks: Iterable[_Lock]) -> None:
         self.locks: tuple[_Lock, ...] = tuple(locks)
@@ -67,7 +56,7 @@ class BaseMultiLock(Generic[_Lock]):
                     f"{self._package}.MultiLock accepts only locks from {self._package}, not "
                     f"{lock!r}{hint}"
                 )
-        self._group = LockGroup(self.locks, self._plain)
+        self._group = LockGroup(self.locks)
         self._timeout = FOR_EVER
 
     def ensure_held(self) -> None:
@@ -175,8 +164,7 @@ def _exit_of_class(
     locks = group_of(multi).in_order
     handles = [handle_of(lock) for lock in locks]
     if [each for each in handles if each.hold() is None and each.was_detached(None)]:
-        exits = [_Entered(lock, None, partial(leave, lock, [])) for lock in locks]
-        _leave_all(exits, kind, error, trace)
+        _end_all(list(locks), lambda lock: leave(lock, [], kind, error, trace))
         return
     holds = [each.hold() for each in handles]
     try:
@@ -198,69 +186,41 @@ def _exit(
     if not exits:  # the MultiLock was entered by a direct call of __enter__()
         _exit_of_class(multi, kind, error, trace)
         return
-    errors: list[FencedLockError] = []
-    released: set[BlockingLock] = set()
     try:
         holds = [each.hold for each in exits]
-        unchanged = [each.lock for each in exits if each.is_unchanged()]
-        _release_together(group_of(multi), unchanged, released, errors)
+        _share_one_timeout([each.lock for each in exits if each.is_unchanged()])
     finally:
-        if released:
-            # After an interrupt, some of the locks in ``released`` are still held.
-            exits[:] = [each for each in exits if each.lock not in released or each.is_unchanged()]
-        _leave_all(exits, kind, error, trace)
-    if error is None:
-        raise_first(errors)
-    else:
-        for ours in errors[:MAX_LISTED]:
-            error.add_note(f"the release also failed: {ours}")
+        _end_all(exits, lambda each: each.leave(kind, error, trace))
     raise_if_rolled_back(in_doubt(holds, error), error)
 
 
-def _leave_all(
-    exits: list[_Entered], kind: object, error: BaseException | None, trace: object
-) -> None:
-    """End the statements of the locks, the last one first, whatever they raise."""
+def _end_all(pending: list[_T], end: Callable[[_T], object]) -> None:
+    """Empty the list by calling ``end`` for each item, the last one first, whatever it raises."""
     errors: list[FencedLockError] = []
     try:
-        while exits:
+        while pending:
             try:
-                exits.pop().leave(kind, error, trace)
+                end(pending.pop())
             except FencedLockError as ours:
                 errors.append(ours)
     finally:
-        if exits:  # after an interrupt
-            _leave_all(exits, kind, error, trace)
+        if pending:  # after an interrupt
+            _end_all(pending, end)
     raise_first(errors)
 
 
-def _release_together(
-    group: LockGroup[BlockingLock],
-    locks: list[BlockingLock],
-    released: set[BlockingLock],
-    errors: list[FencedLockError],
-) -> None:
-    """Release those of the locks that can share a request.
-
-    These locks are added to ``released``, and their errors to ``errors``. With a return value, the
-    caller would not know what was done before an interrupt.
-    """
-    for state, holds in group.releasable(locks).items():
-        releases = Releases(state)
-        released.update(holds)
-        try:
-            releases.begin(list(holds.values()))
-            errors += releases.send()
-        finally:
-            releases.abandon()
+def _share_one_timeout(locks: list[BlockingLock]) -> None:
+    """Let a server that does not respond delay the coming releases once, not once for each lock."""
+    ending = [lock for lock in locks if handle_of(lock).depth() == 1]
+    hurry_releases(ending, FOR_EVER)
 
 
 @explaining("async with")
 class MultiLock(BaseMultiLock[BlockingLock]):
     """A group of locks that are acquired together, either all of them or none.
 
-    ``with multi as tokens:`` acquires every lock and provides a tuple of their fencing tokens. Free
-    locks on one server are acquired and released in bulk, about a hundred per request.
+    ``with multi as tokens:`` acquires every lock and provides a tuple of their fencing tokens. The
+    locks are acquired and released one at a time, so each lock costs its own round trips.
 
     Every ``MultiLock`` acquires its locks in the order of their names, so two ``MultiLock`` objects
     cannot deadlock each other. This guarantee has two conditions:
@@ -290,7 +250,6 @@ class MultiLock(BaseMultiLock[BlockingLock]):
 
     _package = "fencedlock"
     _lock_class = BlockingLock
-    _plain = (RLock, FairLock, Lock)
 
     def __init__(self, locks: Iterable[BlockingLock]) -> None:
         super().__init__(locks)
@@ -343,24 +302,10 @@ class MultiLock(BaseMultiLock[BlockingLock]):
     def _attempt_all(self, deadline: float, cancel: Cancellation | None) -> AttemptResult:
         """Acquire the locks in order. After a failure, the caller releases those acquired."""
         try:
-            count = 0
-            size = FIRST_AT_ONCE
-            while count < len(self._group.in_order):
-                if cancel is not None:
-                    cancel.raise_if_cancelled(self._group.in_order[count].name)
-                timed_out = False
-                if wanted := self._group.wanted_from(count, size):
-                    taken, timed_out = _try_together(wanted, deadline)
-                    count += taken
-                    size = next_size(taken)
-                    if taken == len(wanted):
-                        continue
-                lock = self._group.in_order[count]
-                left = timeout_until(deadline, timed_out=timed_out)
-                if not lock.acquire(timeout=left, cancel=cancel):
+            for lock in self._group.in_order:
+                if not lock.acquire(timeout=timeout_until(deadline), cancel=cancel):
                     self._group.found_busy(lock)
                     return AttemptResult.TIMED_OUT
-                count += 1
             for lock in self._group.in_order:
                 lock.ensure_held()
         except LockLostError:
@@ -377,7 +322,6 @@ class MultiLock(BaseMultiLock[BlockingLock]):
             and is_callers(hold)
         ]
         hurry_releases(new, deadline)
-        _release_together(self._group, new, set(), [])
         for lock in self._group.acquired_since(before):
             try:
                 lock.release()
@@ -393,16 +337,8 @@ class MultiLock(BaseMultiLock[BlockingLock]):
         Raises:
             FencedLockError: Any error that :meth:`RLock.release` raises.
         """
-        errors: list[FencedLockError] = []
-        released: set[BlockingLock] = set()
-        _release_together(self._group, self._group.in_order, released, errors)
-        for lock in reversed(self._group.in_order):
-            try:
-                if lock not in released:
-                    lock.release()
-            except FencedLockError as error:
-                errors.append(error)
-        raise_first(errors)
+        _share_one_timeout(self._group.in_order)
+        _end_all(list(self._group.in_order), lambda lock: lock.release())
 
     def __enter__(self) -> tuple[FencingToken, ...]:
         exits = self._next_statement.take_exits()
@@ -430,19 +366,3 @@ class MultiLock(BaseMultiLock[BlockingLock]):
 
     else:
         __exit__ = _ExitOfAll()
-
-
-def _try_together(wanted: list[Wanted], deadline: float) -> Tried:
-    """Acquire these locks in one request, up to the first lock that is not free."""
-    raise_if_patched_too_late()
-    attempt = Attempt(wanted, deadline, wanted[0].settings.state.client_id)
-    try:
-        attempt.send()
-        count = attempt.enter()
-        if attempt.has_surplus:
-            attempt.give_back()
-        attempt.abandon()
-    except BaseException:  # unlike a finally block, this also repeats an interrupted abandon()
-        attempt.abandon()
-        raise
-    return Tried(count, attempt.timed_out)

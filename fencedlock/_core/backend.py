@@ -15,7 +15,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import BoundLock, Claim, Hold
@@ -296,21 +296,6 @@ class Backend(ABC):
 
         Otherwise the child would keep those connections open after the parent has closed them.
         """
-
-
-@runtime_checkable
-class BulkBackend(Protocol):
-    """A backend that can acquire or release many locks in one round trip. This is optional."""
-
-    def try_each(
-        self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimResponse | Exception]:
-        """Try once to acquire each claim's lock. Return one response or one error for each."""
-
-    def release_each(
-        self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseResponse | Exception]:
-        """Release holds that have no successor. Return one response or one error for each."""
 
 
 BackendFactory: TypeAlias = Callable[[str], Backend]

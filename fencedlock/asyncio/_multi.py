@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from functools import partial
@@ -12,27 +11,19 @@ from typing import Any
 from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
 from fencedlock._api.handle import handle_of
 from fencedlock._api.lock_group import (
-    FIRST_AT_ONCE,
     AttemptResult,
     HeldBefore,
-    next_size,
     raise_first,
     timeout_until,
 )
 from fencedlock._api.multi import BaseMultiLock
 from fencedlock._api.wrong_statement import explaining
-from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import in_thread, raise_if_task_would_end
-from fencedlock.asyncio._locks import FairLock, Lock, RLock, TaskLock
-from fencedlock.asyncio._operations import (
-    Release,
-    release_together,
-    try_together,
-)
+from fencedlock.asyncio._locks import TaskLock
+from fencedlock.asyncio._operations import Release
 from fencedlock.asyncio._statements import leave, report_rollback
 from fencedlock.errors import FencedLockError, LockLostError
 
@@ -68,7 +59,6 @@ class MultiLock(BaseMultiLock[TaskLock]):
 
     _package = "fencedlock.asyncio"
     _lock_class = TaskLock
-    _plain = (RLock, FairLock, Lock)
 
     def acquire(
         self, blocking: bool = True, timeout: float | timedelta = -1
@@ -125,22 +115,10 @@ class MultiLock(BaseMultiLock[TaskLock]):
     async def _attempt_all(self, deadline: float) -> AttemptResult:
         """Acquire the locks in order. After a failure, the caller releases those acquired."""
         try:
-            count = 0
-            size = FIRST_AT_ONCE
-            while count < len(self._group.in_order):
-                timed_out = False
-                if wanted := self._group.wanted_from(count, size):
-                    taken, timed_out = await try_together(wanted, deadline)
-                    count += taken
-                    size = next_size(taken)
-                    if taken == len(wanted):
-                        continue
-                lock = self._group.in_order[count]
-                left = timeout_until(deadline, timed_out=timed_out)
-                if not await lock.acquire(timeout=left):
+            for lock in self._group.in_order:
+                if not await lock.acquire(timeout=timeout_until(deadline)):
                     self._group.found_busy(lock)
                     return AttemptResult.TIMED_OUT
-                count += 1
             for lock in self._group.in_order:
                 lock.ensure_held()
         except LockLostError:
@@ -161,19 +139,11 @@ class MultiLock(BaseMultiLock[TaskLock]):
         Raises:
             FencedLockError: Any error that :meth:`RLock.release` raises.
         """
-        together = self._group.releasable(self._group.in_order)
-        await self._end(together, [lock.release for lock in self._others_than(together)])
-
-    def _others_than(self, together: dict[ClientState, dict[TaskLock, Hold]]) -> list[TaskLock]:
-        locks = set[TaskLock]().union(*together.values())
-        return [lock for lock in self._group.in_order if lock not in locks]
+        await self._end([lock.release for lock in self._group.in_order])
 
     @staticmethod
-    async def _end(
-        together: dict[ClientState, dict[TaskLock, Hold]], ends: list[Callable[[], Release]]
-    ) -> None:
+    async def _end(ends: list[Callable[[], Release]]) -> None:
         """Begin to end all holds, the last one first, and then wait for the responses."""
-        shared = [release_together(state, list(each.values())) for state, each in together.items()]
         releases: list[Release] = []
         errors: list[FencedLockError] = []
         for end in reversed(ends):
@@ -186,8 +156,6 @@ class MultiLock(BaseMultiLock[TaskLock]):
                 await begun
             except FencedLockError as error:
                 errors.append(error)
-        for sent in shared:
-            errors += await asyncio.shield(sent)
         raise_first(errors)
 
     async def __aenter__(self) -> tuple[FencingToken, ...]:
@@ -205,19 +173,9 @@ class MultiLock(BaseMultiLock[TaskLock]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        caller = current_owner()
         entered = [handle_of(lock).hold() for lock in self._group.in_order]
-        unchanged = [
-            lock for lock in self._group.in_order if handle_of(lock).is_innermost_statement(caller)
-        ]
-        together = self._group.releasable(unchanged)
-        for holds in together.values():
-            for lock in holds:
-                handle_of(lock).leave_task()
         try:
-            await self._end(
-                together, [partial(leave, lock) for lock in self._others_than(together)]
-            )
+            await self._end([partial(leave, lock) for lock in self._group.in_order])
         except FencedLockError as ours:
             if error is None:
                 raise

@@ -40,7 +40,6 @@ from fencedlock._runtime.acquiring import (
     record_response,
     undo_enter,
 )
-from fencedlock._runtime.bulk import Attempt, Releases, Tried, Wanted
 from fencedlock._runtime.client_state import ClientState, LockEntry
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
 from fencedlock._runtime.detaching import detaching
@@ -61,7 +60,6 @@ from fencedlock.asyncio._session import Session, TaskWakeup, retrieve_exception,
 from fencedlock.errors import (
     BackendError,
     ConfigurationError,
-    FencedLockError,
     LockLostError,
     WouldDeadlockError,
 )
@@ -428,47 +426,3 @@ async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
         response = await session.in_thread(hold.bound, hold.bound.release, hold, seconds, 2)
         raise_unless_none(error_of_response(state, hold, response))
     return secret
-
-
-async def try_together(wanted: list[Wanted], deadline: float) -> Tried:
-    """Try several locks in one round trip, and keep those before the first that is busy."""
-    bound = wanted[0].settings.entry.bound
-    session = session_of(wanted[0].settings.state)
-    attempt = Attempt(wanted, deadline, session.client_id, session.loop_reference)
-    try:
-        try:
-            # All threads of the session may be waiting for the server, for tasks with more time.
-            async with asyncio.timeout(attempt.seconds + WITHDRAW_SECONDS):
-                await session.in_thread(bound, attempt.send)
-        except TimeoutError:
-            return Tried(0, timed_out=True)
-        count = attempt.enter()
-        if attempt.has_surplus:
-            await session.in_thread(bound, attempt.give_back)
-    finally:
-        attempt.abandon()
-    return Tried(count, attempt.timed_out)
-
-
-def release_together(
-    state: ClientState, holds: list[Hold]
-) -> asyncio.Future[list[FencedLockError]]:
-    """Begin to release several plain holds in one round trip.
-
-    The release continues even if the task is cancelled or the loop ends.
-    """
-    session = session_of(state)
-    releases = Releases(state)
-
-    def send() -> list[FencedLockError]:
-        try:
-            return releases.send()
-        finally:
-            releases.abandon()
-
-    try:
-        releases.begin(holds)
-        return asyncio.wrap_future(session.submit(holds[0].bound, send))
-    except BaseException:
-        releases.abandon()
-        raise

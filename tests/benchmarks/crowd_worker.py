@@ -107,19 +107,6 @@ def tasks(url: str, name: str, kind: str, count: int, section: float, seconds: f
     return asyncio.new_event_loop().run_until_complete(main())
 
 
-def multi(url: str, name: str, count: int, times: int) -> Figures:
-    """Acquire and release a MultiLock."""
-    client = fencedlock.connect(url)
-    lock = fencedlock.MultiLock([client.RLock(f"{name}/{number}") for number in range(count)])
-    with lock:
-        begin()
-    began_at = time.perf_counter()
-    for _ in range(times):
-        with lock:
-            pass
-    return {"sections": times, "seconds": time.perf_counter() - began_at}
-
-
 def hold_all(url: str, name: str) -> Figures:
     """Hold all 100 permits until a line is read. Return how long it takes until others hold."""
     client = fencedlock.connect(url)

@@ -24,7 +24,6 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from tests.benchmarks import link
 from tests.benchmarks.crowd_worker import LOCK_SERVICE, Figures
 from tests.benchmarks.holds import cpu_seconds
 from tests.benchmarks.tables import Table, ratio
@@ -114,13 +113,6 @@ def contention(family: str, function: str, arguments: tuple[Any, ...], library: 
         CPU: 1000 * cpu / sections,
         MESSAGES if family == "etcd" else SCRIPTS: requests / sections,
     }
-
-
-def multi_lock(library: Path) -> Figures:
-    with new_server("redis") as server, link.delayed([server.port], 0.001) as (port,):
-        with worker(library, "multi", f"redis://127.0.0.1:{port}", "x", 100, 10) as run:
-            figures = figures_of(run)
-    return {RATE: figures["sections"] / figures["seconds"]}
 
 
 def killed_worker(library: Path) -> Figures:
@@ -219,7 +211,6 @@ WORKLOADS = [
     _contention(
         "Redis, 10,000 tasks, Semaphore(100), 1 s", "redis", "tasks", "Semaphore", 10_000, 1, 20
     ),
-    Workload("MultiLock of 100, 1 ms link", multi_lock),
     Workload("a worker with 1,000 waiters is killed", killed_worker),
     Workload("a permit beside 10,000 holders", permit_beside_holders),
     Workload("a million new names a day", memory),

@@ -26,9 +26,12 @@ from fencedlock import (
 )
 from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
+from fencedlock._platform.clock import Deadline
 from fencedlock.testing import lose
 from tests.support.fixture_types import Connect, NewServer
-from tests.support.servers import LockServer
+from tests.support.interrupts import TimeLimit
+from tests.support.proxy import HOLD
+from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free
 
 needs_shared_locks = pytest.mark.needs(Feature.SHARED_LOCKS)
@@ -309,7 +312,7 @@ def use(request: pytest.FixtureRequest, client: Client) -> Use:
     return run
 
 
-@pytest.mark.parametrize("count", [1100, pytest.param(10_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [200, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_a_multilock_of_many_names(
     count: int, use: Use, backend: LockServer, connect: Connect, name: str
 ) -> None:
@@ -356,20 +359,6 @@ def test_a_multilock_reports_a_loss_and_releases_the_others(
     assert not names_in(client, name)
 
 
-@pytest.mark.not_in_memory
-def test_a_multilock_takes_few_requests(
-    backend: LockServer, proxy: Callable[[LockServer], Any], connect: Connect, name: str
-) -> None:
-    link = proxy(backend)
-    client = connect(link.url, ttl=600)
-    multi = MultiLock([client.RLock(f"{name}/{number}") for number in range(100)])
-    with multi:
-        link.requests.clear()
-    with multi.within(60):
-        pass
-    assert sum(map(link.is_operation, link.requests)) <= 12  # TCP may split a pipeline
-
-
 def test_a_multilock_keeps_its_timeout_on_a_frozen_server(
     new_server: NewServer, connect: Connect
 ) -> None:
@@ -385,3 +374,33 @@ def test_a_multilock_keeps_its_timeout_on_a_frozen_server(
     assert time.monotonic() - began_at < 50
     server.thaw()
     eventually(lambda: not list(client.locks()))
+
+
+@pytest.mark.parametrize("server", ["redis"], indirect=True)
+def test_the_releases_of_a_multilock_share_one_timeout(
+    server: RedisServer, proxy: Callable[[LockServer], Any], connect: Connect, name: str
+) -> None:
+    link = proxy(server)
+    client = connect(link.url, ttl=600, socket_timeout=1)
+    multi = MultiLock([client.RLock(f"{name}/{number}") for number in range(100)])
+    with multi:
+        link.rule = lambda _: HOLD
+        hundred_timeouts = Deadline(100)
+    assert hundred_timeouts.left()
+    link.rule = lambda _: None
+    eventually(lambda: not names_in(client, name))
+
+
+def test_an_interrupt_of_a_multilock_release_does_not_leave_the_others_held(
+    client: Client, name: str
+) -> None:
+    class Interrupted(fencedlock.RLock):
+        def release(self, **options: Any) -> None:
+            super().release(**options)
+            raise TimeLimit
+
+    multi = MultiLock([client.RLock(f"{name}/a"), Interrupted(f"{name}/b", client=client)])
+    multi.acquire()
+    with pytest.raises(TimeLimit):
+        multi.release()
+    assert not names_in(client, name)

@@ -58,7 +58,6 @@ def test_each_thing_of_the_core_is_a_word() -> None:
     plain = {
         "blockable",
         "bound",
-        "bulk",
         "detail",
         "diagnosis",
         "feature",

@@ -28,11 +28,9 @@ from fencedlock._backends.redis.wire import BoundedSocket
 from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
-from fencedlock._runtime.bulk import Attempt
 from tests.support.any_server import SLOW_POSTGRESQL, shared_server
-from tests.support.fixture_types import Connect, NewProxy, NewServer, ServerOf
+from tests.support.fixture_types import Connect, NewServer, ServerOf
 from tests.support.interrupts import Interrupt, TimeLimit, TimeLimitError
-from tests.support.proxy import LOSE_REPLY
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free
 
@@ -630,31 +628,3 @@ def test_no_call_imports_anything(server: LockServer) -> None:
         check=False,
     )
     assert (ran.returncode, ran.stdout) == (0, "[]\n"), ran.stderr
-
-
-@pytest.mark.parametrize("server", ["redis"], indirect=True)
-def test_a_multilock_that_is_interrupted_after_a_lost_reply_leaves_nothing_held(
-    server: RedisServer,
-    connect: Connect,
-    proxy: NewProxy,
-    name: str,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    link, other = proxy(server), connect(server.url)
-    client = connect(link.url, ttl=600)
-    locks = [client.RLock(f"{name}/{number}") for number in range(4)]
-    multi = fencedlock.MultiLock(locks)
-    with multi:
-        pass
-
-    def interrupt_once(_attempt: Attempt) -> None:
-        monkeypatch.undo()
-        eventually(lambda: other.inspect(locks[0].name).locked)
-        link.rule = lambda _: None
-        raise TimeLimit
-
-    monkeypatch.setattr(Attempt, "abandon", interrupt_once)
-    link.rule = lambda request: LOSE_REPLY if link.is_operation(request) else None
-    with pytest.raises(TimeLimit):
-        multi.acquire(timeout=2)
-    eventually(lambda: all(is_free(other, lock.name) for lock in locks), 20)

@@ -7,15 +7,11 @@ from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from fencedlock._backends.etcd.claim_state import EtcdClaimState, claim_state_of
-from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections, Counted
+from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
 from fencedlock._backends.etcd.diagnose import EtcdDiagnosis
 from fencedlock._backends.etcd.keys import after, lock_keys, locks_prefix, name_of
 from fencedlock._backends.etcd.leases import Lease
-from fencedlock._backends.etcd.lock import EtcdLock, release_response
-from fencedlock._backends.etcd.message_types import (
-    TxnRequest,
-    TxnResponse,
-)
+from fencedlock._backends.etcd.lock import EtcdLock
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._backends.thread_calls import ThreadCalls
@@ -24,11 +20,9 @@ from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.checks import checked_namespace
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import (
-    Busy,
     ClaimResponse,
     Gone,
     NotOurs,
-    ReleaseResponse,
     Renewed,
     RenewResponse,
 )
@@ -91,57 +85,13 @@ class EtcdBackend(Backend):
             for each in some
         ):
             return super().release_some(holds, timeout_seconds)
-        self._together([_lock_of(hold).release_request(hold) for hold in some], timeout_seconds)
-        return len(some)
-
-    def try_each(
-        self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimResponse | Exception]:
-        return _in_transactions(self._try_together, claims, timeout_seconds)
-
-    def _try_together(self, claims: Sequence[Claim], timeout_seconds: float) -> list[ClaimResponse]:
-        give_up_at = now_seconds() + timeout_seconds
-        requests = [_lock_of(claim).try_request(claim, give_up_at) for claim in claims]
-        for claim in claims:
-            claim_state_of(claim).begin_request()
-        if True in [claim.closed for claim in claims]:  # the same order as in Claiming.send
-            return [Gone() for _ in claims]
-        at_least = self.session.highest_revision
-        response, sent = self._together(requests, give_up_at - now_seconds())
-        self.session.saw_revision(response, at_least)
-        responses: list[ClaimResponse] = []
-        for claim, each in zip(claims, response.responses, strict=True):
-            claim_state_of(claim).end_request(others_unanswered=sent > 1)
-            own = each.response_txn
-            own.header.revision = response.header.revision
-            lock = _lock_of(claim)
-            responses.append(lock.granted_by(own, claim) if own.succeeded else Busy())
-        return responses
-
-    def release_each(
-        self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseResponse | Exception]:
-        return _in_transactions(self._release_together, holds, timeout_seconds)
-
-    def _release_together(
-        self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseResponse]:
-        if True in [claim_state_of(hold).unanswered for hold in holds]:  # they need tombstones
-            return [hold.bound.release(hold, timeout_seconds) for hold in holds]
-        requests = [_lock_of(hold).release_request(hold) for hold in holds]
-        response, sent = self._together(requests, timeout_seconds)
-        return [
-            release_response(hold, each.response_txn, sent)
-            for hold, each in zip(holds, response.responses, strict=True)
-        ]
-
-    def _together(self, requests: list[TxnRequest], timeout_seconds: float) -> Counted[TxnResponse]:
-        """Send transactions about different locks as a single transaction."""
         classes = messages()
+        releases = [_lock_of(hold).release_request(hold) for hold in some]
         request = classes.TxnRequest(
-            success=[classes.RequestOp(request_txn=each) for each in requests]
+            success=[classes.RequestOp(request_txn=each) for each in releases]
         )
-        return self.connections.call_counted(TXN, request, timeout_seconds)
+        self.connections.call(TXN, request, timeout_seconds)
+        return len(some)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         start = locks_prefix(self._namespace, prefix)
@@ -320,18 +270,3 @@ class _Round:
 def _lock_of(target: Claim | Hold) -> EtcdLock:
     assert isinstance(target.bound, EtcdLock)
     return target.bound
-
-
-def _in_transactions(
-    send: Callable[[Sequence[_Target], float], list[_Response]],
-    targets: Sequence[_Target],
-    timeout_seconds: float,
-) -> list[_Response | Exception]:
-    """Call ``send`` with batches of targets. After an error, the remaining targets get it too."""
-    responses: list[_Response | Exception] = []
-    try:
-        for first in range(0, len(targets), _TOGETHER):
-            responses += send(targets[first : first + _TOGETHER], timeout_seconds)
-    except BackendError as error:
-        responses += [error] * (len(targets) - len(responses))
-    return responses

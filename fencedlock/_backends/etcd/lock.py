@@ -163,7 +163,7 @@ class EtcdLock:
         if not (response.succeeded or join or claim.blocking):
             response = self._try_again_if_free(claim, shared_id, response)
         if response.succeeded:
-            return self.granted_by(response, claim)
+            return self._granted_by(response, claim)
         found = LockState(response.responses[0].response_range.kvs, self.keys)
         holder = found.holder
         if holder is not None and read_holder(holder.value).owner == claim.id:
@@ -221,7 +221,7 @@ class EtcdLock:
             # No events show whose turn it is, so the claim polls as a non-blocking claim does.
             response = self._try_again_if_free(claim, shared_id, response)
         if response.succeeded:
-            return self.granted_by(response, claim)
+            return self._granted_by(response, claim)
         # No event reports that a hold has become overdue, so the claim polls at the hold's expiry.
         seconds = self.session.expiries.seconds_left(holder, give_up_at) or EXPIRED_RECHECK_SECONDS
         return self.waiting(now_seconds() + min(seconds, RECHECK_SECONDS))
@@ -243,12 +243,6 @@ class EtcdLock:
             request.failure.extend([rewrite(kv, kv.value) for kv in suspected])
         return request
 
-    def try_request(self, claim: Claim, give_up_at: float) -> TxnRequest:
-        """Return the transaction of a non-blocking claim, for a caller that sends many at once."""
-        shared_id = self.session.leases.shared_id(MARK_SECONDS, give_up_at - now_seconds())
-        self._claiming.ensure_lease(claim, give_up_at)
-        return self._acquire_request(claim, shared_id, join=False, pass_over=False)
-
     def _raise_if_shared(self, claim: Claim, response: TxnResponse) -> None:
         """Raise ConfigurationError if a failed transaction has found a shared lock of this name."""
         kvs = list(response.responses[0].response_range.kvs)
@@ -259,7 +253,7 @@ class EtcdLock:
         if kind not in (None, "lock"):
             raise refusal(self.name, claim.permit_request, kind)
 
-    def granted_by(self, response: TxnResponse, claim: Claim) -> Grant:
+    def _granted_by(self, response: TxnResponse, claim: Claim) -> Grant:
         """Return the grant that a successful transaction has made."""
         before = LockState(response.responses[0].response_range.kvs, self.keys)
         return self._claiming.granted(
@@ -414,7 +408,7 @@ class EtcdLock:
         )
         if state.permit_key and not state.unanswered:
             self.session.places.give_back(state, own_withdrawals=0)
-        return release_response(hold, response, sent)
+        return _release_response(hold, response, sent)
 
     def _leave_to_successor(
         self, hold: Hold, timeout_seconds: float, attempts: int
@@ -712,7 +706,7 @@ def _value_of(hold: Hold, operation: int, owner: str, depth: int) -> bytes:
     return holder_value(state.operation_offset + operation, owner, depth, holder, state.asked_ms)
 
 
-def release_response(hold: Hold, response: TxnResponse, sent: int) -> ReleaseResponse:
+def _release_response(hold: Hold, response: TxnResponse, sent: int) -> ReleaseResponse:
     """Interpret the response to a release transaction that was sent ``sent`` times."""
     if response.succeeded:
         return RELEASED

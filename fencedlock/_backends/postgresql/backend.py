@@ -38,7 +38,7 @@ _Response = TypeVar("_Response")
 
 
 class PostgreSQLBackend(Backend):
-    """Implements ``Backend`` and ``BulkBackend``. Its fields do not change after construction."""
+    """Implements ``Backend``. Its fields do not change after construction."""
 
     capabilities: Capabilities = CAPABILITIES
     renewals_per_round_trip: int | None = CHUNK
@@ -91,32 +91,14 @@ class PostgreSQLBackend(Backend):
         responses = self._ask(holds, make, read, timeout_seconds, is_urgent=True)
         return responses if exact else _for_heartbeat(responses)
 
-    def try_each(
-        self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimResponse | Exception]:
-        def make(claim: Claim, deadline_us: int) -> str:
-            return _bound(claim).acquire_sql(claim, "try", deadline_us)
-
-        def read(claim: Claim, value: str, reply: Reply) -> ClaimResponse:
-            if not reply.is_replayed:
-                claim.backend_state.settled(earlier_us=0)
-            return _bound(claim).read_claim_response(claim, value, reply)
-
-        return self._ask(claims, make, read, timeout_seconds)
-
-    def release_each(
-        self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseResponse | Exception]:
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         def make(hold: Hold, deadline_us: int) -> str:
             return _bound(hold).release_sql(hold, deadline_us)
 
         def read(hold: Hold, value: str, reply: Reply) -> ReleaseResponse:
             return _bound(hold).read_release_response(value, reply)
 
-        return self._ask(holds, make, read, timeout_seconds)
-
-    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
-        responses = self.release_each(holds[:CHUNK], timeout_seconds)
+        responses = self._ask(holds[:CHUNK], make, read, timeout_seconds)
         for response in responses:
             if isinstance(response, Exception):
                 raise response

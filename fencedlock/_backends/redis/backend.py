@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar, cast
 
 from fencedlock._backends.redis.connections import remaining_timeout
 from fencedlock._backends.redis.diagnose import ServerDiagnosis
-from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, read_release_response
+from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
 from fencedlock._backends.redis.server import RedisServer
@@ -93,36 +93,6 @@ class RedisBackend(RedisServer, Backend):
             if isinstance(response, Exception):
                 raise response
         return len(responses)
-
-    def try_each(
-        self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimResponse | Exception]:
-        repeated: set[Claim] = set()
-
-        def make(claim: Claim, not_after_us: int) -> bytes:
-            # As in RedisLock.acquire(), the deadline is recorded before claim.closed is read.
-            backend_state: RedisClaimState = claim.backend_state
-            backend_state.sending(not_after_us, backend_state.not_after_us)
-            return _bound(claim).pack_acquire(claim, 0 if claim.closed else not_after_us, "try")
-
-        responses = self._ask(claims, make, self.read_claim_response, timeout_seconds, repeated)
-        for claim, response in zip(claims, responses, strict=True):
-            if claim not in repeated and not isinstance(response, Exception):
-                claim.backend_state.settled(earlier_us=0)
-        return responses
-
-    def release_each(
-        self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseResponse | Exception]:
-        repeated: set[Hold] = set()
-
-        def make(hold: Hold, _not_after_us: int) -> bytes:
-            return _bound(hold).pack_release(hold)
-
-        def read(hold: Hold, reply: bytes, _asked_at: float) -> ReleaseResponse:
-            return read_release_response(reply, sent=2 if hold in repeated else 1)
-
-        return self._ask(holds, make, read, timeout_seconds, repeated)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         cursor = b"0"
@@ -233,14 +203,12 @@ class RedisBackend(RedisServer, Backend):
         make: _Make[_Target],
         read: _Read[_Target],
         timeout_seconds: float,
-        repeated: set[_Target] | None = None,
     ) -> list[Any]:
         """Call a script for each target, and return the parsed response or the error for each.
 
         Each :data:`CHUNK` of targets takes one round trip. ``make`` packs the call from a target
         and a deadline in µs of server time, and ``read`` parses its reply. A request that the
-        server rejects as late is sent again with a corrected deadline. The targets whose request
-        was sent more than once because a connection broke are added to ``repeated``.
+        server rejects as late is sent again with a corrected deadline.
         """
         responses: dict[_Target, _Response | Exception] = {}
         for first in range(0, len(targets), CHUNK):
@@ -251,14 +219,12 @@ class RedisBackend(RedisServer, Backend):
                 pack = partial(_pack_all, make, unanswered, not_after_us)
                 talk = partial(Wire.ask_lines, count=len(unanswered))
                 try:
-                    replies, sent = self.connections.converse(
+                    replies, _ = self.connections.converse(
                         pack(), timeout_seconds, asked_at, 1, talk, pack
                     )
                 except FencedLockError as error:
                     # The remaining targets get the same error, as each would wait just as long.
                     return [responses.get(target, error) for target in targets]
-                if sent > 1 and repeated is not None:
-                    repeated.update(unanswered)
                 for target, reply in zip(unanswered, replies, strict=True):
                     response = self._read_or_error(read, target, reply, asked_at)
                     if response is not None:

@@ -22,7 +22,6 @@ from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.responses import (
     ClaimResponse,
-    ReleaseResponse,
     RenewResponse,
 )
 from fencedlock._core.waiting import MIN_REQUEST_SECONDS
@@ -105,16 +104,6 @@ class ClusterBackend(Backend):
         except RuntimeError as error:  # The interpreter is exiting, or the client is closed.
             raise_if_handlers(error)
             return call
-
-    def try_each(
-        self, claims: Sequence[Claim], timeout_seconds: float
-    ) -> list[ClaimResponse | Exception]:
-        return self._at_nodes(claims, RedisBackend.try_each, timeout_seconds)
-
-    def release_each(
-        self, holds: Sequence[Hold], timeout_seconds: float
-    ) -> list[ReleaseResponse | Exception]:
-        return self._at_nodes(holds, RedisBackend.release_each, timeout_seconds)
 
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
