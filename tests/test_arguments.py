@@ -54,9 +54,15 @@ def test_the_methods_of_a_client_name_the_class_too(name: str) -> None:
 @every_class
 def test_the_signature_lists_every_argument(cls: Any) -> None:
     parameters = inspect.signature(cls).parameters
-    assert {"name", "client", "ttl", "max_hold", "on_lost", "on_at_risk", "on_safe"} <= {
-        *parameters
-    }
+    common = {"name", "client", "ttl", "max_hold", "on_lost"}
+    assert parameters.keys() - {"value", "candidate"} == common
+
+
+@every_class
+@pytest.mark.parametrize("callback", ["on_at_risk", "on_safe"])
+def test_a_callback_of_the_client_is_refused_with_advice(cls: Any, callback: str) -> None:
+    with pytest.raises(TypeError, match=rf"'{callback}'.*pass it to configure\(\) or connect"):
+        cls("x", **{callback: print})
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])

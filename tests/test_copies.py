@@ -93,7 +93,7 @@ def test_a_copy_is_the_same_lock(
 def test_a_lock_s_own_callback_is_not_copied(client: fencedlock.Client, name: str) -> None:
     watch = Watch()
     lock = client.RLock(name, on_lost=watch.told)
-    assert handle_of(copy.deepcopy(lock)).callbacks.on_lost == watch.told
+    assert handle_of(copy.deepcopy(lock)).on_lost == watch.told
 
 
 def test_a_copy_of_a_closed_client_s_lock_is_closed_too(server: RedisServer, name: str) -> None:

@@ -37,11 +37,14 @@ def explaining_arguments(
     """
     wait = f"to limit a wait, use {limit_wait_by}"
     hold = "to limit how long the lock is held, use max_hold="
+    to_client = "pass it to configure() or connect()"
     advice = {
         "timeout": f"{wait}; {hold}",
         "blocking_timeout": wait,
         "blocking": wait,
         "expire": hold,
+        "on_at_risk": to_client,
+        "on_safe": to_client,
     }
 
     def decorate(init: Callable[_P, None]) -> Callable[_P, None]:

@@ -10,7 +10,7 @@ from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import Handle
 from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
@@ -32,11 +32,8 @@ class BaseLock:
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
     ) -> None:
-        callbacks = Callbacks(on_lost, on_at_risk, on_safe)
-        spec = LockSpec(name, self._kind, client, ttl, max_hold, callbacks)
+        spec = LockSpec(name, self._kind, client, ttl, max_hold, on_lost)
         self._handle = self._handle_class(self, spec)
 
     @property

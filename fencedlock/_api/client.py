@@ -180,8 +180,7 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -193,8 +192,7 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -206,8 +204,7 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -222,8 +219,7 @@ class Client(BaseClient):
         Args:
             name: The name of the semaphore.
             value: The number of permits that can be held at the same time. Defaults to 1.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new semaphore object.
@@ -238,8 +234,7 @@ class Client(BaseClient):
         Args:
             name: The name of the semaphore.
             value: The number of permits that can be held at the same time. Defaults to 1.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new semaphore object.
@@ -253,8 +248,7 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new read-write lock object.
@@ -270,8 +264,7 @@ class Client(BaseClient):
             name: The name of the election.
             candidate: A label that other instances see, such as this instance's address. By
                 default, they see its host name, process ID and thread ID.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new election object, which is not campaigning yet.
@@ -287,8 +280,7 @@ class Client(BaseClient):
         Args:
             secret: The string that :meth:`fencedlock.RLock.detach` returned.
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A :class:`fencedlock.Lock` that holds the lock. You must release it.

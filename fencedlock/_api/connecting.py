@@ -146,13 +146,18 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             server, in seconds or as a ``timedelta``. Defaults to 30. If the client has never
             reached the server and the connection is refused, the call fails at once, because the
             URL is probably wrong.
-        on_lost: Called as ``on_lost(lock, reason)`` when a lease is lost. This callback,
-            ``on_at_risk`` and ``on_safe`` apply to locks that have no callback of their own.
-            Callbacks run on background threads, and the callbacks of one lock run in the order of
-            their events. Defaults to None.
-        on_at_risk: Called as ``on_at_risk(lock, remaining)`` when a renewal fails. The lease
-            expires in ``remaining`` seconds unless a retry succeeds. Defaults to None.
-        on_safe: Called as ``on_safe(lock)`` when renewals succeed again. Defaults to None.
+        on_lost: Called as ``on_lost(lock, reason)`` when a lease is lost, unless the lock has an
+            ``on_lost`` of its own. Defaults to None.
+
+            All three callbacks receive the object that acquired the lock: a lock, a
+            :class:`Permit` or a :class:`Term`. Use its ``name`` to tell the locks apart. Callbacks
+            run on background threads, and the callbacks of one lock run in the order of their
+            events.
+        on_at_risk: Called as ``on_at_risk(lock, remaining)`` when the renewal of any lock of this
+            client fails. The lease expires in ``remaining`` seconds unless a retry succeeds, so do
+            not start new work. Either ``on_safe`` or ``on_lost`` is always called afterwards, even
+            if you release the lock first. Defaults to None.
+        on_safe: Called as ``on_safe(lock)`` when that lease is no longer at risk. Defaults to None.
         socket_timeout: How long one request waits for its response, in seconds or as a
             ``timedelta``. Defaults to 5. A request for a lock never waits longer than 30% of that
             lock's lease.

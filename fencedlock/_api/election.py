@@ -29,7 +29,7 @@ from fencedlock._api.locks import Lock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._platform.clock import Deadline
-from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
 from fencedlock.errors import (
     BackendError,
@@ -136,13 +136,10 @@ class BaseElection(Primitive, Generic[_Term]):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
     ) -> None:
         if not isinstance(candidate, str):
             raise TypeError(f"candidate must be a str, not {type(candidate).__name__}")
-        callbacks = Callbacks(on_lost, on_at_risk, on_safe)
-        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, callbacks))
+        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, on_lost))
         self.candidate: str = candidate
         self._candidacy: Candidacy[_Term] = Candidacy(self._spec)
 
@@ -159,8 +156,8 @@ class Election(BaseElection[Term]):
     :class:`Term` with its own fencing token. Use :meth:`run` to remain a candidate for as long as
     your service runs, or :meth:`campaign` to lead once.
 
-    The lease and callback arguments work as they do for :class:`RLock`, except that the callbacks
-    receive the :class:`Term` instead of a lock. The method names ``campaign``, ``resign``,
+    The lease and callback arguments work as they do for :class:`RLock`, except that ``on_lost``
+    receives the :class:`Term` instead of a lock. The method names ``campaign``, ``resign``,
     ``leader`` and ``observe`` come from etcd's Go client.
 
     Args:
@@ -173,8 +170,6 @@ class Election(BaseElection[Term]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid.

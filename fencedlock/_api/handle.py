@@ -38,7 +38,7 @@ from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.acquiring import no_such_hold
 from fencedlock._runtime.blocking import acquire
-from fencedlock._runtime.callbacks import Callbacks
+from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import CROWD
 from fencedlock._runtime.detaching import detached_by
@@ -209,9 +209,9 @@ class Handle:
     # --- callbacks, for the runtime
 
     @property
-    def callbacks(self) -> Callbacks:
-        """The callbacks that were passed to the lock itself."""
-        return self.spec.callbacks
+    def on_lost(self) -> LossCallback | None:
+        """The callback that was passed to the lock itself."""
+        return self.spec.on_lost
 
     def bind_callback(
         self, callback: Callable[..., object], hold: Hold
@@ -220,7 +220,7 @@ class Handle:
         lock = self._lock()
         if lock is None:
             return None
-        return self.spec.kind.bind_callback(lock, callback, hold, is_own=callback in self.callbacks)
+        return self.spec.kind.bind_callback(lock, callback, hold, is_own=callback is self.on_lost)
 
     # --- finding a hold
 

@@ -268,7 +268,7 @@ class RLock(BlockingLock):
     among themselves for up to 5 ms without contacting the server. Use :class:`FairLock` if the
     order matters, or if the server must confirm every acquisition.
 
-    Creating a lock does not contact the server. The three callbacks run on a background thread.
+    Creating a lock does not contact the server. ``on_lost`` runs on a background thread.
 
     Args:
         name: The name of the lock, such as ``"orders/42"``. Processes that use the same name share
@@ -288,12 +288,6 @@ class RLock(BlockingLock):
             limit.
         on_lost: Called as ``on_lost(lock, reason)`` if the lease is lost. ``reason`` is a message
             that explains why. Defaults to the client's callback.
-        on_at_risk: Called as ``on_at_risk(lock, remaining)`` when a renewal fails. The lease
-            expires in ``remaining`` seconds unless a retry succeeds, so do not start new work.
-            Either ``on_safe`` or ``on_lost`` is always called afterwards, even if you release the
-            lock first. Defaults to the client's callback.
-        on_safe: Called as ``on_safe(lock)`` when the lease is no longer at risk. Defaults to the
-            client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -415,8 +409,6 @@ class FairLock(RLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -454,8 +446,6 @@ class Lock(BlockingLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid.

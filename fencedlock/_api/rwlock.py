@@ -18,7 +18,7 @@ from fencedlock._api.spec import LockKind, LockOptions, Primitive
 from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import READ, WRITE, PermitRequest
-from fencedlock._runtime.callbacks import LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
@@ -230,8 +230,6 @@ class RWLock(BaseRWLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
@@ -260,8 +258,6 @@ class RWLock(BaseRWLock):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
     ) -> None:
         self.write: WriteLock = WriteLock(
             name,
@@ -269,8 +265,6 @@ class RWLock(BaseRWLock):
             ttl=ttl,
             max_hold=max_hold,
             on_lost=on_lost,
-            on_at_risk=on_at_risk,
-            on_safe=on_safe,
         )
         self.read: ReadLock = self.write._read  # noqa: SLF001 - a class of this module
         super().__init__(handle_of(self.read).spec)

@@ -29,7 +29,7 @@ from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._api.statement import ExitWatch, WithStatement
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
-from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.nesting import enclose
@@ -116,11 +116,8 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
     ) -> None:
-        callbacks = Callbacks(on_lost, on_at_risk, on_safe)
-        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, callbacks))
+        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, on_lost))
         self._counter = Counter(self._spec, value)
         self._ledger: Ledger[_Permit] = Ledger()
 
@@ -217,7 +214,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
     Each process applies its own ``value``. If processes use different values, for example during a
     deployment, the number of held permits stays within the largest value.
 
-    The keyword arguments work as they do for :class:`RLock`, except that the callbacks receive a
+    The keyword arguments work as they do for :class:`RLock`, except that ``on_lost`` receives a
     :class:`Permit` instead of a lock.
 
     Args:
@@ -230,8 +227,6 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
@@ -398,8 +393,6 @@ class BoundedSemaphore(Semaphore):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.

@@ -14,13 +14,7 @@ from fencedlock._core.checks import checked_max_hold, checked_name, checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.state_mutex import STATE_MUTEX
-from fencedlock._runtime.callbacks import (
-    Callbacks,
-    LossCallback,
-    RiskCallback,
-    SafetyCallback,
-    finish_coroutine,
-)
+from fencedlock._runtime.callbacks import LossCallback, check_callback, finish_coroutine
 from fencedlock._runtime.client_state import LockEntry
 from fencedlock.errors import ConfigurationError
 
@@ -31,8 +25,6 @@ class LockOptions(TypedDict, total=False):
     ttl: float | timedelta | None
     max_hold: float | timedelta | None
     on_lost: LossCallback | None
-    on_at_risk: RiskCallback | None
-    on_safe: SafetyCallback | None
 
 
 class CallbackBinder(Protocol):
@@ -43,7 +35,7 @@ class CallbackBinder(Protocol):
     ) -> Callable[..., object]:
         """Return a function that calls ``callback`` with ``lock`` and its own arguments.
 
-        ``is_own`` is True for a callback of the lock, and False for a callback of its client.
+        ``is_own`` is True for the lock's ``on_lost``, and False for a callback of its client.
         """
 
 
@@ -106,17 +98,18 @@ class LockSpec:
         client: BaseClient | None,
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
-        callbacks: Callbacks = Callbacks(),  # noqa: B008 - it is immutable
+        on_lost: LossCallback | None = None,
     ) -> None:
         if client is not None and not isinstance(client, BaseClient):
             raise ConfigurationError(
                 f"client must be a fencedlock.Client, not a {type(client).__name__}: pass the "
                 "result of fencedlock.connect()"
             )
+        check_callback("on_lost", on_lost)
         self.kind: LockKind = kind
         self.name: str = checked_name(name)
         self.ttl: float | None = None if ttl is None else checked_ttl(ttl)
-        self.callbacks: Callbacks = callbacks.checked()
+        self.on_lost: LossCallback | None = on_lost
         self.max_hold: float | None = checked_max_hold(max_hold, self.ttl)
         self.binding: Binding | None = None if client is None else self._binding_to(client)
         self.route: Route | None = route_of(self.name) if client is None else None
@@ -152,7 +145,7 @@ class LockSpec:
         An option that is None is included too, because a subclass may have another default. It is
         left out only if the subclass does not accept it.
         """
-        options = {"ttl": self.ttl, "max_hold": self.max_hold, **self.callbacks._asdict()}
+        options = {"ttl": self.ttl, "max_hold": self.max_hold, "on_lost": self.on_lost}
         parameters = inspect.signature(cls).parameters
         if inspect.Parameter.VAR_KEYWORD in [each.kind for each in parameters.values()]:
             return options

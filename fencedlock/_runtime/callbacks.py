@@ -37,7 +37,7 @@ BindCallback: TypeAlias = Callable[[Callable[..., object], Hold], Callable[..., 
 
 
 class Callbacks(NamedTuple):
-    """The callbacks of one lock object, or the defaults of a client."""
+    """The callbacks of a client. A lock object may have an ``on_lost`` of its own."""
 
     on_lost: LossCallback | None = None
     on_at_risk: RiskCallback | None = None
@@ -46,17 +46,22 @@ class Callbacks(NamedTuple):
     def checked(self) -> Callbacks:
         """Return these callbacks, or raise ConfigurationError if one of them is not callable."""
         for kind, callback in self._asdict().items():
-            if callback is not None and not callable(callback):
-                raise ConfigurationError(f"{kind} must be a function, not {callback!r}")
+            check_callback(kind, callback)
         return self
+
+
+def check_callback(kind: str, callback: object) -> None:
+    """Raise ConfigurationError unless the argument named ``kind`` is callable or None."""
+    if callback is not None and not callable(callback):
+        raise ConfigurationError(f"{kind} must be a function, not {callback!r}")
 
 
 class CallbackSource(Protocol):
     """The handle of a lock object, as far as the runtime needs it. ``Hold.handle`` refers to it."""
 
     @property
-    def callbacks(self) -> Callbacks:
-        """The callbacks that were passed to the lock object."""
+    def on_lost(self) -> LossCallback | None:
+        """The callback that was passed to the lock object."""
 
     def bind_callback(
         self, callback: Callable[..., object], hold: Hold

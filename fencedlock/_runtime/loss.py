@@ -146,7 +146,7 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
 
 def _mark_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> bool:
     """Change the state and queue ``on_lost``. Return False if the event has no effect."""
-    on_lost = _callback(state, hold, "on_lost")
+    on_lost = _on_lost(state, hold)
     with STATE_MUTEX:
         if not hold.happened(event, reason):
             return False
@@ -193,7 +193,7 @@ def report_notice(state: ClientState, hold: Hold) -> None:
         report_deadline_passed(state, hold, now)
         return
     reason = HELD_TOO_LONG_REASON if now > hold.renew_until else NOTICE_REASON
-    on_lost = _callback(state, hold, "on_lost")
+    on_lost = _on_lost(state, hold)
     with STATE_MUTEX:
         if not hold.give_notice(reason):
             return
@@ -210,7 +210,7 @@ def renewal_failed(state: ClientState, hold: Hold) -> None:
     """Record a failed renewal. The first failure in a row calls ``on_at_risk``."""
     if state.statistics is not None:
         state.statistics.count("renewal_failures", hold.bound.name)
-    on_at_risk = None if hold.reported_at_risk else _callback(state, hold, "on_at_risk")
+    on_at_risk = None if hold.reported_at_risk else _bound(state, hold, state.callbacks.on_at_risk)
     with STATE_MUTEX:
         hold.happened(LeaseEvent.RENEWAL_FAILED)
         if on_at_risk is None or hold.has_notice or hold.reported_at_risk:
@@ -236,7 +236,7 @@ def renewal_succeeded(state: ClientState, hold: Hold, response: Renewed, operati
 
 def report_safe(state: ClientState, hold: Hold) -> None:
     """Call ``on_safe`` if a hold that was reported to be at risk has been renewed or released."""
-    on_safe = _callback(state, hold, "on_safe")
+    on_safe = _bound(state, hold, state.callbacks.on_safe)
     with STATE_MUTEX:
         if hold.reported_at_risk and hold.state in (LeaseState.HELD, LeaseState.RELEASED):
             if on_safe is not None:
@@ -245,16 +245,23 @@ def report_safe(state: ClientState, hold: Hold) -> None:
             hold.safety_reported()
 
 
-def _callback(state: ClientState, hold: Hold, kind: str) -> Callable[..., object] | None:
-    """Return the lock's or else the client's callback of this kind, bound to the lock, or None.
+def _on_lost(state: ClientState, hold: Hold) -> Callable[..., object] | None:
+    """Return the lock's or else the client's ``on_lost``, bound to the lock, or None."""
+    handle: CallbackSource | None = hold.handle()
+    own = None if handle is None else handle.on_lost
+    return _bound(state, hold, own or state.callbacks.on_lost)
+
+
+def _bound(
+    state: ClientState, hold: Hold, callback: Callable[..., object] | None
+) -> Callable[..., object] | None:
+    """Return a function that calls ``callback`` with the lock object of a hold, or None.
 
     This may take the mutex of the client, so the caller must not hold ``STATE_MUTEX``.
     """
-    handle: CallbackSource | None = hold.handle()
-    own = None if handle is None else getattr(handle.callbacks, kind)
-    callback = own or getattr(state.callbacks, kind)
     if callback is None:
         return None
+    handle: CallbackSource | None = hold.handle()
     bound = None if handle is None else handle.bind_callback(callback, hold)
     if bound is not None or state.closed:
         return bound

@@ -73,7 +73,6 @@ class Scheduler:
     - ``_unsynced``, ``_mailbox``: any thread adds and the heartbeat removes, in single operations
       without a mutex.
     - ``cleanups`` is never replaced. :class:`Cleanups` says who changes its contents.
-    - ``_paused``: only ``fencedlock.testing``, without a mutex.
     - ``_sleeps_until``: the heartbeat sets it, and any thread clears it. No mutex.
     - ``stop_by``: set by the thread that closes the client, which may be the heartbeat.
       ``_is_exiting``: set by the thread that runs the exit handlers or the reset after a fork.
@@ -102,7 +101,6 @@ class Scheduler:
         self._schedules: Schedules[Hold | Claim] = Schedules()
         self._unsynced: dict[Hold, float] = {}
         """The holds whose depth has changed, each with the time at which to send it."""
-        self._paused: set[Hold] = set()
         self.cleanups: Cleanups = Cleanups()
         self._mailbox: SimpleQueue[Mail | None] = SimpleQueue()
         """None only wakes the thread."""
@@ -162,19 +160,6 @@ class Scheduler:
     def holds(self) -> list[Hold]:
         """Return all scheduled holds. See ``Schedules.targets`` for calls without the mutex."""
         return [target for target in self._schedules.targets() if isinstance(target, Hold)]
-
-    def pause(self, hold: Hold) -> None:
-        """Skip the renewals of a hold until :meth:`resume`. ``fencedlock.testing`` uses this."""
-        self._paused.add(hold)
-
-    def resume(self, hold: Hold) -> None:
-        """Renew a paused hold now, and regularly from then on."""
-        self._paused.discard(hold)
-        self.add(hold, 0.0)
-
-    def is_paused(self, hold: Hold) -> bool:
-        """Return True between :meth:`pause` and :meth:`resume`."""
-        return hold in self._paused
 
     def sync_soon(self, hold: Hold) -> None:
         """Send the depth of the hold soon, unless it has returned to its old value by then."""

@@ -298,8 +298,8 @@ class RLock(TaskLock):
     If its turn comes during that time, it is skipped after at most 10 seconds, and the next waiter
     gets the lock.
 
-    The arguments work as they do for :class:`fencedlock.RLock`, except that the callbacks run in
-    the holder's event loop and can be ``async def`` functions.
+    The arguments work as they do for :class:`fencedlock.RLock`, except that ``on_lost`` runs in
+    the holder's event loop and can be an ``async def`` function.
 
     Args:
         name: The name of the lock, such as ``"orders/42"``.
@@ -309,8 +309,6 @@ class RLock(TaskLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -435,8 +433,6 @@ class FairLock(RLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -466,8 +462,6 @@ class Lock(TaskLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid.

@@ -11,7 +11,7 @@ from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import handle_of
 from fencedlock._api.rwlock import READER, WRITER, BaseRWLock, Sides
 from fencedlock._api.spec import LockOptions
-from fencedlock._runtime.callbacks import LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import for_tasks
@@ -106,8 +106,6 @@ class RWLock(BaseRWLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
@@ -139,8 +137,6 @@ class RWLock(BaseRWLock):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
     ) -> None:
         self.write: WriteLock = WriteLock(
             name,
@@ -148,8 +144,6 @@ class RWLock(BaseRWLock):
             ttl=ttl,
             max_hold=max_hold,
             on_lost=on_lost,
-            on_at_risk=on_at_risk,
-            on_safe=on_safe,
         )
         self.read: ReadLock = self.write._read  # noqa: SLF001 - a class of this module
         super().__init__(handle_of(self.read).spec)

@@ -128,8 +128,6 @@ class Semaphore(BaseSemaphore[Permit]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
@@ -327,8 +325,6 @@ class BoundedSemaphore(Semaphore):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.

@@ -19,15 +19,14 @@ from fencedlock._api.semaphore import BaseSemaphore, limit_of
 from fencedlock._api.spec import LockKind, LockSpec, spec_of
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent
-from fencedlock._core.responses import Renewed
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.client_state import ClientState, holds_named
-from fencedlock._runtime.loss import renewal_failed, renewal_succeeded, report_lost
+from fencedlock._runtime.loss import report_lost
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError, NotOwnedError
 
-__all__ = ["at_risk", "hold_elsewhere", "lose", "one_of", "shared_fixture"]
+__all__ = ["hold_elsewhere", "lose", "one_of", "shared_fixture"]
 
 WAIT_SECONDS = 10.0
 """How long these tools wait for callbacks, and for a lock."""
@@ -67,47 +66,6 @@ def lose(lock: str | _Named | BaseMultiLock[Any]) -> None:
         report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
         hold.bound.force_release(hold.granted, state.backend.request_timeout_seconds)
         _wait_for_callbacks(state, hold)
-
-
-@contextmanager
-def at_risk(lock: str | _Named | BaseMultiLock[Any]) -> Iterator[None]:
-    """Simulate failing lease renewals for the duration of a ``with`` block.
-
-    The lock's ``on_at_risk`` callback is called before the block, and its ``on_safe`` callback
-    after the block. For an asyncio lock, each callback runs only when the lock's event loop next
-    gets control, for example at an ``await``.
-
-    Args:
-        lock: A held lock, or anything else that :func:`lose` accepts.
-
-    Yields:
-        None.
-
-    Raises:
-        NotOwnedError: Nobody in this process holds the lock.
-
-    Example:
-        >>> from fencedlock.testing import at_risk
-        >>> warnings = []
-        >>> lock = fencedlock.RLock(
-        ...     "reports", on_at_risk=lambda lock, left: warnings.append(left)
-        ... )
-        >>> with lock, at_risk(lock):
-        ...     len(warnings)
-        1
-    """
-    holds = _holds(lock)
-    for state, hold in holds:
-        state.scheduler.pause(hold)
-        renewal_failed(state, hold)
-        _wait_for_callbacks(state, hold)
-    try:
-        yield
-    finally:
-        for state, hold in holds:
-            renewal_succeeded(state, hold, Renewed(hold.deadline), hold.operation)
-            state.scheduler.resume(hold)
-            _wait_for_callbacks(state, hold)
 
 
 @contextmanager

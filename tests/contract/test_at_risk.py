@@ -7,6 +7,7 @@ import pickle
 import threading
 import time
 from collections.abc import Callable
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
@@ -52,14 +53,12 @@ class Watch:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
-@pytest.mark.parametrize("whose", ["handle", "client"])
 def test_a_holder_hears_that_renewals_fail_and_that_they_are_answered_again(
-    cls: str, whose: str, new_server: Callable[[], Any], connect: Connect, name: str
+    cls: str, new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
-    of_client, of_handle = (watch.callbacks, {}) if whose == "client" else ({}, watch.callbacks)
-    client = connect(server.url, ttl=20, **of_client)
-    lock = getattr(client, cls)(name, ttl=TTL_SECONDS, **of_handle)
+    client = connect(server.url, ttl=20, **watch.callbacks)
+    lock = getattr(client, cls)(name, ttl=TTL_SECONDS)
     with lock:
         for _ in range(2):
             told = len(watch.told)
@@ -174,9 +173,7 @@ def test_a_failing_callback_does_not_keep_the_next_ones_from_being_called(
     def fail(lock: Any, remaining: float) -> None:
         raise RuntimeError("this callback fails")
 
-    lock = connect(server.url, ttl=20).RLock(
-        name, ttl=TTL_SECONDS, on_at_risk=fail, on_safe=watch.safe
-    )
+    lock = connect(server.url, ttl=TTL_SECONDS, on_at_risk=fail, on_safe=watch.safe).RLock(name)
     with lock:
         server.freeze()
         eventually(lambda: f"on_at_risk callback of lock {name!r} raised" in caplog.text)
@@ -184,24 +181,41 @@ def test_a_failing_callback_does_not_keep_the_next_ones_from_being_called(
         eventually(lambda: watch.told == [f"safe {name}"])
 
 
+def test_the_callbacks_of_a_client_receive_the_object_that_acquired(connect: Connect) -> None:
+    told: SimpleQueue[object] = SimpleQueue()
+    client = connect("memory://", on_at_risk=lambda lock, _: told.put(lock), on_safe=told.put)
+    rw = client.RWLock("rw")
+    with client.Election("election").campaign() as term, client.Semaphore("s").permit() as permit:
+        for lock in (client.RLock("x"), client.Lock("x"), rw.read, rw.write):
+            with lock:
+                fail_one_renewal(lock)
+                assert [told.get(timeout=60), told.get(timeout=60)] == [lock, lock]
+        for held in (term, permit):
+            fail_one_renewal(held)
+            assert [told.get(timeout=60), told.get(timeout=60)] == [held, held]
+
+
+def fail_one_renewal(lock: Any) -> None:
+    renewal_failed(handle_of(lock).settings.state, handle_of(lock).own_hold())
+    lock.renew()
+
+
 @pytest.mark.parametrize("kind", ["on_lost", "on_at_risk", "on_safe"])
-def test_what_can_t_be_called_is_refused(
-    kind: str, backend: LockServer, connect: Connect, name: str
-) -> None:
-    client, wrong = connect(backend.url), {kind: "print"}
-    for cls in ("RLock", "FairLock", "Lock"):
-        with pytest.raises(fencedlock.ConfigurationError, match=f"{kind} must be a function"):
-            getattr(client, cls)(name, **wrong)
+def test_a_client_refuses_what_can_t_be_called(kind: str, connect: Connect) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match=f"{kind} must be a function"):
-        connect(backend.url, **{kind: 1})
+        connect("memory://", **{kind: 1})
+
+
+@pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
+def test_a_lock_refuses_what_can_t_be_called(cls: str, connect: Connect) -> None:
+    with pytest.raises(fencedlock.ConfigurationError, match="on_lost must be a function"):
+        getattr(connect("memory://"), cls)("x", on_lost="print")
 
 
 def test_callbacks_travel_with_a_pickled_lock(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
     client = connect(backend.url, on_safe=repr)
-    lock = client.RLock(name, on_at_risk=max)
-    again = pickle.loads(pickle.dumps(lock))
-    assert handle_of(again).callbacks == handle_of(lock).callbacks
-    assert handle_of(again).callbacks.on_at_risk is max
+    again = pickle.loads(pickle.dumps(client.RLock(name, on_lost=max)))
+    assert handle_of(again).on_lost is max
     assert pickle.loads(pickle.dumps(client))._state.callbacks.on_safe is repr

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import fencedlock
-from fencedlock.testing import at_risk, hold_elsewhere, lose
+from fencedlock.testing import hold_elsewhere, lose
 from tests.support.any_server import SLOW_POSTGRESQL18
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
@@ -71,19 +71,13 @@ def test_trouble_comes_when_the_test_asks_for_it(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
     told: list[str] = []
-    callbacks = {
-        kind: lambda *_, kind=kind: told.append(kind)
-        for kind in ("on_lost", "on_at_risk", "on_safe")
-    }
-    client = connect(backend.url, **callbacks)
+    client = connect(backend.url, on_lost=lambda *_: told.append("on_lost"))
     lock = client.RLock(name)
     with pytest.raises(fencedlock.LockLostError), lock as token:
-        with at_risk(lock):
-            assert told == ["on_at_risk"]
         with pytest.raises(fencedlock.NotOwnedError):
             lose(client.Lock(name))
         lose(name)
-    assert told == ["on_at_risk", "on_safe", "on_lost"]
+    assert told == ["on_lost"]
     with hold_elsewhere(name, client=client) as later:
         assert later > token
         assert not lock.acquire(False)
