@@ -10,12 +10,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    AsyncExitStack,
-    ExitStack,
-)
 from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
@@ -287,77 +281,42 @@ def test_windows_is_not_advised_to_use_the_embedded_server(monkeypatch: pytest.M
     assert "embedded" not in for_several_processes()
 
 
-def context_managers(package: Any, client: fencedlock.Client) -> list[tuple[Any, str]]:
-    """Each kind of context manager, and the class that the error should name, if any."""
-    lock, rw = package.Lock("x", client=client), package.RWLock("x", client=client)
-    semaphore = package.Semaphore("x", 2, client=client)
+def context_managers(package: Any, client: fencedlock.Client) -> list[Any]:
+    """Return one context manager of each kind."""
+    lock = package.Lock("lock", client=client)
+    rw = package.RWLock("rw", client=client)
+    semaphore = package.Semaphore("semaphore", 2, client=client)
     return [
-        (package.RLock("x", client=client), "RLock"),
-        (package.FairLock("x", client=client), "FairLock"),
-        (lock, "Lock"),
-        (lock.within(1), ""),
-        (lock.attaching("secret"), ""),
-        (package.MultiLock([lock]), "MultiLock"),
-        (semaphore, "Semaphore"),
-        (semaphore.permit(), "Semaphore"),
-        (package.BoundedSemaphore("x", 2, client=client), "BoundedSemaphore"),
-        (rw.read, "RWLock"),
-        (rw.write, "RWLock"),
+        package.RLock("rlock", client=client),
+        package.FairLock("fair", client=client),
+        lock,
+        lock.within(1),
+        lock.attaching("secret"),
+        package.MultiLock([lock]),
+        semaphore,
+        semaphore.permit(),
+        rw.read,
+        rw.write,
     ]
 
 
-def test_async_with_on_a_blocking_lock_names_the_asyncio_package(connect: Connect) -> None:
+def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Connect) -> None:
     async def enter(manager: Any) -> None:
         async with manager:
             pytest.fail("it was entered")
 
-    async def enter_by_stack(manager: Any) -> None:
-        await AsyncExitStack().enter_async_context(manager)
-
-    client = connect("memory://")
-    election = client.Election("e")
-    with election.campaign() as term:
-        for manager, cls in [
-            *context_managers(fencedlock, client),
-            (client.RWLock("x"), "RWLock"),
-            (election, "Election"),
-            (term, "Election"),
-        ]:
-            with pytest.raises(TypeError, match=rf"use .*fencedlock\.asyncio\.?{cls}$"):
-                asyncio.run(enter(manager))
-            with pytest.raises(TypeError):
-                asyncio.run(enter_by_stack(manager))
-            assert not isinstance(manager, AbstractAsyncContextManager)
-            assert not hasattr(manager, "__aenter__")
-            assert not hasattr(manager, "__aexit__")
+    client = connect("memory://", namespace="statements")
+    for manager in context_managers(fencedlock, client):
+        with pytest.raises(TypeError, match="not support the asynchronous context manager"):
+            asyncio.run(enter(manager))
+        assert list(client.locks()) == []
 
 
-def test_with_on_an_asyncio_lock_says_to_use_async_with(connect: Connect) -> None:
-    client = connect("memory://")
-    cancelling: Any = fencedlock.asyncio.Lock("x", client=client).cancelling()
-    for manager, cls in [*context_managers(fencedlock.asyncio, client), (cancelling, "")]:
-        with pytest.raises(TypeError, match=f"use 'async with'.*{cls}"), manager:
+def test_with_on_an_asyncio_lock_fails_and_acquires_nothing(connect: Connect) -> None:
+    client = connect("memory://", namespace="statements")
+    cancelling = fencedlock.asyncio.Lock("lock", client=client).cancelling()
+    term = fencedlock.asyncio.Election("election", client=client).campaign()
+    for manager in [*context_managers(fencedlock.asyncio, client), cancelling, term]:
+        with pytest.raises(TypeError, match="not support the context manager"), manager:
             pytest.fail("it was entered")
-        with pytest.raises(TypeError):
-            ExitStack().enter_context(manager)
-        assert not isinstance(manager, AbstractContextManager)
-        assert not hasattr(manager, "__enter__")
-        assert not hasattr(manager, "__exit__")
-
-
-def test_a_subclass_can_inherit_async_with_from_a_later_base(connect: Connect) -> None:
-    class Mixin:
-        async def __aenter__(self) -> str:
-            return "entered"
-
-        async def __aexit__(self, *error: object) -> None:
-            pass
-
-    class Both(fencedlock.Lock, Mixin):
-        pass
-
-    async def enter() -> str:
-        async with Both("x", client=connect("memory://")) as result:
-            return result
-
-    assert asyncio.run(enter()) == "entered"
+        assert list(client.locks()) == []

@@ -27,7 +27,6 @@ from fencedlock._api.candidacy import (
 from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.locks import Lock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
@@ -148,7 +147,6 @@ class BaseElection(Primitive, Generic[_Term]):
         return partial(type(self), candidate=self.candidate, **options), (self.name,)
 
 
-@explaining("async with")
 class Election(BaseElection[Term]):
     """Leader election, which makes one of several running instances the leader.
 

@@ -26,7 +26,6 @@ from fencedlock._api.lock_group import (
 )
 from fencedlock._api.locks import BlockingLock, FairLock, Lock, RLock
 from fencedlock._api.statement import leave
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
@@ -255,7 +254,6 @@ def _release_together(
             releases.abandon()
 
 
-@explaining("async with")
 class MultiLock(BaseMultiLock[BlockingLock]):
     """A group of locks that are acquired together, either all of them or none.
 

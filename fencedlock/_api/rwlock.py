@@ -15,7 +15,6 @@ from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import Handle, handle_of
 from fencedlock._api.locks import FairLock
 from fencedlock._api.spec import LockKind, LockOptions, Primitive
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import READ, WRITE, PermitRequest
 from fencedlock._runtime.callbacks import LossCallback
@@ -202,7 +201,6 @@ class BaseRWLock(Primitive):
         return partial(type(self), **self._spec.pickled_options(type(self))), (self.name,)
 
 
-@explaining("async with")
 class RWLock(BaseRWLock):
     """A distributed read-write lock, held by any number of readers or by one writer.
 

@@ -21,7 +21,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import raise_unless_none, unless_checked
@@ -91,7 +90,6 @@ def _exit_of_class(
     manager._leave([], kind, error, trace)  # noqa: SLF001 - a class of this module
 
 
-@explaining("async with")
 class WithStatement:
     """The base class of context managers whose ``__exit__`` is watched by the heartbeat."""
 

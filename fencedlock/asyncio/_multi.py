@@ -20,7 +20,6 @@ from fencedlock._api.lock_group import (
     timeout_until,
 )
 from fencedlock._api.multi import BaseMultiLock
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
@@ -37,7 +36,6 @@ from fencedlock.asyncio._statements import leave, report_rollback
 from fencedlock.errors import FencedLockError, LockLostError
 
 
-@explaining("with")
 class MultiLock(BaseMultiLock[TaskLock]):
     """A group of asyncio locks that are acquired together, either all of them or none.
 

@@ -13,7 +13,6 @@ from fencedlock._api.handle import handle_of
 from fencedlock._api.ledger import Returned, Statement
 from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, give_back, timeout_of
 from fencedlock._api.semaphore import BaseSemaphore
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._core.owners import Owner
 from fencedlock._runtime.nesting import enclose
@@ -110,7 +109,6 @@ def _exit_of_class(
     return semaphore._leave([], kind, error, trace)  # noqa: SLF001 - a class of this module
 
 
-@explaining("with")
 class Semaphore(BaseSemaphore[Permit]):
     """A distributed semaphore for asyncio tasks.
 

@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.holding import unless_checked
@@ -58,7 +57,6 @@ async def report_rollback(holds: list[Hold | None], error: BaseException | None)
         await asyncio.to_thread(raise_if_rolled_back, suspects, error)
 
 
-@explaining("with")
 class _Statement:
     """An ``async with`` that gets a lock in a special way, and releases it in the usual way."""
 
@@ -149,7 +147,6 @@ class LostEvent:
         return True
 
 
-@explaining("with")
 class Cancelling:
     """An ``async with`` whose body is cancelled when the lease is lost.
 
