@@ -43,7 +43,7 @@ from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostE
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
-_BUSY = ("wait", "skip", "raise", "retry")
+_BUSY = ("wait", "skip", "retry")
 
 _permits_of_calls: weakref.WeakSet[Handle] = weakref.WeakSet()
 """The handles of the permits that ``@limited`` has created.
@@ -86,14 +86,14 @@ def exclusive(name: str, *, busy: Literal["skip"], **options: Unpack[Options]) -
 
 @overload
 def exclusive(
-    name: str, *, busy: Literal["wait", "raise", "retry"] = "wait", **options: Unpack[Options]
+    name: str, *, busy: Literal["wait", "retry"] = "wait", **options: Unpack[Options]
 ) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]: ...
 
 
 def exclusive(
     name: str,
     *,
-    busy: Literal["wait", "skip", "raise", "retry"] = "wait",
+    busy: Literal["wait", "skip", "retry"] = "wait",
     timeout: float | timedelta | None = None,
     at_least: float | timedelta = 0.0,
     client: Client | None = None,
@@ -115,11 +115,11 @@ def exclusive(
         busy: What a call does if the lock is still busy when the timeout expires. Defaults to
             ``"wait"``.
 
-            - ``"wait"`` and ``"raise"`` raise :class:`AcquireTimeoutError`. They differ only in
-              their default timeout.
+            - ``"wait"`` raises :class:`AcquireTimeoutError`. To raise it without waiting, pass
+              ``timeout=0``.
             - ``"skip"`` returns None without running the function.
             - ``"retry"`` retries the current Celery task, using the task's retry settings. Outside
-              a Celery task, it behaves like ``"raise"``.
+              a Celery task, it raises :class:`AcquireTimeoutError`.
 
         timeout: The maximum time to wait, in seconds or as a ``timedelta``. By default,
             ``busy="wait"`` waits forever and the other modes try once.
@@ -178,7 +178,7 @@ def limited(
     name: str,
     value: int,
     *,
-    busy: Literal["wait", "raise", "retry"] = "wait",
+    busy: Literal["wait", "retry"] = "wait",
     **options: Unpack[LimitOptions],
 ) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]: ...
 
@@ -187,7 +187,7 @@ def limited(
     name: str,
     value: int,
     *,
-    busy: Literal["wait", "skip", "raise", "retry"] = "wait",
+    busy: Literal["wait", "skip", "retry"] = "wait",
     timeout: float | timedelta | None = None,
     client: Client | None = None,
     ttl: float | timedelta | None = None,
@@ -207,8 +207,7 @@ def limited(
             replaced with that argument of each call.
         value: The maximum number of concurrent calls.
         busy: What a call does if no permit is free when the timeout expires. The choices are
-            ``"wait"`` (the default), ``"raise"``, ``"skip"`` and ``"retry"``. See
-            :func:`exclusive`.
+            ``"wait"`` (the default), ``"skip"`` and ``"retry"``. See :func:`exclusive`.
         timeout: The maximum time to wait, in seconds or as a ``timedelta``. By default,
             ``busy="wait"`` waits forever and the other modes try once.
         client: The client of the lock server. Defaults to the default client at the time of each
@@ -338,7 +337,10 @@ def _raise_if_unfinished(function: Callable[..., Any], result: Any) -> Any:
 def _checked_timeout(busy: str, timeout: float | timedelta | None) -> float | None:
     """Return for how many seconds a call waits, None for ever. Raises ConfigurationError."""
     if busy not in _BUSY:
-        raise ConfigurationError(f"busy must be one of {', '.join(_BUSY)}, not {busy!r}")
+        raise ConfigurationError(
+            f"busy must be one of {', '.join(_BUSY)}, not {busy!r}. To get an error at once if "
+            "the lock is busy, pass timeout=0 instead"
+        )
     if timeout is None:
         return None if busy == "wait" else 0.0
     try:

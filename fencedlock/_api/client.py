@@ -38,7 +38,6 @@ from fencedlock._runtime.cohort import (
     BATCH_SECONDS,
     ENTRY_SECONDS,
 )
-from fencedlock._runtime.detaching import is_secret
 from fencedlock._runtime.holding import sync_depth
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import FencingToken, slot_name, split_slot
@@ -270,31 +269,6 @@ class Client(BaseClient):
             A new election object, which is not campaigning yet.
         """
         return _Election(name, candidate=candidate, client=self, **options)
-
-    def attach(self, secret: str, name: str, **options: Unpack[LockOptions]) -> _Lock:
-        """Take over a detached lock, keeping its fencing token.
-
-        This method is a shortcut that creates a :class:`fencedlock.Lock` and calls its ``attach()``
-        method. For a ``with`` statement, use ``client.Lock(name).attaching(secret)``.
-
-        Args:
-            secret: The string that :meth:`fencedlock.RLock.detach` returned.
-            name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
-
-        Returns:
-            A :class:`fencedlock.Lock` that holds the lock. You must release it.
-
-        Raises:
-            FencedLockError: Any error that :meth:`fencedlock.RLock.attach` raises.
-        """
-        if is_secret(name) and not is_secret(secret):  # no message may show it
-            raise ConfigurationError(
-                "the arguments are in the wrong order: call attach(secret, name)"
-            )
-        lock = self.Lock(name, **options)
-        lock.attach(secret)
-        return lock
 
     def statistics(self, groups: Iterable[str] = ()) -> Statistics:
         """Start collecting metrics for this client's locks, and return them.

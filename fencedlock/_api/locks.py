@@ -163,9 +163,8 @@ class BlockingLock(WithStatement, BaseLock):
                 whole seconds, and to the server's minimum lease.
 
         Returns:
-            A single-use secret for :meth:`attach`, :meth:`attaching` or
-            :meth:`fencedlock.Client.attach`. Anyone who knows the secret can take over the lock, so
-            keep the secret out of logs.
+            A single-use secret for :meth:`attach` or :meth:`attaching`. Anyone who knows the secret
+            can take over the lock, so keep the secret out of logs.
 
         Raises:
             NotOwnedError: The caller does not hold the lock.

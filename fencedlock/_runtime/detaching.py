@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -25,8 +24,6 @@ from fencedlock._runtime.holding import (
 from fencedlock.errors import LockLostError, NotOwnedError
 
 _SECRET_BYTES = 32
-_SECRET = re.compile(r"[\w-]{43}", re.ASCII)
-"""Matches that many random bytes in URL-safe Base64."""
 
 
 def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
@@ -66,11 +63,6 @@ def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[
         for token in sorted({hold.granted, hold.token}):
             clean_up(state, hold, partial(hold.bound.force_release, token))
         raise
-
-
-def is_secret(text: str) -> bool:
-    """Return True if the text looks like a result of :func:`detach`."""
-    return isinstance(text, str) and _SECRET.fullmatch(text) is not None
 
 
 def detached_by(secret: str) -> str:

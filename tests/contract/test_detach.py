@@ -23,6 +23,7 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import ExpiringLock
 from fencedlock.testing import lose
 from tests.support.contenders import Contender
+from tests.support.detaching import attached
 from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
@@ -116,20 +117,20 @@ def test_a_secret_serves_once_and_only_for_its_lock(
     secret, secret_of_second = lock.detach(), second.detach()
     for wrong in ("", "x", secret[:-1], secret_of_second, "\ud800", secret + " "):
         with pytest.raises(NotOwnedError, match=r"can't attach lock .* with this secret"):
-            client.attach(wrong, name)
+            attached(client, wrong, name)
         with pytest.raises(NotOwnedError):
             lock.attach(wrong)
     with pytest.raises(TypeError, match="must be a str"):
-        client.attach(secret.encode(), name)
+        attached(client, secret.encode(), name)
     assert client.inspect(name).detached
     other.ask("attach", name, secret)
-    for client_or_lock in (lambda: client.attach(secret, name), lambda: lock.attach(secret)):
+    for client_or_lock in (lambda: attached(client, secret, name), lambda: lock.attach(secret)):
         with pytest.raises(NotOwnedError):
             client_or_lock()
     other.ask("release", name)
     with pytest.raises(NotOwnedError):
-        client.attach(secret, name)
-    client.attach(secret_of_second, f"{name}/2").release()
+        attached(client, secret, name)
+    attached(client, secret_of_second, f"{name}/2").release()
 
 
 @CLASSES
@@ -181,7 +182,7 @@ def test_if_nobody_attaches_it_the_lease_runs_out(
     assert after.acquire(timeout=60)
     assert time.monotonic() - begun >= 2
     assert after.abandoned is True
-    for attach in (lambda: client.attach(secret, name), lambda: lock.attach(secret)):
+    for attach in (lambda: attached(client, secret, name), lambda: lock.attach(secret)):
         with pytest.raises(NotOwnedError):
             attach()
     after.release()
@@ -271,12 +272,12 @@ def test_a_statement_leaves_the_hold_alone_that_another_thread_has_attached_by_i
     cls: str, client: fencedlock.Client, name: str
 ) -> None:
     lock = getattr(client, cls)(name)
-    attached, go_on = threading.Event(), threading.Event()
+    has_attached, go_on = threading.Event(), threading.Event()
     owned: list[bool] = []
 
     def attach(secret: str) -> None:
         lock.attach(secret)
-        attached.set()
+        has_attached.set()
         go_on.wait(60)
         owned.append(lock.owned())
         lock.release()
@@ -284,7 +285,7 @@ def test_a_statement_leaves_the_hold_alone_that_another_thread_has_attached_by_i
     with lock:
         thread = threading.Thread(target=attach, args=(lock.detach(),))
         thread.start()
-        attached.wait(60)
+        has_attached.wait(60)
     assert client.inspect(name).locked
     go_on.set()
     thread.join(60)
@@ -379,10 +380,10 @@ def test_the_secret_is_not_shown(
         lock.acquire()
         secret = lock.detach()
         seen = [repr(lock), repr(client.inspect(name)), repr(client)]
-        mine = client.attach(secret, name)
+        mine = attached(client, secret, name)
         seen += [repr(mine), repr(client.inspect(name))]
         with pytest.raises(NotOwnedError) as error:
-            client.attach(secret, name)
+            attached(client, secret, name)
         mine.release()
     seen += [repr(error.value), caplog.text]
     assert not any(secret in text for text in seen)
@@ -405,7 +406,7 @@ def test_waiters_keep_their_order(
         threads.append(threading.Thread(target=wait, args=(number,)))
         threads[-1].start()
         eventually(lambda: len(client.inspect(name).waiters) == len(threads))
-    mine = client.attach(lock.detach(), name)
+    mine = attached(client, lock.detach(), name)
     assert len(client.inspect(name).waiters) == 3
     mine.release()
     for thread in threads:
@@ -424,7 +425,7 @@ def test_a_detached_lock_outlives_its_client(
     with client.Lock(name).attaching(secret) as same:
         assert same == token
     with pytest.raises(fencedlock.ConfigurationError):
-        mine.attach(secret, name)
+        attached(mine, secret, name)
     with pytest.raises(fencedlock.ConfigurationError):
         lock.attach(secret)
 
@@ -437,7 +438,7 @@ def test_a_detached_lock_can_be_taken_by_force(
     token, secret = lock.token, lock.detach(ttl=600)
     assert connect(backend.url).force_release(name) == token
     with pytest.raises(NotOwnedError):
-        client.attach(secret, name)
+        attached(client, secret, name)
     with client.RLock(name) as later:
         assert later > token
 
@@ -449,7 +450,7 @@ def test_an_attached_hold_is_renewed_and_lost_like_any_other(
     client = connect(backend.url, ttl=1)
     lock, lost = client.RLock(name), []
     lock.acquire()
-    mine = client.attach(lock.detach(), name, on_lost=lambda lock, reason: lost.append(reason))
+    mine = attached(client, lock.detach(), name, on_lost=lambda lock, reason: lost.append(reason))
     asked_at = time.monotonic()
     while time.monotonic() < asked_at + 3:
         mine.ensure_held()
@@ -466,7 +467,7 @@ def test_an_attached_lock_whose_handle_is_gone_is_released(
     lock = client.RLock(name)
     lock.acquire()
     with pytest.warns(ResourceWarning, match="was garbage-collected"):
-        client.attach(lock.detach(), name)
+        attached(client, lock.detach(), name)
     eventually(lambda: not client.inspect(name).locked)
 
 
@@ -538,7 +539,7 @@ class TestPackets:
         with remote.Lock(name).attaching(secret) as same:
             assert same == token
             with pytest.raises(NotOwnedError):
-                client.attach(secret, name)
+                attached(client, secret, name)
         assert not client.inspect(name).locked
 
     @pytest.mark.slow
@@ -581,7 +582,7 @@ class TestPackets:
         token, secret = lock.token, lock.detach(ttl=60)
         wire.rule = lambda request: fate if is_about(wire, request, name) else None
         with pytest.raises(fencedlock.BackendUnavailableError):
-            remote.attach(secret, name)
+            attached(remote, secret, name)
         return token, secret
 
     def test_nobody_asks_again_for_a_hold_that_was_perhaps_attached(
@@ -633,7 +634,7 @@ class TestPackets:
         )
         lock.acquire()
         assert wire.held
-        client.attach(lock.detach(), name).release()
+        attached(client, lock.detach(), name).release()
         wire.deliver()
         info = client.inspect(name)
         assert not info.locked
@@ -659,7 +660,7 @@ def test_the_server_is_away_for_a_moment(
     token, secret = lock.token, lock.detach(ttl=60)
     server.freeze()
     got: list[Any] = []
-    thread = threading.Thread(target=lambda: got.append(other.attach(secret, name)))
+    thread = threading.Thread(target=lambda: got.append(attached(other, secret, name)))
     thread.start()
     eventually(lambda: other._state.outage.since is not None)
     server.thaw()
@@ -682,9 +683,9 @@ def test_the_server_stays_away(
     server.freeze()
     for _ in range(2):
         with pytest.raises(fencedlock.BackendUnavailableError):
-            other.attach(secret, name)
+            attached(other, secret, name)
     server.thaw()
-    other.attach(secret, name).release()
+    attached(other, secret, name).release()
     assert not client.inspect(name).locked
 
 
@@ -710,18 +711,6 @@ def test_a_client_that_is_closed_while_it_attaches_leaves_it_detached(
     with client.Lock(name).attaching(secret) as same:
         assert same == token
     other._state.closed = False
-
-
-def test_a_secret_that_is_passed_as_the_name_is_not_shown(
-    client: fencedlock.Client, name: str
-) -> None:
-    lock = client.Lock(name)
-    lock.acquire()
-    secret = lock.detach()
-    with pytest.raises(fencedlock.ConfigurationError, match="wrong order") as caught:
-        client.attach(name, secret)
-    assert secret not in str(caught.value)
-    client.attach(secret, name).release()
 
 
 def test_the_expiry_of_a_detached_hold_is_changed_by_its_token(

@@ -134,12 +134,15 @@ def test_a_busy_call_is_skipped_raises_or_waits(
 ) -> None:
     calls: list[int] = []
     skip = made(shape, calls.append, name, busy="skip", timeout=timeout, client=client)
-    refuse = made(shape, calls.append, name, busy="raise", timeout=timeout, client=client)
+    refuse = made(shape, calls.append, name, timeout=timeout or 0, client=client)
+    outside_celery = made(shape, calls.append, name, busy="retry", client=client)
     wait = made(shape, calls.append, name, timeout=timeout, client=client)
     assert other.ask("acquire", name)
     assert skip(1) is None
     with pytest.raises(fencedlock.AcquireTimeoutError, match="timed out" if timeout else "is busy"):
         refuse(2)
+    with pytest.raises(fencedlock.AcquireTimeoutError, match="is busy"):
+        outside_celery(2)
     if timeout is not None:
         with pytest.raises(fencedlock.AcquireTimeoutError, match="timed out after 1 s"):
             wait(3)

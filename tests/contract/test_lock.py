@@ -282,7 +282,8 @@ def test_each_operation_works_on_each_kind_of_server(client: fencedlock.Client, 
     with lock as token:
         lock.renew(20)
         secret = lock.detach()
-    attached = client.attach(secret, name)
+    attached = client.Lock(name)
+    attached.attach(secret)
     assert attached.token == token
     assert client.force_release(name) == token
     with pytest.raises(LockLostError):

@@ -99,11 +99,11 @@ def test_a_task_that_its_parent_excludes_is_told(sides: str, client: Client, nam
 
 
 def test_nested_limited_calls_share_a_permit(client: Client, name: str) -> None:
-    @fencedlock.limited(name, 1, client=client, busy="raise")
+    @fencedlock.limited(name, 1, client=client, timeout=0)
     def call(depth: int) -> Any:
         return call(depth - 1) if depth else fencedlock.assert_held(name)
 
-    @fencedlock.limited(name, 1, client=client, busy="raise")
+    @fencedlock.limited(name, 1, client=client, timeout=0)
     async def await_call(depth: int) -> Any:
         with pytest.raises(fencedlock.AcquireTimeoutError):
             await asyncio.create_task(await_call(0))  # concurrent work needs its own permit

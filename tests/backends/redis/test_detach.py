@@ -10,6 +10,7 @@ import pytest
 import fencedlock
 from fencedlock._api.handle import handle_of
 from fencedlock._runtime.detaching import detached_by
+from tests.support.detaching import attached
 from tests.support.servers import RedisServer, queue_entry
 from tests.support.waiting import eventually
 
@@ -30,7 +31,7 @@ def test_the_server_does_not_know_the_secret(
         assert found[b"owner"].decode() == detached_by(secret)
         assert not any(secret.encode() in value for value in found.values())
         assert 590 < client.inspect(name).remaining <= 600
-        mine = client.attach(secret, name)
+        mine = attached(client, secret, name)
         assert raw.hget(key_of(name), "owner").decode() == handle_of(mine).own_hold().claim_id
         assert client.inspect(name).remaining <= 10
     mine.release()
@@ -58,7 +59,7 @@ def test_a_server_without_memory_detaches_and_attaches(
     with server.client() as raw:
         raw.config_set("maxmemory", "1")
         secret = lock.detach()
-        mine = other.attach(secret, name)
+        mine = attached(other, secret, name)
         mine.renew()
         mine.release()
         raw.config_set("maxmemory", "0")

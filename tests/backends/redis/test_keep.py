@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from tests.support.detaching import attached
 from tests.support.fixture_types import Connect
 from tests.support.servers import RedisServer, queue_entry
 from tests.support.waiting import eventually
@@ -83,7 +84,7 @@ def test_the_server_remembers_a_closed_lock_for_longer_than_its_token(
         for each in (kept.name, detached.name, renewed.name, token.lock):
             assert raw.pttl(f"fencedlock:{{{each}}}") > 500_000
     renewed.release()
-    client.attach(secret, detached.name).release()
+    attached(client, secret, detached.name).release()
     with pytest.raises(fencedlock.ConfigurationError, match="forget who holds"):
         client.RLock(name, ttl=600)
     with pytest.raises(fencedlock.ConfigurationError, match="forget who holds"):

@@ -1,0 +1,14 @@
+"""A shortcut for the tests of detached locks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import fencedlock
+
+
+def attached(client: fencedlock.Client, secret: str, name: str, **options: Any) -> fencedlock.Lock:
+    """Return a new Lock that has taken over a detached lock."""
+    lock = client.Lock(name, **options)
+    lock.attach(secret)
+    return lock
