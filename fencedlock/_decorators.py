@@ -361,9 +361,7 @@ class _Kept(BaseLock):
     def __init__(self, name: str, *, at_least_seconds: float = 0.0, **settings: Any) -> None:
         super().__init__(name, **settings)
         if at_least_seconds:
-            self._handle.settings.state.backend.capabilities.require(
-                Feature.KEEP, "@exclusive(at_least=...)"
-            )
+            self._handle.require(Feature.KEEP, "@exclusive(at_least=...)")
         self._at_least_seconds = at_least_seconds
         self._keep_until = 0.0
 

@@ -66,12 +66,17 @@ def test_a_callback_of_the_client_is_refused_with_advice(cls: Any, callback: str
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
-def test_both_sides_of_an_rwlock_have_the_signatures_of_an_rlock(package: Any) -> None:
+def test_both_sides_of_an_rwlock_are_acquired_like_an_rlock(package: Any) -> None:
     rw = package.RWLock("x")
-    for method in ("acquire", "release"):
-        expected = inspect.signature(getattr(package.RLock("x"), method))
-        assert inspect.signature(getattr(rw.read, method)) == expected
-        assert inspect.signature(getattr(rw.write, method)) == expected
+    expected = inspect.signature(package.RLock("x").acquire)
+    assert inspect.signature(rw.read.acquire) == expected
+    assert inspect.signature(rw.write.acquire) == expected
+
+
+@pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
+@pytest.mark.parametrize("name", ["Permit", "Term", "ReadLock", "WriteLock"])
+def test_only_exclusive_locks_can_be_kept(package: Any, name: str) -> None:
+    assert list(inspect.signature(getattr(package, name).release).parameters) == ["self"]
 
 
 @pytest.mark.parametrize("base", [fencedlock.Semaphore, fencedlock.RWLock, fencedlock.Election])

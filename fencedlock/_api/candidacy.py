@@ -1,7 +1,7 @@
 """The machinery of leader election, for threads and for tasks.
 
 An election is a fair, exclusive lock whose holder has a label. Decision 23 gives the reasons. An
-``Election`` has a :class:`Candidacy`, and each of its terms is a Lock with a :class:`TermHandle`.
+``Election`` has a :class:`Candidacy`, and each of its terms is a lock with a :class:`TermHandle`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from urllib.parse import quote, unquote
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import ObjectOwned, handle_of
 from fencedlock._api.spec import LockSpec
-from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.claims import KEPT, LOST, Hold
 from fencedlock._core.failures import is_kind_conflict
@@ -184,11 +183,6 @@ class TermHandle(ObjectOwned):
             return isinstance(each, StaleTokenError) and each.presented == hold.token
 
         return ExceptionGroup("", [error]).split(is_refusal)[1] is None
-
-    def refuse_unless_plain(self, needs: Feature, what: str) -> NoReturn:  # noqa: ARG002
-        raise ConfigurationError(
-            f"{what} is supported only by RLock, FairLock and Lock, not by a Term"
-        )
 
 
 def _held_terms_here() -> list[TermHandle]:

@@ -25,7 +25,7 @@ from fencedlock._api.candidacy import (
     may_campaign_again,
 )
 from fencedlock._api.handle import handle_of, hurry_releases
-from fencedlock._api.locks import Lock
+from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.callbacks import LossCallback
@@ -42,7 +42,7 @@ _R = TypeVar("_R")
 _Term = TypeVar("_Term", bound=BaseTerm)
 
 
-class Term(BaseTerm, Lock):
+class Term(BaseTerm, ObjectOwnedLock):
     """The period during which one candidate is the leader.
 
     :meth:`Election.campaign` returns a term, and :meth:`Election.run` passes a term to your
@@ -97,17 +97,14 @@ class Term(BaseTerm, Lock):
                     raise
         return False
 
-    def release(self, *, keep: float | timedelta = 0.0) -> None:
+    def release(self) -> None:
         """Give up the leadership. Releasing a term a second time does nothing.
-
-        Args:
-            keep: Not supported. Leave it at the default, 0.
 
         Raises:
             LockLostError: The lease was lost before the release.
         """
         with suppress(NotOwnedError):
-            super().release(keep=keep)
+            super().release()
         self._handle.stop_timer()
 
     def __enter__(self) -> Self:  # type: ignore[override]

@@ -365,17 +365,15 @@ class Handle:
 
     # --- the features of exclusive locks
 
-    def refuse_unless_plain(self, needs: Feature, what: str) -> None:
-        """Raise ConfigurationError if the backend lacks a feature, or if this is a shared lock."""
-        self.settings.state.backend.capabilities.require(needs, what)
-        if self.permit_request is not None:
-            raise ConfigurationError(f"{what} is supported only by RLock, FairLock and Lock")
+    def require(self, feature: Feature, what: str) -> None:
+        """Raise ConfigurationError if the backend lacks the feature that ``what`` needs."""
+        self.settings.state.backend.capabilities.require(feature, what)
 
     def checked_keep(self, keep: float | timedelta) -> float:
         """Return the seconds for ``release(keep=...)``, or raise ConfigurationError."""
         seconds = checked_keep(keep)
         if seconds:
-            self.refuse_unless_plain(Feature.KEEP, "release(keep=...)")
+            self.require(Feature.KEEP, "release(keep=...)")
         return seconds
 
     def nested_keep_error(self, depth: int) -> ConfigurationError:
@@ -386,7 +384,7 @@ class Handle:
 
     def to_detach(self, ttl: float | timedelta | None) -> NewLease:
         """Check the call of ``detach``. Return the hold, and how long it lasts while detached."""
-        self.refuse_unless_plain(Feature.DETACH, "detach()")
+        self.require(Feature.DETACH, "detach()")
         hold = self.own_hold("cannot detach un-acquired lock")
         lease_seconds = hold.lease_seconds if ttl is None else checked_ttl(ttl)
         if hold.depth > 1:
@@ -404,7 +402,7 @@ class Handle:
     def raise_if_not_attachable(self) -> None:
         """Raise an error on a quorum, or if the caller already has a hold, even a lost one."""
         self.bind()
-        self.refuse_unless_plain(Feature.DETACH, "attach()")
+        self.require(Feature.DETACH, "attach()")
         hold = self.hold()
         if hold is not None:
             raise_if_lost(self.settings.state, hold)
@@ -555,7 +553,7 @@ class CallerOwned(Handle):
             )
         return False
 
-    def release(self, keep: float | timedelta) -> None:
+    def release(self, keep: float | timedelta = 0.0) -> None:
         """Release one level of the caller's hold. The last level blocks for the response."""
         if not initialized[0]:
             reset_if_forked()
@@ -635,7 +633,7 @@ class ObjectOwned(Handle):
             return self._acquire_pinned(self._owner.here(), timeout_seconds, cancel)
         return acquire(self.settings, self._owner.here(), timeout_seconds, cancel)
 
-    def release(self, keep: float | timedelta) -> None:
+    def release(self, keep: float | timedelta = 0.0) -> None:
         """Release the hold, and block for the response."""
         keep_seconds = 0.0 if keep == 0 else self.checked_keep(keep)
         hold = self.begin_release()

@@ -2,6 +2,9 @@
 
 These classes check arguments and document the behaviour. The work is done by their handles
 (``handle.py``), and the ``with`` statement is in ``statement.py``.
+
+Permits, terms and the sides of a read-write lock can't be detached or kept, so they inherit only
+from :class:`CallerOwnedLock` or :class:`ObjectOwnedLock`.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ class BlockingLock(WithStatement, BaseLock):
         """Acquire the lock."""
         raise NotImplementedError
 
-    def release(self, *, keep: float | timedelta = 0.0) -> None:
+    def release(self) -> None:
         """Release the lock."""
         raise NotImplementedError
 
@@ -146,6 +149,163 @@ class BlockingLock(WithStatement, BaseLock):
         lease = self._handle.to_renew(ttl)
         renew(self._handle.settings.state, lease.hold, lease.seconds)
 
+    # --- private methods of threading.RLock that the standard library calls
+
+    def _release_save(self) -> int:
+        try:
+            return self._handle.release_all_levels()
+        except BaseException:
+            leave_condition()
+            raise
+
+    def _acquire_restore(self, depth: int) -> None:
+        try:
+            self._handle.restore_levels(depth)
+        except BaseException:
+            leave_condition()
+            raise
+
+    def _at_fork_reinit(self) -> None:
+        """Do nothing. In a forked child, the client has already forgotten the parent's holds."""
+
+
+class CallerOwnedLock(BlockingLock):
+    """The base class of the reentrant locks, which belong to the thread that acquired them."""
+
+    _handle_class = CallerOwned
+    _handle: CallerOwned
+
+    def acquire(
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
+    ) -> bool:
+        """Acquire the lock, waiting for it if necessary.
+
+        If the calling thread already holds the lock, the call increases :attr:`depth` and returns
+        at once. Each successful call needs a matching :meth:`release`.
+
+        Args:
+            blocking: If False, try once and do not wait. Defaults to True.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
+            cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
+                Defaults to None.
+
+        Returns:
+            True if the lock was acquired. False if the lock was still busy when the timeout
+            expired.
+
+        Raises:
+            AcquireCancelledError: ``cancel.cancel()`` was called, or the client was closed during
+                the wait.
+            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
+                timeout, the limit is the client's ``outage_timeout``.
+            BackendError: The server returned an error.
+            LockLostError: This thread lost the lock earlier and has not released it yet.
+            WouldDeadlockError: Waiting would block the thread that has to release the lock. For
+                example, another coroutine in this thread holds the lock, and could not run while
+                this call waits.
+            ConfigurationError: No server is configured, the client is closed, or the name is in use
+                by a semaphore or a read-write lock.
+            ValueError: ``timeout`` is negative (other than -1), or is combined with
+                ``blocking=False``.
+
+        Example:
+            >>> lock = fencedlock.RLock("orders/42")
+            >>> if lock.acquire(timeout=5):
+            ...     try:
+            ...         print("acquired")
+            ...     finally:
+            ...         lock.release()
+            acquired
+        """
+        # The common case skips a call, because every acquisition passes through here.
+        seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
+        return self._handle.acquire(seconds, cancel)
+
+    def release(self) -> None:
+        """Release the lock.
+
+        If the thread has acquired the lock several times, only the last release frees the lock.
+
+        Raises:
+            NotOwnedError: The calling thread does not hold the lock.
+            LockLostError: The lease was lost before the release.
+        """
+        self._handle.release()
+
+
+class ObjectOwnedLock(BlockingLock):
+    """The base class of the locks that are not reentrant, and that any thread can release."""
+
+    _handle_class = ObjectOwned
+    _handle: ObjectOwned
+
+    def acquire(
+        self,
+        blocking: bool = True,
+        timeout: float | timedelta = -1,
+        *,
+        cancel: Cancellation | None = None,
+    ) -> bool:
+        """Acquire the lock, waiting for it if necessary.
+
+        The lock is not reentrant. If this object already holds the lock, the call waits until
+        another thread or task releases the lock.
+
+        Args:
+            blocking: If False, try once and do not wait. Defaults to True.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
+            cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
+                Defaults to None.
+
+        Returns:
+            True if the lock was acquired. False if the lock was still busy when the timeout
+            expired.
+
+        Raises:
+            AcquireCancelledError: ``cancel.cancel()`` was called, or the client was closed during
+                the wait.
+            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
+                timeout, the limit is the client's ``outage_timeout``.
+            BackendError: The server returned an error.
+            WouldDeadlockError: Waiting would block the thread that has to release the lock.
+            ConfigurationError: No server is configured, the client is closed, or the name is in use
+                by a semaphore or a read-write lock.
+            ValueError: ``timeout`` is negative (other than -1), or is combined with
+                ``blocking=False``.
+        """
+        seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
+        return self._handle.acquire(seconds, cancel)
+
+    def release(self) -> None:
+        """Release what this object holds, from any thread or task.
+
+        Raises:
+            NotOwnedError: This object holds nothing.
+            LockLostError: The lease was lost before the release.
+        """
+        self._handle.release()
+
+    def _leave(
+        self, watches: list[ExitWatch], _kind: object, error: BaseException | None, _trace: object
+    ) -> None:
+        self._handle.take_over(watches[0].hold if watches else None)
+        leave(self, watches, _kind, error, _trace)
+
+    def _at_fork_reinit(self) -> None:
+        """Make the lock free. In a forked child it is already free."""
+        if self._is_owned():
+            self.release()
+
+
+class DetachableLock(BlockingLock):
+    """The methods that pass a held lock to another process. Only exclusive locks have them."""
+
     def detach(self, *, ttl: float | timedelta | None = None) -> str:
         """Give up ownership without releasing the lock, so that another process can take it over.
 
@@ -234,27 +394,8 @@ class BlockingLock(WithStatement, BaseLock):
         fallback = None if or_acquire_within is None else self.within(or_acquire_within)
         return Attaching(self, secret, fallback)
 
-    # --- private methods of threading.RLock that the standard library calls
 
-    def _release_save(self) -> int:
-        try:
-            return self._handle.release_all_levels()
-        except BaseException:
-            leave_condition()
-            raise
-
-    def _acquire_restore(self, depth: int) -> None:
-        try:
-            self._handle.restore_levels(depth)
-        except BaseException:
-            leave_condition()
-            raise
-
-    def _at_fork_reinit(self) -> None:
-        """Do nothing. In a forked child, the client has already forgotten the parent's holds."""
-
-
-class RLock(BlockingLock):
+class RLock(CallerOwnedLock, DetachableLock):
     """A reentrant distributed lock, with the interface of ``threading.RLock``.
 
     ``with lock as token:`` acquires the lock, provides its :term:`fencing token`, and releases the
@@ -300,59 +441,6 @@ class RLock(BlockingLock):
     """
 
     _kind = LockKind(fair=False)
-    _handle_class = CallerOwned
-    _handle: CallerOwned
-
-    def acquire(
-        self,
-        blocking: bool = True,
-        timeout: float | timedelta = -1,
-        *,
-        cancel: Cancellation | None = None,
-    ) -> bool:
-        """Acquire the lock, waiting for it if necessary.
-
-        If the calling thread already holds the lock, the call increases :attr:`depth` and returns
-        at once. Each successful call needs a matching :meth:`release`.
-
-        Args:
-            blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
-                without waiting. The default, -1, waits forever.
-            cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
-                Defaults to None.
-
-        Returns:
-            True if the lock was acquired. False if the lock was still busy when the timeout
-            expired.
-
-        Raises:
-            AcquireCancelledError: ``cancel.cancel()`` was called, or the client was closed during
-                the wait.
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
-            BackendError: The server returned an error.
-            LockLostError: This thread lost the lock earlier and has not released it yet.
-            WouldDeadlockError: Waiting would block the thread that has to release the lock. For
-                example, another coroutine in this thread holds the lock, and could not run while
-                this call waits.
-            ConfigurationError: No server is configured, the client is closed, or the name is in use
-                by a semaphore or a read-write lock.
-            ValueError: ``timeout`` is negative (other than -1), or is combined with
-                ``blocking=False``.
-
-        Example:
-            >>> lock = fencedlock.RLock("orders/42")
-            >>> if lock.acquire(timeout=5):
-            ...     try:
-            ...         print("acquired")
-            ...     finally:
-            ...         lock.release()
-            acquired
-        """
-        # The common case skips a call, because every acquisition passes through here.
-        seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
-        return self._handle.acquire(seconds, cancel)
 
     def release(self, *, keep: float | timedelta = 0.0) -> None:
         """Release the lock.
@@ -421,7 +509,7 @@ class FairLock(RLock):
     _kind = LockKind(fair=True)
 
 
-class Lock(BlockingLock):
+class Lock(ObjectOwnedLock, DetachableLock):
     """A non-reentrant lock that any thread can release, like ``threading.Lock``.
 
     The lock belongs to the ``Lock`` object, not to a thread. Use this class when one thread or task
@@ -462,46 +550,6 @@ class Lock(BlockingLock):
     """
 
     _kind = LockKind(fair=True)
-    _handle_class = ObjectOwned
-    _handle: ObjectOwned
-
-    def acquire(
-        self,
-        blocking: bool = True,
-        timeout: float | timedelta = -1,
-        *,
-        cancel: Cancellation | None = None,
-    ) -> bool:
-        """Acquire the lock, waiting for it if necessary.
-
-        The lock is not reentrant. If this object already holds the lock, the call waits until
-        another thread or task releases the lock.
-
-        Args:
-            blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
-                without waiting. The default, -1, waits forever.
-            cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
-                Defaults to None.
-
-        Returns:
-            True if the lock was acquired. False if the lock was still busy when the timeout
-            expired.
-
-        Raises:
-            AcquireCancelledError: ``cancel.cancel()`` was called, or the client was closed during
-                the wait.
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
-            BackendError: The server returned an error.
-            WouldDeadlockError: Waiting would block the thread that has to release the lock.
-            ConfigurationError: No server is configured, the client is closed, or the name is in use
-                by a semaphore or a read-write lock.
-            ValueError: ``timeout`` is negative (other than -1), or is combined with
-                ``blocking=False``.
-        """
-        seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
-        return self._handle.acquire(seconds, cancel)
 
     def release(self, *, keep: float | timedelta = 0.0) -> None:
         """Release the lock, from any thread or task.
@@ -523,14 +571,3 @@ class Lock(BlockingLock):
                 object still holds the lock.
         """
         self._handle.release(keep)
-
-    def _leave(
-        self, watches: list[ExitWatch], _kind: object, error: BaseException | None, _trace: object
-    ) -> None:
-        self._handle.take_over(watches[0].hold if watches else None)
-        leave(self, watches, _kind, error, _trace)
-
-    def _at_fork_reinit(self) -> None:
-        """Make the lock free. In a forked child it is already free."""
-        if self._is_owned():
-            self.release()

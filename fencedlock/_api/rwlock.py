@@ -1,6 +1,6 @@
 """RWLock for threads, and the rules for upgrades and downgrades that the asyncio RWLock shares.
 
-Each side of a read-write lock is a FairLock whose claims request its mode.
+Each side of a read-write lock is a fair, reentrant lock whose claims request its mode.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Unpack
 from fencedlock._api.arguments import explaining_arguments, seconds_to_wait
 from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import Handle, handle_of
-from fencedlock._api.locks import FairLock
+from fencedlock._api.locks import CallerOwnedLock
 from fencedlock._api.spec import LockKind, LockOptions, Primitive
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import READ, WRITE, PermitRequest
@@ -86,12 +86,12 @@ class Sides:
         return self._read.hold()
 
 
-class ReadLock(FairLock):
+class ReadLock(CallerOwnedLock):
     """The shared side of a read-write lock, available as :attr:`RWLock.read`.
 
-    A ``ReadLock`` is reentrant and has the methods and properties of :class:`RLock`. It does not
-    support ``detach()``, ``attach()`` or ``release(keep=...)``. Its ``abandoned`` property is True
-    if the most recent writer lost the lock instead of releasing it.
+    A ``ReadLock`` is reentrant and has the methods and properties of :class:`RLock`, except for
+    ``detach()``, ``attach()``, ``attaching()`` and the ``keep`` argument of ``release()``. Its
+    ``abandoned`` property is True if the most recent writer lost the lock instead of releasing it.
     """
 
     _kind = READER
@@ -130,12 +130,12 @@ class ReadLock(FairLock):
         return super().acquire(blocking, timeout, cancel=cancel)
 
 
-class WriteLock(FairLock):
+class WriteLock(CallerOwnedLock):
     """The exclusive side of a read-write lock, available as :attr:`RWLock.write`.
 
-    A ``WriteLock`` is reentrant and has the methods and properties of :class:`RLock`. It does not
-    support ``detach()``, ``attach()`` or ``release(keep=...)``. Its ``abandoned`` property is True
-    if the previous writer lost the lock instead of releasing it.
+    A ``WriteLock`` is reentrant and has the methods and properties of :class:`RLock`, except for
+    ``detach()``, ``attach()``, ``attaching()`` and the ``keep`` argument of ``release()``. Its
+    ``abandoned`` property is True if the previous writer lost the lock instead of releasing it.
     """
 
     _kind = WRITER
@@ -176,22 +176,19 @@ class WriteLock(FairLock):
         self._sides.raise_if_upgrade()
         return super().acquire(blocking, timeout, cancel=cancel)
 
-    def release(self, *, keep: float | timedelta = 0.0) -> None:
+    def release(self) -> None:
         """Release the write lock.
 
         After :meth:`RWLock.downgrade`, this method releases the read lock instead.
-
-        Args:
-            keep: Not supported. Leave it at the default, 0.
 
         Raises:
             NotOwnedError: The caller does not hold the lock.
             LockLostError: The lease was lost before the release.
         """
         if self._sides.end_downgrade():
-            self._read.release(keep=keep)
+            self._read.release()
         else:
-            super().release(keep=keep)
+            super().release()
 
 
 class BaseRWLock(Primitive):

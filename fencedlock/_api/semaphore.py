@@ -1,6 +1,6 @@
 """Semaphore, BoundedSemaphore and Permit for threads, and the base class of all semaphores.
 
-Each acquisition creates a :class:`Permit`, which is a Lock whose claims request permits. A
+Each acquisition creates a :class:`Permit`, which is a lock whose claims request permits. A
 semaphore has a ``Counter`` for its limit, and a ``Ledger`` of the permits that it has acquired.
 """
 
@@ -15,7 +15,7 @@ from fencedlock._api.arguments import checked_count, explaining_arguments
 from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import handle_of
 from fencedlock._api.ledger import Ledger, Returned, Statement
-from fencedlock._api.locks import Lock
+from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.permits import (
     MAX_VALUE,
     PERMIT,
@@ -40,15 +40,15 @@ from fencedlock.errors import FencedLockError, NotOwnedError
 _Permit = TypeVar("_Permit", bound=BasePermit)
 
 
-class Permit(BasePermit, Lock):
+class Permit(BasePermit, ObjectOwnedLock):
     """One or more permits of a semaphore, returned by :meth:`Semaphore.permit`.
 
     ``with semaphore.permit() as permit:`` acquires the permits and releases them at the end of the
     block.
 
     A ``Permit`` also has the methods and properties of a :class:`Lock`, such as ``lost``,
-    ``abandoned`` and ``ensure_held()``. It does not support ``detach()``, ``attach()`` or
-    ``release(keep=...)``, and cannot be pickled.
+    ``abandoned`` and ``ensure_held()``. It has no ``detach()``, ``attach()`` or ``attaching()``,
+    its ``release()`` takes no arguments, and it cannot be pickled.
     """
 
     _handle: PermitHandle
@@ -284,7 +284,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         """
         permit = self._permit_for_acquire(blocking, timeout, n)
         seconds = timeout_of(permit)
-        if not Lock.acquire(permit, True, seconds, cancel=cancel):
+        if not ObjectOwnedLock.acquire(permit, True, seconds, cancel=cancel):
             return False
         self._ledger.add(current_owner(), permit, n, None)
         return True
@@ -315,7 +315,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         permit = self.permit()
         statement = Statement()
         try:
-            Lock.acquire(permit)
+            ObjectOwnedLock.acquire(permit)
             caller = current_owner()
             self._ledger.add(caller, permit, 1, statement)
             hold = handle_of(permit).latest_hold()

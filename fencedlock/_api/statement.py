@@ -35,9 +35,11 @@ class _BlockingLock(HasHandle[Handle], Protocol):
 
     def acquire(self, *, timeout: float) -> bool: ...
 
-    def attach(self, secret: str) -> None: ...
-
     def release(self) -> None: ...
+
+
+class _DetachableLock(_BlockingLock, Protocol):
+    def attach(self, secret: str) -> None: ...
 
 
 class ExitWatch(Dropped):
@@ -217,7 +219,9 @@ class Within(_Statement):
 class Attaching(_Statement):
     """The context manager that :meth:`fencedlock.RLock.attaching` returns."""
 
-    def __init__(self, lock: _BlockingLock, secret: str, fallback: Within | None) -> None:
+    _lock: _DetachableLock
+
+    def __init__(self, lock: _DetachableLock, secret: str, fallback: Within | None) -> None:
         super().__init__(lock)
         self._secret = secret
         self._fallback = fallback

@@ -143,7 +143,11 @@ def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socke
     ttl = max(ttl, 3 * grace_seconds)  # so that failed renewals leave the whole grace period
     locks = [_lock(client, name, ttl, options) for name in options.names]
     if options.at_least:
-        handle_of(locks[0]).refuse_unless_plain(Feature.KEEP, "--at-least")
+        if options.permits is not None or options.side:
+            raise ConfigurationError(
+                "--at-least can't be combined with --permits, --read or --write: remove one of them"
+            )
+        handle_of(locks[0]).require(Feature.KEEP, "--at-least")
         checked_keep(options.at_least, "--at-least")
     together = MultiLock(locks).within(options.timeout)
     acquire = partial(_acquire, together, locks, options.timeout, ttl)
@@ -168,7 +172,10 @@ def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socke
         say(f"the command was stopped, because {_cause_of_stop(locks)}")
         return LOST
     for lock in locks:
-        lock.release(keep=max(0.0, keep_until - now_seconds()))
+        if options.at_least:
+            lock.release(keep=max(0.0, keep_until - now_seconds()))
+        else:
+            lock.release()
     return status
 
 

@@ -25,7 +25,7 @@ from fencedlock._api.handle import handle_of
 from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._platform.clock import Deadline
 from fencedlock.asyncio._handles import for_tasks, in_thread
-from fencedlock.asyncio._locks import Lock
+from fencedlock.asyncio._locks import ObjectOwnedLock
 from fencedlock.asyncio._operations import Release
 from fencedlock.asyncio._statements import LostEvent
 from fencedlock.errors import BackendError, FencedLockError
@@ -33,7 +33,7 @@ from fencedlock.errors import BackendError, FencedLockError
 _R = TypeVar("_R")
 
 
-class Term(BaseTerm, Lock, Coroutine[Any, Any, "Term"]):
+class Term(BaseTerm, ObjectOwnedLock, Coroutine[Any, Any, "Term"]):
     """The period during which one candidate is the leader, for asyncio.
 
     :meth:`Election.campaign` returns a term that has not started yet. To wait for the leadership,
@@ -67,11 +67,8 @@ class Term(BaseTerm, Lock, Coroutine[Any, Any, "Term"]):
                     raise
         return False
 
-    def release(self, *, keep: float | timedelta = 0.0) -> Release:
+    def release(self) -> Release:
         """Give up the leadership. Releasing a term a second time does nothing.
-
-        Args:
-            keep: Not supported. Leave it at the default, 0.
 
         Returns:
             An awaitable that waits for the server's response. The release starts when you call the
@@ -81,7 +78,7 @@ class Term(BaseTerm, Lock, Coroutine[Any, Any, "Term"]):
             LockLostError: The lease was lost before the release. Raised only if you await the
                 result.
         """
-        release = super().release(keep=keep) if self.owned() else Release.ended(None)
+        release = super().release() if self.owned() else Release.ended(None)
         self._handle.stop_timer()
         return release
 

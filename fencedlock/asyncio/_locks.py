@@ -54,7 +54,7 @@ class TaskLock(BaseLock):
         """Acquire the lock."""
         raise NotImplementedError
 
-    def release(self, *, keep: float | timedelta = 0.0) -> Release:
+    def release(self) -> Release:
         """Release the lock."""
         raise NotImplementedError
 
@@ -189,6 +189,170 @@ class TaskLock(BaseLock):
         handle = self._handle
         await in_thread(handle.spec, renew, handle.settings.state, hold, lease_seconds)
 
+
+class CallerOwnedLock(TaskLock):
+    """The base class of the reentrant locks, which belong to the task that acquired them."""
+
+    _handle_class = CallerOwned
+    _handle: CallerOwned
+
+    def acquire(
+        self, blocking: bool = True, timeout: float | timedelta = -1
+    ) -> Coroutine[Any, Any, bool]:
+        """Acquire the lock, waiting for it without blocking the event loop.
+
+        If the calling task already holds the lock, the call increases :attr:`depth` and does not
+        wait. Each successful call needs a matching :meth:`release`.
+
+        You can safely cancel the wait, for example with ``asyncio.timeout()``. A cancelled call
+        leaves the queue and does not hold the lock.
+
+        The lock belongs to the task that calls this method. If you call the method while no task is
+        running, the lock belongs to the task that later awaits the returned coroutine.
+
+        Args:
+            blocking: If False, try once and do not wait. Defaults to True.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
+
+        Returns:
+            A coroutine that returns True if the lock was acquired, or False if the lock was still
+            busy when the timeout expired.
+
+        Raises:
+            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
+                timeout, the limit is the client's ``outage_timeout``.
+            BackendError: The server returned an error.
+            AcquireCancelledError: The client was closed during the wait.
+            LockLostError: This task lost the lock earlier and has not released it yet.
+            WouldDeadlockError: The thread that runs the event loop holds the lock.
+            ConfigurationError: No server is configured, the client is closed, or the name is in use
+                by a semaphore or a read-write lock.
+            ValueError: ``timeout`` is negative (other than -1), or is combined with
+                ``blocking=False``.
+        """
+        timeout_seconds = (
+            FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
+        )
+        if not initialized[0]:
+            reset_if_forked()
+        owner = self._handle.owner()
+        if owner.kind == "task":
+            return self._acquire(owner, timeout_seconds)
+        return self._acquire_in_task(timeout_seconds)
+
+    async def _acquire(self, owner: Owner, timeout_seconds: float) -> bool:
+        settings = self._handle.settings
+        hold = settings.entry.holds.get(owner.id)
+        route = self._handle.route
+        if route is not None and not (hold and route.covers(settings.state, hold)):
+            with self._handle.pinned() as settings:
+                hold = settings.entry.holds.get(owner.id)  # it may be nested in a newer client
+                if hold is None:
+                    return await acquire(settings, owner, timeout_seconds)
+        if hold is not None and hold.state is not LeaseState.RELEASED:
+            acquire_nested(settings.state, hold)
+            return True
+        return await acquire(settings, owner, timeout_seconds)
+
+    async def _acquire_in_task(self, timeout_seconds: float) -> bool:
+        """Acquire for the task that awaits, because no task has called."""
+        raise_if_task_would_end(self._handle, self._acquire_in_task)
+        return await self._acquire(self._handle.owner(), timeout_seconds)
+
+    def release(self) -> Release:
+        """Release the lock.
+
+        If the task has acquired the lock several times, only the last release frees the lock.
+
+        Returns:
+            An awaitable that waits for the server's response. The release starts when you call the
+            method, even if you never await the result.
+
+        Raises:
+            NotOwnedError: The calling task does not hold the lock.
+            LockLostError: The lease was lost before the release. Raised only if you await the
+                result.
+        """
+        return self._release(0.0)
+
+    def _release(self, keep: float | timedelta) -> Release:
+        handle = self._handle
+        hold = handle.own_hold("cannot release un-acquired lock")
+        if hold.depth == 1:
+            return end_hold(handle, hold, keep)
+        if keep:
+            raise handle.nested_keep_error(hold.depth)
+        return release_nested(handle.settings.state, hold)
+
+
+class ObjectOwnedLock(TaskLock):
+    """The base class of the locks that are not reentrant, and that any task can release."""
+
+    _handle_class = ObjectOwned
+    _handle: ObjectOwned
+
+    def acquire(
+        self, blocking: bool = True, timeout: float | timedelta = -1
+    ) -> Coroutine[Any, Any, bool]:
+        """Acquire the lock, waiting for it without blocking the event loop.
+
+        The lock is not reentrant. If this object already holds the lock, the call waits until
+        another task releases the lock.
+
+        You can safely cancel the wait, for example with ``asyncio.timeout()``. A cancelled call
+        leaves the queue and does not hold the lock.
+
+        Args:
+            blocking: If False, try once and do not wait. Defaults to True.
+            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
+                without waiting. The default, -1, waits forever.
+
+        Returns:
+            A coroutine that returns True if the lock was acquired, or False if the lock was still
+            busy when the timeout expired.
+
+        Raises:
+            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
+                timeout, the limit is the client's ``outage_timeout``.
+            BackendError: The server returned an error.
+            AcquireCancelledError: The client was closed during the wait.
+            WouldDeadlockError: The thread that runs the event loop holds the lock.
+            ConfigurationError: No server is configured, the client is closed, or the name is in use
+                by a semaphore or a read-write lock.
+            ValueError: ``timeout`` is negative (other than -1), or is combined with
+                ``blocking=False``.
+        """
+        seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
+        if not initialized[0]:
+            reset_if_forked()
+        return self._acquire(seconds)
+
+    async def _acquire(self, timeout_seconds: float) -> bool:
+        handle = self._handle
+        if handle.route is None:
+            return await acquire(handle.settings, handle.acquiring_owner(), timeout_seconds)
+        with handle.pinned() as settings:
+            return await acquire(settings, handle.acquiring_owner(), timeout_seconds)
+
+    def release(self) -> Release:
+        """Release what this object holds, from any task.
+
+        Returns:
+            An awaitable that waits for the server's response. The release starts when you call the
+            method, even if you never await the result.
+
+        Raises:
+            NotOwnedError: This object holds nothing.
+            LockLostError: The lease was lost before the release. Raised only if you await the
+                result.
+        """
+        return end_hold(self._handle, self._handle.begin_release(), 0.0)
+
+
+class DetachableLock(TaskLock):
+    """The methods that pass a held lock to another process. Only exclusive locks have them."""
+
     def detach(self, *, ttl: float | timedelta | None = None) -> AwaitableResult[str]:
         """Give up ownership without releasing the lock, so that another process can take it over.
 
@@ -280,7 +444,7 @@ class TaskLock(BaseLock):
         return Attaching(self, secret, fallback)
 
 
-class RLock(TaskLock):
+class RLock(CallerOwnedLock, DetachableLock):
     """A reentrant distributed lock for asyncio tasks.
 
     ``async with lock as token:`` acquires the lock, provides its :term:`fencing token`, and
@@ -321,72 +485,6 @@ class RLock(TaskLock):
     """
 
     _kind = for_tasks(LockKind(fair=False))
-    _handle_class = CallerOwned
-    _handle: CallerOwned
-
-    def acquire(
-        self, blocking: bool = True, timeout: float | timedelta = -1
-    ) -> Coroutine[Any, Any, bool]:
-        """Acquire the lock, waiting for it without blocking the event loop.
-
-        If the calling task already holds the lock, the call increases :attr:`depth` and does not
-        wait. Each successful call needs a matching :meth:`release`.
-
-        You can safely cancel the wait, for example with ``asyncio.timeout()``. A cancelled call
-        leaves the queue and does not hold the lock.
-
-        The lock belongs to the task that calls this method. If you call the method while no task is
-        running, the lock belongs to the task that later awaits the returned coroutine.
-
-        Args:
-            blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
-                without waiting. The default, -1, waits forever.
-
-        Returns:
-            A coroutine that returns True if the lock was acquired, or False if the lock was still
-            busy when the timeout expired.
-
-        Raises:
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
-            BackendError: The server returned an error.
-            AcquireCancelledError: The client was closed during the wait.
-            LockLostError: This task lost the lock earlier and has not released it yet.
-            WouldDeadlockError: The thread that runs the event loop holds the lock.
-            ConfigurationError: No server is configured, the client is closed, or the name is in use
-                by a semaphore or a read-write lock.
-            ValueError: ``timeout`` is negative (other than -1), or is combined with
-                ``blocking=False``.
-        """
-        timeout_seconds = (
-            FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
-        )
-        if not initialized[0]:
-            reset_if_forked()
-        owner = self._handle.owner()
-        if owner.kind == "task":
-            return self._acquire(owner, timeout_seconds)
-        return self._acquire_in_task(timeout_seconds)
-
-    async def _acquire(self, owner: Owner, timeout_seconds: float) -> bool:
-        settings = self._handle.settings
-        hold = settings.entry.holds.get(owner.id)
-        route = self._handle.route
-        if route is not None and not (hold and route.covers(settings.state, hold)):
-            with self._handle.pinned() as settings:
-                hold = settings.entry.holds.get(owner.id)  # it may be nested in a newer client
-                if hold is None:
-                    return await acquire(settings, owner, timeout_seconds)
-        if hold is not None and hold.state is not LeaseState.RELEASED:
-            acquire_nested(settings.state, hold)
-            return True
-        return await acquire(settings, owner, timeout_seconds)
-
-    async def _acquire_in_task(self, timeout_seconds: float) -> bool:
-        """Acquire for the task that awaits, because no task has called."""
-        raise_if_task_would_end(self._handle, self._acquire_in_task)
-        return await self._acquire(self._handle.owner(), timeout_seconds)
 
     def release(self, *, keep: float | timedelta = 0.0) -> Release:
         """Release the lock.
@@ -408,13 +506,7 @@ class RLock(TaskLock):
             ConfigurationError: ``keep`` is invalid, was passed to a nested release, or was used
                 with a quorum of Redis servers. The caller still holds the lock.
         """
-        handle = self._handle
-        hold = handle.own_hold("cannot release un-acquired lock")
-        if hold.depth == 1:
-            return end_hold(handle, hold, keep)
-        if keep:
-            raise handle.nested_keep_error(hold.depth)
-        return release_nested(handle.settings.state, hold)
+        return self._release(keep)
 
 
 class FairLock(RLock):
@@ -439,7 +531,7 @@ class FairLock(RLock):
     _kind = for_tasks(LockKind(fair=True))
 
 
-class Lock(TaskLock):
+class Lock(ObjectOwnedLock, DetachableLock):
     """A non-reentrant lock that any task can release, like ``asyncio.Lock``.
 
     The lock belongs to the ``Lock`` object, not to a task. Two ``Lock`` objects with the same name
@@ -480,51 +572,6 @@ class Lock(TaskLock):
     """
 
     _kind = for_tasks(LockKind(fair=True))
-    _handle_class = ObjectOwned
-    _handle: ObjectOwned
-
-    def acquire(
-        self, blocking: bool = True, timeout: float | timedelta = -1
-    ) -> Coroutine[Any, Any, bool]:
-        """Acquire the lock, waiting for it without blocking the event loop.
-
-        The lock is not reentrant. If this object already holds the lock, the call waits until
-        another task releases the lock.
-
-        You can safely cancel the wait, for example with ``asyncio.timeout()``. A cancelled call
-        leaves the queue and does not hold the lock.
-
-        Args:
-            blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum time to wait, in seconds or as a ``timedelta``. 0 means try once
-                without waiting. The default, -1, waits forever.
-
-        Returns:
-            A coroutine that returns True if the lock was acquired, or False if the lock was still
-            busy when the timeout expired.
-
-        Raises:
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
-            BackendError: The server returned an error.
-            AcquireCancelledError: The client was closed during the wait.
-            WouldDeadlockError: The thread that runs the event loop holds the lock.
-            ConfigurationError: No server is configured, the client is closed, or the name is in use
-                by a semaphore or a read-write lock.
-            ValueError: ``timeout`` is negative (other than -1), or is combined with
-                ``blocking=False``.
-        """
-        seconds = FOR_EVER if blocking and timeout == -1 else seconds_to_wait(blocking, timeout)
-        if not initialized[0]:
-            reset_if_forked()
-        return self._acquire(seconds)
-
-    async def _acquire(self, timeout_seconds: float) -> bool:
-        handle = self._handle
-        if handle.route is None:
-            return await acquire(handle.settings, handle.acquiring_owner(), timeout_seconds)
-        with handle.pinned() as settings:
-            return await acquire(settings, handle.acquiring_owner(), timeout_seconds)
 
     def release(self, *, keep: float | timedelta = 0.0) -> Release:
         """Release the lock, from any task.

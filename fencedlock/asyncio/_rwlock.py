@@ -15,27 +15,27 @@ from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import for_tasks
-from fencedlock.asyncio._locks import FairLock
+from fencedlock.asyncio._locks import CallerOwnedLock
 from fencedlock.asyncio._operations import Release
 
 
-class ReadLock(FairLock):
+class ReadLock(CallerOwnedLock):
     """The shared side of a read-write lock, available as :attr:`RWLock.read`.
 
-    A ``ReadLock`` is reentrant and has the methods and properties of :class:`RLock`. It does not
-    support ``detach()``, ``attach()`` or ``release(keep=...)``. Its ``abandoned`` property is True
-    if the most recent writer lost the lock instead of releasing it.
+    A ``ReadLock`` is reentrant and has the methods and properties of :class:`RLock`, except for
+    ``detach()``, ``attach()``, ``attaching()`` and the ``keep`` argument of ``release()``. Its
+    ``abandoned`` property is True if the most recent writer lost the lock instead of releasing it.
     """
 
     _kind = for_tasks(READER)
 
 
-class WriteLock(FairLock):
+class WriteLock(CallerOwnedLock):
     """The exclusive side of a read-write lock, available as :attr:`RWLock.write`.
 
-    A ``WriteLock`` is reentrant and has the methods and properties of :class:`RLock`. It does not
-    support ``detach()``, ``attach()`` or ``release(keep=...)``. Its ``abandoned`` property is True
-    if the previous writer lost the lock instead of releasing it.
+    A ``WriteLock`` is reentrant and has the methods and properties of :class:`RLock`, except for
+    ``detach()``, ``attach()``, ``attaching()`` and the ``keep`` argument of ``release()``. Its
+    ``abandoned`` property is True if the previous writer lost the lock instead of releasing it.
     """
 
     _kind = for_tasks(WRITER)
@@ -70,13 +70,10 @@ class WriteLock(FairLock):
         self._sides.raise_if_upgrade()
         return super().acquire(blocking, timeout)
 
-    def release(self, *, keep: float | timedelta = 0.0) -> Release:
+    def release(self) -> Release:
         """Release the write lock.
 
         After :meth:`RWLock.downgrade`, this method releases the read lock instead.
-
-        Args:
-            keep: Not supported. Leave it at the default, 0.
 
         Returns:
             An awaitable that waits for the server's response. The release starts when you call the
@@ -88,8 +85,8 @@ class WriteLock(FairLock):
                 result.
         """
         if self._sides.end_downgrade():
-            return self._read.release(keep=keep)
-        return super().release(keep=keep)
+            return self._read.release()
+        return super().release()
 
 
 class RWLock(BaseRWLock):

@@ -19,22 +19,22 @@ from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import AwaitableResult, for_tasks, in_thread, session_or_none
-from fencedlock.asyncio._locks import Lock
+from fencedlock.asyncio._locks import ObjectOwnedLock
 from fencedlock.asyncio._operations import Release
 from fencedlock.errors import FencedLockError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 
-class Permit(BasePermit, Lock):
+class Permit(BasePermit, ObjectOwnedLock):
     """One or more permits of an asyncio semaphore, returned by :meth:`Semaphore.permit`.
 
     ``async with semaphore.permit() as permit:`` acquires the permits and releases them at the end
     of the block.
 
     A ``Permit`` also has the methods and properties of a :class:`Lock`, such as ``lost``,
-    ``abandoned`` and ``ensure_held()``. It does not support ``detach()``, ``attach()`` or
-    ``release(keep=...)``, and cannot be pickled.
+    ``abandoned`` and ``ensure_held()``. It has no ``detach()``, ``attach()`` or ``attaching()``,
+    its ``release()`` takes no arguments, and it cannot be pickled.
     """
 
     _handle: PermitHandle
@@ -182,7 +182,7 @@ class Semaphore(BaseSemaphore[Permit]):
     async def _take(
         self, permit: Permit, n: int, seconds: float, caller: Owner, statement: Statement | None
     ) -> bool:
-        if not await Lock.acquire(permit, True, seconds):
+        if not await ObjectOwnedLock.acquire(permit, True, seconds):
             return False
         # The running task is not the caller under wait_for() of Python 3.11, which has its own.
         handle_of(permit).latest_hold().acquired_by(caller)

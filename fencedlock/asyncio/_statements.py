@@ -25,8 +25,6 @@ class _TaskLock(HasHandle[Handle], Protocol):
 
     def acquire(self, *, timeout: float) -> Coroutine[Any, Any, bool]: ...
 
-    def attach(self, secret: str) -> Coroutine[Any, Any, None]: ...
-
     def release(self) -> Release: ...
 
     async def __aenter__(self) -> FencingToken: ...
@@ -37,6 +35,10 @@ class _TaskLock(HasHandle[Handle], Protocol):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None: ...
+
+
+class _DetachableLock(_TaskLock, Protocol):
+    def attach(self, secret: str) -> Coroutine[Any, Any, None]: ...
 
 
 def leave(lock: _TaskLock) -> Release:
@@ -96,7 +98,9 @@ class Within(_Statement):
 class Attaching(_Statement):
     """The context manager that :meth:`fencedlock.asyncio.Lock.attaching` returns."""
 
-    def __init__(self, lock: _TaskLock, secret: str, fallback: Within | None) -> None:
+    _lock: _DetachableLock
+
+    def __init__(self, lock: _DetachableLock, secret: str, fallback: Within | None) -> None:
         super().__init__(lock)
         self._secret = secret
         self._fallback = fallback

@@ -12,7 +12,7 @@ from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.client import Client
 from fencedlock._api.election import BaseElection
 from fencedlock._api.handle import ObjectOwned, handle_of
-from fencedlock._api.locks import Lock
+from fencedlock._api.locks import Lock, ObjectOwnedLock
 from fencedlock._api.multi import BaseMultiLock
 from fencedlock._api.rwlock import WRITE_REQUEST, BaseRWLock
 from fencedlock._api.semaphore import BaseSemaphore, limit_of
@@ -114,7 +114,7 @@ _ELSEWHERE = LockKind(mode="elsewhere")
 """A mode of its own keeps ``assert_held`` and ``lose`` from seeing the hold."""
 
 
-class _OtherOwner(Lock):
+class _OtherOwner(ObjectOwnedLock):
     """The lock of :func:`hold_elsewhere`, which requests the same as the user's lock."""
 
     def __init__(self, spec: LockSpec, request: PermitRequest | None) -> None:

@@ -104,8 +104,6 @@ def test_wrong_arguments_are_refused_before_any_request(connect: Connect) -> Non
         semaphore.acquire(n=3)
     with pytest.raises(TypeError, match=r"acquire\(n=2\)"):
         semaphore.acquire(2)
-    with pytest.raises(ConfigurationError, match="only by RLock"):
-        semaphore.permit().detach()
     for kind in ("Semaphore", "RWLock"):
         with pytest.raises(ConfigurationError, match=f"quorum does not support {kind.lower()}s"):
             getattr(connect("redis+quorum://a,b,c"), kind)("x")
