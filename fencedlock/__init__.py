@@ -7,7 +7,6 @@ then use :class:`RLock` in a ``with`` statement.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from fencedlock._api.base_client import BaseClient
 from fencedlock._api.base_lock import unpickle_lock as unpickle_lock
 from fencedlock._api.candidacy import Leader
 from fencedlock._api.client import Client
@@ -45,7 +44,6 @@ __all__ = [
     "BackendError",
     "BackendMisconfiguredError",
     "BackendUnavailableError",
-    "BaseClient",
     "Blocker",
     "BoundedSemaphore",
     "Cancellation",

@@ -107,9 +107,8 @@ def test_acquire_uses_the_timeout_of_an_overridden_permit() -> None:
 
 
 @every_class
-def test_the_type_of_the_client_argument_can_be_imported(cls: Any) -> None:
-    assert inspect.signature(cls).parameters["client"].annotation == "BaseClient | None"
-    assert get_type_hints(cls.__init__)["client"] == fencedlock.BaseClient | None
+def test_the_type_hints_can_be_evaluated_and_accept_a_client(cls: Any) -> None:
+    assert issubclass(fencedlock.Client, get_type_hints(cls.__init__)["client"])
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])

@@ -14,6 +14,7 @@ import redis
 
 import fencedlock
 from fencedlock._api import connecting
+from fencedlock._api.base_client import realm_of
 from tests.support.fixture_types import Connect
 from tests.support.servers import RedisServer
 
@@ -62,14 +63,14 @@ class TestDefault:
         for _ in range(2):
             fencedlock.default_client().close()
             reopened = fencedlock.default_client()
-            assert (reopened.closed, reopened.realm) == (False, client.realm)
+            assert (reopened.closed, realm_of(reopened)) == (False, realm_of(client))
             assert reopened._state.ttl == 7
 
     def test_connect_without_a_target(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", "redis://host")
         monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")
         with fencedlock.connect(ttl=7) as client:
-            assert (client.realm, client._state.ttl) == ("redis://host shop", 7)
+            assert (realm_of(client), client._state.ttl) == ("redis://host shop", 7)
 
     def test_the_environment(
         self, server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch

@@ -19,6 +19,7 @@ import redis
 
 import fencedlock
 from fencedlock._api import connecting
+from fencedlock._api.client import recipe_of
 from fencedlock._api.handle import handle_of
 from tests.support.fixture_types import Connect, NewContender, ServerOf
 from tests.support.servers import RedisServer
@@ -223,7 +224,7 @@ def test_a_pickled_lock_does_not_lose_the_callback_of_its_client(
     with fencedlock.connect(server.url, on_lost=print) as client:
         packed = pickle.dumps(client.RLock(name))
     with handle_of(pickle.loads(packed)).client as made:
-        assert made.recipe.settings["on_lost"] is print
+        assert recipe_of(made).settings["on_lost"] is print
 
 
 def test_the_settings_travel(

@@ -15,6 +15,7 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._api.client import recipe_of
 from fencedlock._api.connecting import Settings
 from fencedlock._api.spec import LockOptions
 from fencedlock._decorators import Options
@@ -81,8 +82,7 @@ def test_settings(connect: Connect) -> None:
         "redis://h": ("ttl", "outage_timeout", "socket_timeout", "lock_delay"),
         "redis+quorum://a,b,c": ("quarantine", "token_memory"),
     }.items():
-        recipe = connect(url, **{"ttl": 30, **dict.fromkeys(names, HOUR)}).recipe
-        assert recipe is not None
+        recipe = recipe_of(connect(url, **{"ttl": 30, **dict.fromkeys(names, HOUR)}))
         assert {recipe.settings[name] for name in names} == {3600.0}
     with pytest.raises(fencedlock.ConfigurationError, match=r"ttl must .*timedelta\(0\)"):
         connect("memory://", ttl=ZERO)

@@ -24,8 +24,8 @@ PACKAGES = (fencedlock, fencedlock.asyncio, fencedlock.statistics)
 
 LOCKS = ("RLock", "FairLock", "Lock", "Semaphore", "BoundedSemaphore", "RWLock", "Election")
 
-WITHOUT_PICKLES = {"BaseClient", "Cancellation", "Permit", "Statistics", "Term"}
-"""The public classes that are abstract, or whose objects make sense only in their own process."""
+WITHOUT_PICKLES = {"Cancellation", "Permit", "Statistics", "Term"}
+"""The public classes whose objects make sense only in their own process."""
 
 LOADERS = {"fencedlock.unpickle_client", "fencedlock.unpickle_lock", "fencedlock.errors._rebuild"}
 """The functions that pickles call. Stored pickles depend on these paths, so never change them."""

@@ -15,28 +15,17 @@ from fencedlock._runtime.client_state import ClientState
 
 
 class BaseClient(ABC):
-    """The type of the ``client`` argument of locks, for use in type annotations.
-
-    Always pass a :class:`Client`. Do not subclass ``BaseClient``.
-    """
+    """The part of ``Client`` that locks use. The reference shows it as ``Client``."""
 
     _state: ClientState
 
-    @property
     @abstractmethod
-    def realm(self) -> str:
-        """A string that identifies the server and the namespace."""
+    def _realm(self) -> str:
+        """See :func:`realm_of`."""
 
     @abstractmethod
     def inspect(self, name: str) -> LockInfo:
-        """Fetch a lock's current holders and waiters from the server.
-
-        Args:
-            name: The name of the lock.
-
-        Returns:
-            A snapshot of the lock's state.
-        """
+        """Fetch a lock's current holders and waiters from the server."""
 
     @abstractmethod
     def __reduce__(self) -> tuple[Any, ...]: ...
@@ -45,6 +34,14 @@ class BaseClient(ABC):
 def state_of(client: BaseClient) -> ClientState:
     """Return the runtime state of a client. The rest of the package has no other way to it."""
     return client._state  # noqa: SLF001 - this module defines the field
+
+
+def realm_of(client: BaseClient) -> str:
+    """Return a string that identifies the server and the namespace of a client.
+
+    Clients that were created with the same URL and namespace have the same realm, in any process.
+    """
+    return client._realm()  # noqa: SLF001 - this module defines the method
 
 
 class ClientForLock:

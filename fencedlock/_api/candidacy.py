@@ -38,7 +38,6 @@ from fencedlock._token import FencingToken
 from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
-    ConfigurationError,
     FencedLockError,
     LockLostError,
     StaleTokenError,
@@ -71,21 +70,14 @@ class Leader:
     token: FencingToken
     """The fencing token of the leader's term."""
 
-    @classmethod
-    def of(cls, info: LockInfo) -> Leader | None:
-        """Find the leader in a snapshot of an election's lock.
 
-        Args:
-            info: The result of :meth:`Client.inspect` for the name of the election.
-
-        Returns:
-            The leader, or None if the election has no leader.
-        """
-        if info.holder is None or info.token is None or info.owner in (KEPT, LOST):
-            return None
-        holder, _, label = info.holder.partition(" ")
-        candidate = unquote(label.removeprefix(LABEL))
-        return cls(candidate or holder, holder, FencingToken(info.name, info.token))
+def leader_in(info: LockInfo) -> Leader | None:
+    """Return the leader in a snapshot of an election's lock, or None if there is no leader."""
+    if info.holder is None or info.token is None or info.owner in (KEPT, LOST):
+        return None
+    holder, _, label = info.holder.partition(" ")
+    candidate = unquote(label.removeprefix(LABEL))
+    return Leader(candidate or holder, holder, FencingToken(info.name, info.token))
 
 
 def find_leader(spec: LockSpec) -> Leader | None:
@@ -94,7 +86,7 @@ def find_leader(spec: LockSpec) -> Leader | None:
     entry = spec.bind().entry
     entry.state.raise_if_closed()
     info = entry.bound.inspect(entry.state.backend.request_timeout_seconds, Detail.LOCK_HOLDER)
-    return Leader.of(info) if info.kind == "lock" else None
+    return leader_in(info) if info.kind == "lock" else None
 
 
 def label_as_candidate(handle: ObjectOwned, candidate: str) -> None:

@@ -27,7 +27,7 @@ from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import BlockableLock, Hold
-from fencedlock._core.info import LockInfo, Waiter
+from fencedlock._core.info import LockInfo, Waiter, grant_of
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
@@ -102,7 +102,7 @@ class Client(BaseClient):
         recipe: Recipe | None,
         takes_over: bool = False,
     ) -> None:
-        self.recipe: Recipe | None = recipe
+        self._recipe: Recipe | None = recipe
         """The means to make this client elsewhere; None if it was made from a ready object."""
         self._namespace = namespace
         self._state = lifecycle.open_client(
@@ -143,16 +143,10 @@ class Client(BaseClient):
         If you passed a Redis or etcd client object instead of a URL, the value is
         ``"a ready client object"``.
         """
-        return without_password(self.recipe.url) if self.recipe else "a ready client object"
+        return without_password(self._recipe.url) if self._recipe else "a ready client object"
 
-    @property
-    def realm(self) -> str:
-        """A string that identifies the server and the namespace.
-
-        Clients that were created with the same URL and namespace have the same value, in any
-        process.
-        """
-        server = parsed(self.recipe.url).canonical if self.recipe else self.source
+    def _realm(self) -> str:
+        server = parsed(self._recipe.url).canonical if self._recipe else self.source
         return f"{server} {self._namespace}"
 
     def __repr__(self) -> str:
@@ -160,12 +154,12 @@ class Client(BaseClient):
         return f"<{state}fencedlock.Client of {self.source!r}, id {self.id}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if self.recipe is None:
+        if self._recipe is None:
             raise TypeError(
                 "can't pickle a lock or client that was created from a Redis or etcd client "
                 "object: pass a URL to connect() instead"
             )
-        return self.recipe.make, (self.recipe.url, self.recipe.settings, self.recipe.origin)
+        return self._recipe.make, (self._recipe.url, self._recipe.settings, self._recipe.origin)
 
     def __copy__(self) -> Self:
         return self
@@ -444,7 +438,7 @@ class Client(BaseClient):
         batch = BATCH_TOKENS if has_batches and info.kind == "lock" else 1
         for held in info.holders:
             is_meant = token is None or 0 <= int(token) - held.token < batch
-            if is_meant and bound.force_release(held.grant, seconds):
+            if is_meant and bound.force_release(grant_of(held), seconds):
                 text = "lock %r was taken from %s by force_release() (token %d)"
                 logger.warning(text, name, who(held.holder), held.token)
                 lock = slot_name(name, held.slots[0]) if held.slots else name
@@ -545,6 +539,13 @@ class Client(BaseClient):
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def recipe_of(client: Client) -> Recipe:
+    """Return the recipe of a client that was created from a URL."""
+    recipe = client._recipe  # noqa: SLF001 - this module defines the field
+    assert recipe is not None
+    return recipe
 
 
 def _unblock(

@@ -13,8 +13,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypedDict, Unpack, cast
 
-from fencedlock._api.base_client import find_default_client_by, state_of
-from fencedlock._api.client import Client, Recipe
+from fencedlock._api.base_client import find_default_client_by, realm_of, state_of
+from fencedlock._api.client import Client, Recipe, recipe_of
 from fencedlock._api.django_tests import close_with_test_databases
 from fencedlock._api.route import route_of
 from fencedlock._backends.registry import backend_factory
@@ -338,13 +338,11 @@ def _own_client_like(unpickled: Client, lock_name: str) -> Client:
 
 def _can_replace(own: Client, unpickled: Client) -> bool:
     """Return True if a client has the same locks as another one, and protects them as well."""
-    assert own.recipe is not None
-    assert unpickled.recipe is not None
-    ours = own.recipe.settings
-    theirs = unpickled.recipe.settings
+    ours = recipe_of(own).settings
+    theirs = recipe_of(unpickled).settings
     protections = ("token_memory", "min_replicas", "lock_delay", "quarantine")
     return (
-        own.realm == unpickled.realm
+        realm_of(own) == realm_of(unpickled)
         and all(ours[name] == theirs[name] for name in protections)
         and all(ours[name] is not None or theirs[name] is None for name in Callbacks._fields)
     )

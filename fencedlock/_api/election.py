@@ -29,7 +29,12 @@ from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.callbacks import LossCallback
-from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
+from fencedlock._runtime.cancellation import (
+    Cancellation,
+    raise_if_cancelled,
+    subscribe,
+    unsubscribe,
+)
 from fencedlock.errors import (
     BackendError,
     ConfigurationError,
@@ -264,7 +269,7 @@ class Election(BaseElection[Term]):
         with self._candidacy.running() as run:
             try:
                 subscribe(cancel, run)
-                cancel.raise_if_cancelled(self.name)
+                raise_if_cancelled(cancel, self.name)
                 while (term := self._next_term(run)) is not None:
                     try:
                         with term:
@@ -281,7 +286,7 @@ class Election(BaseElection[Term]):
                             raise
             finally:
                 unsubscribe(cancel, run)
-        cancel.raise_if_cancelled(self.name)
+        raise_if_cancelled(cancel, self.name)
         return None
 
     def _next_term(self, run: Run) -> Term | None:

@@ -15,6 +15,7 @@ from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
 from fencedlock._api.arguments import FOR_EVER
+from fencedlock._api.base_client import realm_of
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import handle_of
 from fencedlock._core.claims import Hold
@@ -176,7 +177,7 @@ def _sorted(locks: tuple[_Lock, ...]) -> list[_Lock]:
     names = Counter(lock.name for lock in locks)
 
     def sort_key(lock: BaseLock) -> tuple[str, str]:
-        return lock.name, handle_of(lock).client.realm if names[lock.name] > 1 else ""
+        return lock.name, realm_of(handle_of(lock).client) if names[lock.name] > 1 else ""
 
     in_order = sorted(locks, key=sort_key)
     for one, other in itertools.pairwise(in_order):

@@ -35,7 +35,7 @@ from fencedlock._runtime.bulk import (
     Tried,
     Wanted,
 )
-from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.cancellation import Cancellation, raise_if_cancelled
 from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
@@ -345,7 +345,7 @@ class MultiLock(BaseMultiLock[BlockingLock]):
             size = FIRST_AT_ONCE
             while count < len(self._group.in_order):
                 if cancel is not None:
-                    cancel.raise_if_cancelled(self._group.in_order[count].name)
+                    raise_if_cancelled(cancel, self._group.in_order[count].name)
                 timed_out = False
                 if wanted := self._group.wanted_from(count, size):
                     taken, timed_out = _try_together(wanted, deadline)

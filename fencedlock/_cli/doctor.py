@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from fencedlock._api.base_client import state_of
-from fencedlock._api.client import Client
+from fencedlock._api.client import Client, recipe_of
 from fencedlock._api.connecting import connect, default_client
 from fencedlock._api.locks import FairLock
 from fencedlock._platform.clock import now_seconds
@@ -105,8 +105,7 @@ def _check_lease(lease_seconds: float, failover_seconds: float) -> Finding:
 
 def _check_hand_offs(client: Client, round_trip_seconds: float) -> Iterator[Finding]:
     """Pass a lock between two clients, and check the tokens and the latency."""
-    recipe = client.recipe
-    assert recipe is not None
+    recipe = recipe_of(client)
     again = recipe.make(recipe.url, recipe.settings, f"{recipe.origin} again")
     with again as other, ThreadPoolExecutor(1) as threads:
         lock = other.FairLock(LOCK_NAME)

@@ -188,8 +188,12 @@ def _tokens_in_use(info: LockInfo) -> list[int]:
 
 
 def _plain(info: LockInfo) -> dict[str, Any]:
-    fields = {name: value for name, value in asdict(info).items() if name != "_holders"}
-    return {**fields, "holders": list(map(asdict, info.holders))}
+    holders = [_public_fields(holder) for holder in info.holders]
+    return {**_public_fields(info), "holders": holders}
+
+
+def _public_fields(record: LockInfo | Holder) -> dict[str, Any]:
+    return {name: value for name, value in asdict(record).items() if not name.startswith("_")}
 
 
 def _table(found: Sequence[LockInfo]) -> list[str]:

@@ -23,9 +23,9 @@ from typing import Any, NoReturn
 assert sys.platform != "win32"  # The command refuses to start there.
 
 from fencedlock._api.arguments import seconds_to_wait
-from fencedlock._api.base_client import state_of
+from fencedlock._api.base_client import realm_of, state_of
 from fencedlock._api.candidacy import Retries, can_pass, label_as_candidate
-from fencedlock._api.client import Client
+from fencedlock._api.client import Client, recipe_of
 from fencedlock._api.connecting import URL_VARIABLE, connect
 from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.multi import MultiLock, group_of
@@ -156,9 +156,8 @@ def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socke
             _stand_by(acquire, locks[0].name)
         else:
             acquire()
-    assert client.recipe is not None
     environment = {
-        URL_VARIABLE: client.recipe.url,
+        URL_VARIABLE: recipe_of(client).url,
         "FENCEDLOCK_NAME": locks[0].name,
         "FENCEDLOCK_TOKEN": " ".join(map(str, together.tokens)),
         "FENCEDLOCK_TOKEN_NUMBER": " ".join(str(token.value) for token in together.tokens),
@@ -187,7 +186,7 @@ def _held_with_ours(client: Client, options: argparse.Namespace) -> list[str]:
     """
     lines = [line for line in os.environ.get(HELD_VARIABLE, "").splitlines() if _is_around(line)]
     above = [line.partition(" ")[2] for line in lines]
-    ours = [f"{client.realm} {name!r}" for name in options.names]
+    ours = [f"{realm_of(client)} {name!r}" for name in options.names]
     if any(above.count(each) >= (options.permits or 1) for each in ours):
         what = "the lock" if options.permits is None else "all permits"
         raise ConfigurationError(

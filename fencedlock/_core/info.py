@@ -45,14 +45,18 @@ class Holder:
     """The seconds until the holder's lease expires, unless it is renewed."""
     held_since: float
     """When the holder acquired the lock, as a Unix timestamp in seconds."""
-    grant: int
-    """A number that is unique to this holder. It equals ``token``, unless readers share a token."""
+    _grant: int = field(repr=False)
     permits: int = -1
     """The number of permits held. 0 for a reader, and -1 for a writer or an ordinary lock."""
     slots: tuple[int, ...] = ()
     """The slot number of each permit held. Empty if the lock is not a semaphore."""
     limit: int = 0
     """The semaphore limit under which the permits were acquired, or 0 for other kinds of lock."""
+
+
+def grant_of(holder: Holder) -> int:
+    """Return a number that is unique to a holder. It is the token, unless readers share a token."""
+    return holder._grant  # noqa: SLF001 - this module defines the field
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +154,7 @@ class LockInfo:
             token=self.token,
             remaining=self.remaining,
             held_since=self.held_since or 0.0,
-            grant=self.token,
+            _grant=self.token,
         )
         return (holder,)
 

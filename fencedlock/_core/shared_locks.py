@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from fencedlock._core.failures import kind_conflict
-from fencedlock._core.info import Holder, LockInfo, Waiter
+from fencedlock._core.info import Holder, LockInfo, Waiter, grant_of
 from fencedlock.errors import ConfigurationError
 
 READ = 0
@@ -100,7 +100,7 @@ class Allocation(NamedTuple):
             token=self.joined or grant,
             remaining=remaining,
             held_since=since,
-            grant=grant,
+            _grant=grant,
             permits=permits,
             slots=self.slots[:permits],
             limit=self.limit,
@@ -157,7 +157,7 @@ def is_deadlocked(info: LockInfo) -> bool:
 
 def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> LockInfo:
     """Return the state of a shared lock. The fields for a single holder describe the oldest one."""
-    held = tuple(sorted(holders, key=lambda each: each.grant))
+    held = tuple(sorted(holders, key=grant_of))
     users: list[Holder | Waiter] = [*held, *waiters]
     kind = kind_of(users[0].permits) if users else "lock"
     limit = max(each.limit for each in users) if kind == "semaphore" else None

@@ -44,7 +44,12 @@ from fencedlock._runtime.acquiring import (
     undo_enter,
 )
 from fencedlock._runtime.callbacks import is_callback_thread
-from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
+from fencedlock._runtime.cancellation import (
+    Cancellation,
+    raise_if_cancelled,
+    subscribe,
+    unsubscribe,
+)
 from fencedlock._runtime.client_state import ClientState, LockEntry
 from fencedlock._runtime.cohort import CHECK_SECONDS, FIRST_CHECK_SECONDS
 from fencedlock._runtime.deadlocks import raise_if_deadlocked, raise_if_held_by_another_client
@@ -94,7 +99,7 @@ def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
     elif state.closed:
         state.raise_if_closed()
     if cancel is not None:
-        cancel.raise_if_cancelled(entry.name)
+        raise_if_cancelled(cancel, entry.name)
     acquisition = Acquisition(settings, timeout_seconds, detached)
     deadline = acquisition.deadline
     while True:
@@ -197,7 +202,7 @@ def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -
     not wait for such a thread, and an error would only print a traceback.
     """
     if cancel is not None:
-        cancel.raise_if_cancelled(name)
+        raise_if_cancelled(cancel, name)
     if state.at_exit and threading.current_thread().daemon:
         if is_callback_thread():  # our exit handler does wait for this thread
             raise AcquireCancelledError(

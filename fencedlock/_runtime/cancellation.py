@@ -50,22 +50,14 @@ class Cancellation:
         for wakeup in self._wakeups.copy():
             wakeup.wake()
 
-    def raise_if_cancelled(self, name: str) -> None:
-        """Raise an error if :meth:`cancel` has been called.
 
-        Args:
-            name: The lock name to put in the error message.
-
-        Raises:
-            AcquireCancelledError: :meth:`cancel` has been called.
-        """
-        if self._cancelled:
-            raise AcquireCancelledError(
-                f"the acquisition of lock {name!r} was cancelled", lock=name
-            )
+# These are functions so that users do not see them among the methods of the public class.
 
 
-# These two are functions so that users do not see them among the methods of the public class.
+def raise_if_cancelled(cancellation: Cancellation, name: str) -> None:
+    """Raise AcquireCancelledError for the lock of this name if ``cancel()`` has been called."""
+    if cancellation.cancelled:
+        raise AcquireCancelledError(f"the acquisition of lock {name!r} was cancelled", lock=name)
 
 
 def subscribe(cancellation: Cancellation, wakeup: Waker) -> None:

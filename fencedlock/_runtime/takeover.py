@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable
 from functools import cache
 
 from fencedlock._core.claims import BoundLock, Claim
-from fencedlock._core.info import Detail
+from fencedlock._core.info import Detail, grant_of
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.liveness import Neighbour, neighbour_of
@@ -79,7 +79,7 @@ def take_over(
             ):
                 # The process passed the lock on before it ended, possibly with the same token.
                 return take_over(state, bound, timeout_seconds, claim_id)
-            elif bound.force_release(holder.grant, timeout_seconds):
+            elif bound.force_release(grant_of(holder), timeout_seconds):
                 text = "lock %r was taken from %s, because that process has exited (token %d)"
                 logger.warning(text, bound.name, who(holder.holder.partition(" ")[0]), holder.token)
     except FencedLockError:

@@ -17,6 +17,7 @@ from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.memory.store import is_held_in_memory
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import in_seconds
+from fencedlock._core.info import grant_of
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._token import FencingToken, split_slot
@@ -249,7 +250,7 @@ class EtcdFence:
         own = {hold.claim_id for hold in enclosing_holds(name)}
         here = {hold.claim_id for _, hold in holds_named(name)}
         holders.sort(key=lambda each: (each.owner in own, each.owner in here))
-        return view.key_of(holders[-1].grant if holders else 0)
+        return view.key_of(grant_of(holders[-1]) if holders else 0)
 
 
 def _default_backend(name: str | None) -> EtcdBackend | MemoryBackend:

@@ -27,7 +27,7 @@ import pytest
 
 from fencedlock._api.arguments import lock_timeout
 from fencedlock._api.base_client import state_of
-from fencedlock._api.candidacy import Leader
+from fencedlock._api.candidacy import leader_in
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
 from fencedlock._api.handle import ObjectOwned, handle_of
@@ -297,7 +297,7 @@ class Run:
         name = f"{self._prefix}/{file}::{request.fixturename}"
         with ExitStack() as turn:
             turn.callback(_release, self._hold(f"{name} (turn)", ALONE))
-            maker = Leader.of(self._living(name))
+            maker = leader_in(self._living(name))
             if maker is None:
                 note = self._make(name, request, function, pickles)
             else:

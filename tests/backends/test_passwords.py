@@ -16,6 +16,8 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._api.base_client import realm_of
+from fencedlock._api.client import recipe_of
 from fencedlock._core.passwords import MAX_LATE_CALLS, Password
 from tests.support.any_server import any_kind_of
 from tests.support.fixture_types import Connect, NewContender
@@ -131,7 +133,7 @@ def test_listeners_and_other_processes_get_the_password(
     assert b"s3cr3t" not in pickle.dumps(client)
     waiter = contender("process", client)
     holder = connect(login.url, password=SECRET)
-    assert "s3cr3t" not in f"{holder!r} {holder.recipe!r} {holder.realm}"
+    assert "s3cr3t" not in f"{holder!r} {recipe_of(holder)!r} {realm_of(holder)}"
     with holder.FairLock("x"):
         queue_up(holder, "x", waiter)
         eventually(lambda: login.server.sql("SELECT 1 FROM fencedlock.waiters WHERE bell > 0"))

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import fencedlock
+from fencedlock._api.client import recipe_of
 from fencedlock._backends.url_objects import unwrapped
 from fencedlock._backends.urls import Host, parsed
 from tests.backends.test_urls import SECRET, everything_told
@@ -37,8 +38,7 @@ def test_the_object_means_what_its_text_means(
 ) -> None:
     url = f"{scheme}://joe:{SECRET}%40%2F%20+@h:1/0?namespace=a%20b%2Bc"
     client = connect(wrap(url))
-    assert client.recipe is not None
-    assert parsed(client.recipe.url) == parsed(url)
+    assert parsed(recipe_of(client).url) == parsed(url)
     assert SECRET not in repr(client)
 
 

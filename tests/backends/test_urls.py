@@ -24,6 +24,8 @@ from hypothesis import strategies as st
 
 import fencedlock
 from fencedlock._api import connecting
+from fencedlock._api.base_client import realm_of
+from fencedlock._api.client import recipe_of
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd.connect import settings_of
 from fencedlock._backends.redis.clients import client_of
@@ -116,7 +118,7 @@ def test_a_client_shows_no_password(url: str, connect: Connect) -> None:
     assert repr(client).startswith(f"<fencedlock.Client of {SHOWN[url]!r}, id ")
     assert without_password(url) == SHOWN[url]
     lock = client.RLock("x")
-    assert SECRET not in repr(lock) + repr(client.recipe) + repr(client) + repr(
+    assert SECRET not in repr(lock) + repr(recipe_of(client)) + repr(client) + repr(
         client._state.backend
     )
     client.close()
@@ -167,7 +169,7 @@ def assert_hides_secret(url: str) -> None:
         with fencedlock.connect(url) as client:
             address = parsed(url)
             others = [value for name, value in address.options.items() if name != "password"]
-            told = repr((client, client.realm, address.user, others))
+            told = repr((client, realm_of(client), address.user, others))
     except fencedlock.ConfigurationError as error:
         told = everything_told(error)
     assert SECRET not in told, url
@@ -275,7 +277,7 @@ def test_all_spellings_of_a_url_have_the_same_locks(own_server: NewRedis, connec
     server = own_server()
     client = connect(server.url)
     alias = connect(server.url.replace("redis", "valkey"))
-    assert alias.realm == client.realm
+    assert realm_of(alias) == realm_of(client)
     with pickle.loads(pickle.dumps(alias.RLock("x"))):
         for url in (server.url, f"valkey+unix://{server.socket}", f"redis+unix://{server.socket}"):
             assert connect(url).inspect("x").locked
@@ -558,5 +560,4 @@ def test_text_of_another_class_is_a_url(connect: Connect) -> None:
 
     client = connect(Hidden("redis://:S3cret@h:1/0"))
     assert repr(client).startswith("<fencedlock.Client of 'redis://h:1/0'")
-    assert client.recipe is not None
-    assert type(client.recipe.url) is str
+    assert type(recipe_of(client).url) is str

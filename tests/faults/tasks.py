@@ -17,7 +17,7 @@ from typing import Any
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
-from fencedlock._runtime.cancellation import subscribe, unsubscribe
+from fencedlock._runtime.cancellation import raise_if_cancelled, subscribe, unsubscribe
 
 unanswered: Counter[str] = Counter()
 """How many releases of each lock had no answer, by the words of the log."""
@@ -120,7 +120,7 @@ class LockOfTask:
             acquiring = self._lock.acquire(blocking, timeout)
             if cancel is None:
                 return await acquiring
-            cancel.raise_if_cancelled(self.name)
+            raise_if_cancelled(cancel, self.name)
             inner = asyncio.create_task(acquiring)
             wakeup: Any = _CancelTask(inner)
             subscribe(cancel, wakeup)

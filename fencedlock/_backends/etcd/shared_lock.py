@@ -49,7 +49,7 @@ from fencedlock._backends.etcd.messages import (
 from fencedlock._backends.etcd.turns import GRACE_SECONDS
 from fencedlock._backends.etcd.view import PASSED_OVER, View
 from fencedlock._core.claims import Claim, client_id_of
-from fencedlock._core.info import Holder, Waiter
+from fencedlock._core.info import Holder, Waiter, grant_of
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant
 from fencedlock._core.shared_locks import (
     READ,
@@ -272,7 +272,7 @@ class EtcdSharedLock:
             conditions = [_nothing_new(keys.permits, view)]
         else:
             # While that reader holds the lock, no writer has come, and other readers do not matter.
-            key, revision = view.key_of(reader.grant)
+            key, revision = view.key_of(grant_of(reader))
             conditions = [created_at(revision, key), _unchanged(keys.floor, view)]
         joined_token = 0 if reader is None else reader.token
         slots = free_slots(waiter.permits, view.holders)

@@ -17,7 +17,7 @@ from fencedlock._backends.etcd.keys import (
 from fencedlock._backends.etcd.message_types import (
     KeyValue,
 )
-from fencedlock._core.info import Holder, LockInfo, Waiter
+from fencedlock._core.info import Holder, LockInfo, Waiter, grant_of
 from fencedlock._core.shared_locks import (
     LONG_HOLD_SECONDS,
     Allocation,
@@ -124,7 +124,7 @@ class View:
         return [
             each.permits
             for each in self.holders
-            if each.grant < arrival or each.held_since < long_ago
+            if grant_of(each) < arrival or each.held_since < long_ago
         ]
 
     def key_of(self, grant: int) -> HoldKey:

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._api.base_client import realm_of
+from fencedlock._api.client import recipe_of
 from tests.backends.test_urls import SECRET, everything_told
 from tests.support.fixture_types import Connect
 from tests.support.programs import ROOT
@@ -90,7 +92,7 @@ def test_other_spellings_of_the_scheme(scheme: str, connect: Connect) -> None:
     usual = connect("postgresql://joe@h/db")
     other = connect(f"{scheme}://joe@h/db")
     assert parameters_of(other) == parameters_of(usual)
-    assert other.realm == usual.realm
+    assert realm_of(other) == realm_of(usual)
 
 
 @pytest.mark.parametrize(
@@ -119,7 +121,7 @@ def test_the_options_of_sqlalchemy_and_asyncpg(
     ours = connect(f"postgresql+asyncpg:///db?{query}")
     usual = connect(f"postgresql:///db?{for_libpq}")
     assert parameters_of(ours) == parameters_of(usual)
-    assert ours.realm == usual.realm
+    assert realm_of(ours) == realm_of(usual)
 
 
 def test_our_own_options_do_not_reach_libpq(connect: Connect) -> None:
@@ -139,12 +141,12 @@ def test_different_databases_have_different_realms(connect: Connect) -> None:
     ]
     seen: dict[str, str] = {}
     for place in places:
-        assert seen.setdefault(connect(f"postgresql://{place}").realm, place) == place
+        assert seen.setdefault(realm_of(connect(f"postgresql://{place}")), place) == place
 
 
 def test_credentials_and_options_do_not_change_the_realm(connect: Connect) -> None:
     other = connect("postgresql://ann:x@h/db?durable=false&sslmode=require")
-    assert connect("postgresql://joe:y@h/db").realm == other.realm
+    assert realm_of(connect("postgresql://joe:y@h/db")) == realm_of(other)
 
 
 @pytest.mark.parametrize(
@@ -164,7 +166,13 @@ def test_credentials_and_options_do_not_change_the_realm(connect: Connect) -> No
 def test_a_client_shows_no_password(rest: str, connect: Connect) -> None:
     client = connect(f"postgresql://{rest}")
     backend: Any = client._state.backend
-    shown = (client, client.RLock("x"), client.recipe, client.realm, backend._server.settings)
+    shown = (
+        client,
+        client.RLock("x"),
+        recipe_of(client),
+        realm_of(client),
+        backend._server.settings,
+    )
     assert SECRET not in repr(shown)
 
 
