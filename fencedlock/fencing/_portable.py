@@ -30,16 +30,16 @@ class PortableFence(SQLFence):
             raise ConfigurationError(
                 "strict=True works only with PostgreSQL, MySQL and SQLite: remove strict=True"
             )
-        self._quote_part = quoted
+        self._framework_quote = quoted
         super().__init__(table)
 
-    def quote_part(self, part: str) -> str:
-        return self._quote_part(part)
+    def _quote_part(self, part: str) -> str:
+        return self._framework_quote(part)
 
     def ddl(self) -> str:
         raise NotImplementedError("the table is made by SQLAlchemy or Django")
 
-    def check_steps(self, token: FencingToken, resource: str) -> Steps:
+    def _check_steps(self, token: FencingToken, resource: str) -> Steps:
         values = {"resource": resource, "token": int(token), "lock": token.lock}
         columns = tuple(self._quoted(name) for name in ("resource", "token", "lock_name"))
         key, number, lock = columns
@@ -72,8 +72,8 @@ class PortableFence(SQLFence):
                 "same time. Roll back, and run the whole transaction again. (This does not happen "
                 "at the isolation level READ COMMITTED)"
             )
-        raise self.refused(token, resource, *row)
+        raise self._refused(token, resource, *row)
 
     # The error codes of these databases are not known.
-    def code_of(self, error: Exception) -> Any:  # noqa: ARG002
+    def _code_of(self, error: Exception) -> Any:  # noqa: ARG002
         return None

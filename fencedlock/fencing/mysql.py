@@ -61,13 +61,13 @@ class MySQLFence(SQLFence):
         ConfigurationError: ``table`` is not a valid table name.
     """
 
-    drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
+    _drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
         ("pymysql", "Connection"): PyMySQLDriver,
         ("MySQLdb", "Connection"): MySQLClientDriver,
         ("mysql", "MySQLConnectionAbstract"): MySQLConnectorDriver,
         ("mysql", "PooledMySQLConnection"): PooledMySQLConnectorDriver,
     }
-    mistakes: ClassVar[Mapping[Any, Mistake]] = {
+    _mistakes: ClassVar[Mapping[Any, Mistake]] = {
         1146: Mistake.NO_TABLE,
         1054: Mistake.NO_COLUMN,
         1305: Mistake.NO_TRANSACTION,
@@ -76,7 +76,7 @@ class MySQLFence(SQLFence):
         1290: Mistake.READ_ONLY,
         1792: Mistake.READ_ONLY,
     }
-    quote: ClassVar[str] = "`"
+    _quote: ClassVar[str] = "`"
 
     def ddl(self) -> str:
         """Return the ``CREATE TABLE`` statement of the fence table, for use in a migration.
@@ -92,16 +92,8 @@ class MySQLFence(SQLFence):
             ") ENGINE=InnoDB"
         )
 
-    def check_steps(self, token: FencingToken, resource: str) -> Steps:
-        """Upsert the token, then read the row back to see whether it accepted the token.
-
-        Args:
-            token: The token to check.
-            resource: The name of the resource.
-
-        Yields:
-            The statements to run.
-        """
+    def _check_steps(self, token: FencingToken, resource: str) -> Steps:
+        """Upsert the token, then read the row back to see whether it accepted the token."""
         # Names are sent in hexadecimal, so that connections with different character sets see the
         # same row. The count of affected rows does not show whether the token was accepted, so the
         # row is read back while it is locked.
@@ -127,39 +119,21 @@ class MySQLFence(SQLFence):
             lock_hex = bytes(lock_hex).decode()
         lock_name = bytes.fromhex(lock_hex).decode()
         if lock_name != token.lock or int(stored) != int(token):
-            raise self.refused(token, resource, stored, lock_name)
+            raise self._refused(token, resource, stored, lock_name)
 
-    def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
-        """Run the steps of a check, then guard the transaction against an implicit rollback.
-
-        Args:
-            driver: The driver of the connection.
-            token: The token to check.
-            resource: The name of the resource.
-
-        Yields:
-            The statements to run.
-        """
+    def _steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
+        """Run the steps of a check, then guard the transaction against an implicit rollback."""
         guard = TransactionGuard.of(driver.raw())
-        yield from guard.checking(super().steps(driver, token, resource))
+        yield from guard.checking(super()._steps(driver, token, resource))
         guard.passed(FenceKey(self.table, resource), token)
 
-    def run(self, driver: Driver, steps: Steps) -> None:
-        """Run the steps with a synchronous driver, and close the generator afterwards.
-
-        Args:
-            driver: The driver of the connection.
-            steps: The generator of the statements.
-        """
+    def _run_blocking(self, driver: Driver, steps: Steps) -> None:
+        """Run the steps with a synchronous driver, and close the generator afterwards."""
         with closing(steps):  # Closing lets the guard learn immediately that a check has failed.
-            super().run(driver, steps)
+            super()._run_blocking(driver, steps)
 
-    def early_read_steps(self) -> Generator[Statement, Any, str | None]:
-        """Return the tables that the transaction has used, according to its metadata locks.
-
-        Yields:
-            The statements to run.
-        """
+    def _early_read_steps(self) -> Generator[Statement, Any, str | None]:
+        """Return the tables that the transaction has used, according to its metadata locks."""
         (found,) = yield Statement(
             "SELECT GROUP_CONCAT(DISTINCT IF(object_schema = 'performance_schema', '', "
             "object_name)) FROM performance_schema.metadata_locks JOIN "
@@ -177,24 +151,14 @@ class MySQLFence(SQLFence):
         tables = set(found.split(",")) - {""}
         return None if parts_of(self.table)[-1] in tables else ", ".join(sorted(tables))
 
-    def probe_steps(self) -> Steps:
+    def _probe_steps(self) -> Steps:
         """Create and release a savepoint, which fails if no transaction is open.
 
         Outside of a transaction, a savepoint disappears as soon as it is created.
-
-        Yields:
-            The statements to run.
         """
         yield Statement("SAVEPOINT fencedlock_check")
         yield Statement("RELEASE SAVEPOINT fencedlock_check")
 
-    def code_of(self, error: Exception) -> Any:
-        """Return the MySQL error number.
-
-        Args:
-            error: The error that the driver raised.
-
-        Returns:
-            The code, or None if the error has no code.
-        """
+    def _code_of(self, error: Exception) -> Any:
+        """Return the MySQL error number."""
         return error.args[0] if error.args else None

@@ -63,7 +63,7 @@ class _TriggerFunction(NamedTuple):
 class _OnPostgreSQL(StepRunner):
     """The drivers and the triggers that both fences for PostgreSQL share."""
 
-    drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
+    _drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
         ("psycopg", "Connection"): PsycopgDriver,
         ("psycopg", "AsyncConnection"): AsyncPsycopgDriver,
         ("psycopg2", "connection"): Psycopg2Driver,
@@ -177,7 +177,7 @@ class _OnPostgreSQL(StepRunner):
         """Return the function that the triggers of :meth:`protect` call."""
 
     def _execute(self, connection: Any, sql: str) -> Any:
-        return self._run(self.driver_of(connection), _statements(sql))
+        return self._run(self._driver_of(connection), _statements(sql))
 
 
 class PostgreSQLFence(_OnPostgreSQL, SQLFence):
@@ -201,8 +201,8 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
         ConfigurationError: ``table`` is not a valid table name.
     """
 
-    operator: ClassVar[str] = "OPERATOR(pg_catalog.{})"
-    mistakes: ClassVar[Mapping[Any, Mistake]] = {
+    _operator: ClassVar[str] = "OPERATOR(pg_catalog.{})"
+    _mistakes: ClassVar[Mapping[Any, Mistake]] = {
         "42P01": Mistake.NO_TABLE,
         "42703": Mistake.NO_COLUMN,
         "42501": Mistake.NO_RIGHTS,
@@ -223,13 +223,10 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
             ")"
         )
 
-    def create_steps(self) -> Steps:
+    def _create_steps(self) -> Steps:
         """Create the table under an advisory lock.
 
         Without the lock, two concurrent sessions would conflict in PostgreSQL's catalogue.
-
-        Yields:
-            The statements to run.
         """
         (exists,) = yield Statement(f"SELECT {self._oid_sql()} IS NOT NULL", {}, Gives.ROW)
         if exists:
@@ -260,18 +257,10 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
                 self.table,
             )
 
-    def check_steps(self, token: FencingToken, resource: str) -> Steps:
-        """Upsert the token, and record the outcome for the triggers of :meth:`protect`.
-
-        Args:
-            token: The token to check.
-            resource: The name of the resource.
-
-        Yields:
-            The statements to run.
-        """
+    def _check_steps(self, token: FencingToken, resource: str) -> Steps:
+        """Upsert the token, and record the outcome for the triggers of :meth:`protect`."""
         passed = yield Statement(
-            f"WITH raised AS ({self.upsert_sql()}) SELECT "
+            f"WITH raised AS ({self._upsert_sql()}) SELECT "
             "pg_catalog.set_config('fencedlock.passed', "
             "CAST(pg_catalog.txid_current() AS pg_catalog.text), true), "
             "pg_catalog.set_config('fencedlock.tables', pg_catalog.concat("
@@ -298,7 +287,7 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
                 "the search path, which must not be temporary, or include the schema in its name",
                 lock=token.lock,
             )
-        raise self.refused(token, resource, stored, lock_name)
+        raise self._refused(token, resource, stored, lock_name)
 
     @property
     def _schema(self) -> str | None:
@@ -326,12 +315,8 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
             "OR pg_catalog.bool_or(pg_catalog.starts_with(s, 'pg_temp')))"
         )
 
-    def early_read_steps(self) -> Generator[Statement, Any, str | None]:
-        """Return the tables that the transaction has used, according to ``pg_locks``.
-
-        Yields:
-            The statements to run.
-        """
+    def _early_read_steps(self) -> Generator[Statement, Any, str | None]:
+        """Return the tables that the transaction has used, according to ``pg_locks``."""
         tables, has_checked = yield Statement(
             "SELECT pg_catalog.string_agg(DISTINCT CAST(relname AS pg_catalog.text), ', '), "
             f"pg_catalog.bool_or(relation {_EQUALS} {self._oid_sql()} "
@@ -345,15 +330,8 @@ class PostgreSQLFence(_OnPostgreSQL, SQLFence):
         )
         return None if has_checked else tables
 
-    def code_of(self, error: Exception) -> Any:
-        """Return the SQLSTATE of the error.
-
-        Args:
-            error: The error that the driver raised.
-
-        Returns:
-            The code, or an empty string if the error has no code.
-        """
+    def _code_of(self, error: Exception) -> Any:
+        """Return the SQLSTATE of the error."""
         return sqlstate_of(error)
 
     def _trigger_function(self) -> _TriggerFunction:
@@ -385,7 +363,7 @@ class PostgreSQLLockFence(_OnPostgreSQL):
         ConfigurationError: ``client`` is a client for another kind of server.
     """
 
-    other_connections: ClassVar[str] = (
+    _other_connections: ClassVar[str] = (
         ", SQLAlchemy or Django. (If you have a cursor, pass cursor.connection)"
     )
 
@@ -482,17 +460,10 @@ class PostgreSQLLockFence(_OnPostgreSQL):
 
         return self._apply(connection, steps, is_check=True)
 
-    def explained(self, driver: Driver, error: Exception, statement: Statement) -> Exception | None:
-        """Return a clearer error than the driver's error, or None if there is no clearer error.
-
-        Args:
-            driver: The driver of the connection.
-            error: The error that the driver raised.
-            statement: The statement that failed.
-
-        Returns:
-            An error of fencedlock, or None.
-        """
+    def _explained(
+        self, driver: Driver, error: Exception, statement: Statement
+    ) -> Exception | None:
+        """Return a clearer error than the driver's error, or None if there is no clearer error."""
         return _lock_checks.explained(driver, error, statement)
 
     def _trigger_function(self) -> _TriggerFunction:
@@ -518,8 +489,8 @@ class PostgreSQLLockFence(_OnPostgreSQL):
 
             def act(core: Any) -> None:
                 _require_postgresql(core.dialect.name)
-                driver = SQLAlchemyDriver(core, self.driver_of)
-                self.run(driver, steps(driver, joins_outer_transaction(connection)))
+                driver = SQLAlchemyDriver(core, self._driver_of)
+                self._run_blocking(driver, steps(driver, joins_outer_transaction(connection)))
 
             return call_with_connection(self, connection, act, is_check=is_check)
         if "django" in packages or (isinstance(connection, str) and "django.db" in sys.modules):
@@ -527,8 +498,8 @@ class PostgreSQLLockFence(_OnPostgreSQL):
 
             in_django = DjangoDriver(connection_of(self, connection))
             _require_postgresql(in_django.connection.vendor)
-            return self.run(in_django, steps(in_django, in_django.is_in_test_case()))
-        driver = self.driver_of(connection)
+            return self._run_blocking(in_django, steps(in_django, in_django.is_in_test_case()))
+        driver = self._driver_of(connection)
         return self._run(driver, steps(driver, False))
 
 

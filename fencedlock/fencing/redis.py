@@ -264,21 +264,15 @@ class RedisFence:
         # The token is stored before its key is watched, because any change to a watched key makes
         # EXEC fail, even a change by this connection. The second call detects a higher token that
         # arrived in between.
-        script = self.script(_CHECK)
-        script.call(pipeline.immediate_execute_command, token, name, [], [])
+        call = self.script(_CHECK)._call  # noqa: SLF001 - a class of this module
+        call(pipeline.immediate_execute_command, token, name, [], [])
         pipeline.watch(self.key(name).encode())
-        script.call(pipeline.immediate_execute_command, token, name, [], [])
+        call(pipeline.immediate_execute_command, token, name, [], [])
 
-    def arguments(self, token: FencingToken) -> list[Any]:
+    def _arguments(self, token: FencingToken) -> list[Any]:
         """Return the arguments that the Lua guard takes before those of the user's script.
 
         Text is encoded here, because clients may be configured with different encodings.
-
-        Args:
-            token: The token to check.
-
-        Returns:
-            The token's number, its lock, and the fence's TTL in milliseconds.
         """
         return [str(token.value), token.lock.encode(), self._life_ms]
 
@@ -346,9 +340,9 @@ class FencedScript:
                 "a fenced write takes a blocking client such as redis.Redis as its first "
                 f"argument, not {type(client).__name__}"
             )
-        return self.call(client.execute_command, token, name, keys, args)
+        return self._call(client.execute_command, token, name, keys, args)
 
-    def call(
+    def _call(
         self,
         execute: Callable[..., Any],
         token: FencingToken,
@@ -356,20 +350,10 @@ class FencedScript:
         keys: Sequence[Any],
         args: Sequence[Any],
     ) -> Any:
-        """Run the script with ``execute``, which sends a command and returns its reply.
-
-        Args:
-            execute: A function that sends a command and returns its reply.
-            token: The token to check.
-            resource: The name of the resource.
-            keys: The script's ``KEYS``.
-            args: The script's ``ARGV``.
-
-        Returns:
-            The result of the script.
-        """
+        """Run the script with ``execute``, which sends a command and returns its reply."""
         key = self._fence.key(resource)
-        operands = [1 + len(keys), key.encode(), *keys, *self._fence.arguments(token), *args]
+        for_guard = self._fence._arguments(token)  # noqa: SLF001 - a class of this module
+        operands = [1 + len(keys), key.encode(), *keys, *for_guard, *args]
         try:
             try:
                 reply = execute("EVALSHA", self._script.sha1, *operands)

@@ -91,10 +91,10 @@ class SQLFence(StepRunner):
         ``strict=True`` requires ``GRANT SELECT ON performance_schema.*``.
     """
 
-    quote: ClassVar[str] = '"'
-    operator: ClassVar[str] = "{}"
+    _quote: ClassVar[str] = '"'
+    _operator: ClassVar[str] = "{}"
     """The syntax of a comparison operator, with a placeholder for its symbol."""
-    mistakes: ClassVar[Mapping[Any, Mistake]] = {}
+    _mistakes: ClassVar[Mapping[Any, Mistake]] = {}
     """The mistake that each error code of the database reveals."""
 
     def __init__(self, table: str = "fences", *, strict: bool = False) -> None:
@@ -133,7 +133,7 @@ class SQLFence(StepRunner):
         Raises:
             TypeError: The connection does not belong to a supported driver.
         """
-        return self._run(self.driver_of(connection), self.create_steps())
+        return self._run(self._driver_of(connection), self._create_steps())
 
     @overload
     def check(
@@ -171,118 +171,65 @@ class SQLFence(StepRunner):
                 not belong to a supported driver.
         """
         resource = checked_resource(token, resource)
-        return self._check(self.driver_of(connection), token, resource)
+        return self._check(self._driver_of(connection), token, resource)
 
     def _check(self, driver: Driver, token: FencingToken, resource: str) -> Any:
-        return self._run(driver, self.steps(driver, token, resource))
+        return self._run(driver, self._steps(driver, token, resource))
 
     # --- for the fences of the databases
 
     @abstractmethod
-    def check_steps(self, token: FencingToken, resource: str) -> Steps:
-        """Yield the statements that store the token and lock its row, or raise the refusal.
+    def _check_steps(self, token: FencingToken, resource: str) -> Steps:
+        """Yield the statements that store the token and lock its row, or raise the refusal."""
 
-        Args:
-            token: The token to check.
-            resource: The name of the resource.
-
-        Yields:
-            The statements to run.
-        """
-
-    def create_steps(self) -> Steps:
-        """Yield the statements that create the table.
-
-        Yields:
-            The statements to run.
-        """
+    def _create_steps(self) -> Steps:
+        """Yield the statements that create the table."""
         yield Statement(self.ddl())
 
-    def early_read_steps(self) -> Generator[Statement, Any, str | None]:
-        """Return the tables that the transaction has used, unless it has already passed a check.
-
-        Yields:
-            The statements to run.
-        """
+    def _early_read_steps(self) -> Generator[Statement, Any, str | None]:
+        """Return the tables that the transaction has used, unless it has already passed a check."""
         yield from ()
         return None
 
-    def probe_steps(self) -> Steps:
-        """Yield statements that fail outside a transaction, for drivers that can't detect this.
-
-        Yields:
-            The statements to run.
-        """
+    def _probe_steps(self) -> Steps:
+        """Yield statements that fail outside a transaction, for drivers that can't detect this."""
         yield from ()
 
-    def steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
-        """Yield all statements of a check, then record that the store accepted the token.
-
-        Args:
-            driver: The driver of the connection.
-            token: The token to check.
-            resource: The name of the resource.
-
-        Yields:
-            The statements to run.
-        """
-        yield from self.unreported_steps(driver, token, resource)
+    def _steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
+        """Yield all statements of a check, then record that the store accepted the token."""
+        yield from self._unreported_steps(driver, token, resource)
         accepted(token)
 
-    def unreported_steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
-        """Yield all statements of a check, but do not record the acceptance in the hold.
-
-        Args:
-            driver: The driver of the connection.
-            token: The token to check.
-            resource: The name of the resource.
-
-        Yields:
-            The statements to run.
-        """
-        if self.strict and (tables := (yield from self.early_read_steps())):
+    def _unreported_steps(self, driver: Driver, token: FencingToken, resource: str) -> Steps:
+        """Yield all statements of a check, but do not record the acceptance in the hold."""
+        if self.strict and (tables := (yield from self._early_read_steps())):
             raise ConfigurationError(
                 f"this transaction has used {tables} before the check, and may have read outdated "
                 "data. Roll back, and call check() before any other statement"
             )
-        yield from self.check_steps(token, resource)
+        yield from self._check_steps(token, resource)
         in_transaction = driver.in_transaction()
         if in_transaction is None:
-            yield from self.probe_steps()
+            yield from self._probe_steps()
         elif not in_transaction:
             raise ConfigurationError(NO_TRANSACTION.format(begin=driver.begin_hint))
 
-    def refused(self, token: FencingToken, resource: str, stored: Any, lock_name: Any) -> Exception:
-        """Return the error to raise when the resource's row did not accept the token.
-
-        Args:
-            token: The token to check.
-            resource: The name of the resource.
-            stored: The token in the resource's row, if any.
-            lock_name: The lock name in the resource's row, if any.
-
-        Returns:
-            A StaleTokenError, or a ConfigurationError if the resource belongs to another lock.
-        """
+    def _refused(
+        self, token: FencingToken, resource: str, stored: Any, lock_name: Any
+    ) -> Exception:
+        """Return the error to raise when the resource's row did not accept the token."""
         if isinstance(lock_name, bytes | bytearray):
             lock_name = bytes(lock_name).decode()
         if lock_name is not None and lock_name != token.lock:
             return other_lock(token, resource, lock_name)
         return stale_token(token, resource, None if stored is None else int(stored))
 
-    def explained(self, driver: Driver, error: Exception, statement: Statement) -> Exception | None:
-        """Return a clearer error than the driver's error, or None if there is no clearer error.
-
-        Args:
-            driver: The driver of the connection.
-            error: The error that the driver raised.
-            statement: The statement that failed.
-
-        Returns:
-            A ConfigurationError, or None.
-        """
+    def _explained(
+        self, driver: Driver, error: Exception, statement: Statement
+    ) -> Exception | None:
+        """Return a clearer error than the driver's error, or None if there is no clearer error."""
         origin = driver.origin(error)
-        mistake = self.mistakes.get(self.code_of(origin))
+        mistake = self._mistakes.get(self._code_of(origin))
         known = _MISTAKES_WITH_FENCES if self._table in statement.sql else _MISTAKES
         template = known.get(mistake)
         if template is None:
@@ -292,17 +239,10 @@ class SQLFence(StepRunner):
         )
 
     @abstractmethod
-    def code_of(self, error: Exception) -> Any:
-        """Return the database's code for this error, which is a key of ``mistakes``.
+    def _code_of(self, error: Exception) -> Any:
+        """Return the database's code for this error, which is a key of ``_mistakes``."""
 
-        Args:
-            error: The error that the driver raised.
-
-        Returns:
-            The code, or None if the error has no code.
-        """
-
-    def upsert_sql(self) -> str:
+    def _upsert_sql(self) -> str:
         """Return the statement that stores the token and locks the resource's row.
 
         The statement returns no row if the token is refused. It needs a database that supports ON
@@ -311,8 +251,8 @@ class SQLFence(StepRunner):
         Returns:
             SQL with the parameters ``resource``, ``token`` and ``lock``.
         """
-        at_most = self.operator.format("<=")
-        equals = self.operator.format("=")
+        at_most = self._operator.format("<=")
+        equals = self._operator.format("=")
         return (
             f"INSERT INTO {self._table} AS f (resource, token, lock_name) VALUES (:resource, "
             ":token, :lock) ON CONFLICT (resource) DO UPDATE SET token = excluded.token, "
@@ -321,15 +261,28 @@ class SQLFence(StepRunner):
         )
 
     def _quoted(self, name: str) -> str:
-        return ".".join(self.quote_part(part) for part in parts_of(name))
+        return ".".join(self._quote_part(part) for part in parts_of(name))
 
-    def quote_part(self, part: str) -> str:
-        """Quote one part of a name in the database's syntax.
+    def _quote_part(self, part: str) -> str:
+        """Quote one part of a name in the database's syntax."""
+        return f"{self._quote}{part}{self._quote}"
 
-        Args:
-            part: A schema, table or column name.
 
-        Returns:
-            The quoted name.
-        """
-        return f"{self.quote}{part}{self.quote}"
+# The fences for SQLAlchemy and Django bring their own blocking drivers. These are functions so that
+# users do not see them among the methods of the public class.
+
+
+def driver_of(fence: SQLFence, connection: Any) -> Driver:
+    """Return the driver for a connection, or raise TypeError if the fence has none for it."""
+    return fence._driver_of(connection)  # noqa: SLF001 - a class of this module
+
+
+def run_check(fence: SQLFence, driver: Driver, token: FencingToken, resource: str) -> None:
+    """Check a token with a blocking driver."""
+    steps = fence._steps(driver, token, resource)  # noqa: SLF001 - a class of this module
+    fence._run_blocking(driver, steps)  # noqa: SLF001 - a class of this module
+
+
+def run_create(fence: SQLFence, driver: Driver) -> None:
+    """Create the fence table with a blocking driver."""
+    fence._run_blocking(driver, fence._create_steps())  # noqa: SLF001 - a class of this module

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Mapping
+from functools import partial
 from typing import Any, ClassVar, overload
 
 from sqlalchemy import Connection, MetaData
@@ -22,7 +23,7 @@ from fencedlock.fencing._sqlalchemy_table import fence_table
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
-from fencedlock.fencing.sql import SQLFence
+from fencedlock.fencing.sql import SQLFence, driver_of, run_check, run_create
 from fencedlock.fencing.sqlite import SQLiteFence
 
 __all__ = ["SQLAlchemyFence"]
@@ -65,7 +66,7 @@ class SQLAlchemyFence:
         >>> engine.dispose()
     """
 
-    dialects: ClassVar[Mapping[str, type[SQLFence]]] = {
+    _dialects: ClassVar[Mapping[str, type[SQLFence]]] = {
         "postgresql": PostgreSQLFence,
         "mysql": MySQLFence,
         "mariadb": MySQLFence,
@@ -103,8 +104,8 @@ class SQLAlchemyFence:
         Raises:
             ConfigurationError: The dialect is not installed.
         """
-        if dialect in self.dialects:
-            return self.dialects[dialect](self.table).ddl()
+        if dialect in self._dialects:
+            return self._dialects[dialect](self.table).ddl()
         try:
             loaded: Dialect = registry.load(dialect)()
         except NoSuchModuleError as error:
@@ -191,8 +192,8 @@ class SQLAlchemyFence:
                 "on SQLite, a token can't be checked in a savepoint (begin_nested()): check the "
                 "token in the outermost transaction"
             )
-        driver = SQLAlchemyDriver(connection, fence.driver_of)
-        fence.run(driver, fence.steps(driver, token, resource))
+        driver = SQLAlchemyDriver(connection, partial(driver_of, fence))
+        run_check(fence, driver, token, resource)
         if connection.dialect.name == "sqlite":
             guard_transaction(connection, FrameworkGuard(driver.raw(), token))
 
@@ -201,10 +202,10 @@ class SQLAlchemyFence:
         if isinstance(fence, PortableFence):
             fence_table(self.table, MetaData()).create(connection, checkfirst=True)
         else:
-            fence.run(SQLAlchemyDriver(connection, fence.driver_of), fence.create_steps())
+            run_create(fence, SQLAlchemyDriver(connection, partial(driver_of, fence)))
 
     def _fence_for(self, dialect: Dialect) -> SQLFence:
-        native = self.dialects.get(dialect.name)
+        native = self._dialects.get(dialect.name)
         if native is None:
             return PortableFence(self.table, dialect.identifier_preparer.quote, strict=self.strict)
         return native(self.table, strict=self.strict)

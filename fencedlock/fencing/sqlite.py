@@ -65,11 +65,11 @@ class SQLiteFence(SQLFence):
         >>> db.close()
     """
 
-    drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
+    _drivers: ClassVar[Mapping[tuple[str, str], type[Driver]]] = {
         ("sqlite3", "Connection"): SQLite3Driver,
         ("aiosqlite", "Connection"): AiosqliteDriver,
     }
-    mistakes: ClassVar[Mapping[Any, Mistake]] = {
+    _mistakes: ClassVar[Mapping[Any, Mistake]] = {
         "no such table": Mistake.NO_TABLE,
         "no such column": Mistake.NO_COLUMN,
         "has no column": Mistake.NO_COLUMN,
@@ -103,36 +103,28 @@ class SQLiteFence(SQLFence):
         connection = driver.connection
         if not driver.is_async and is_open_to_threads(connection):
             # No guard would notice a rollback of this check, so the release must report a loss.
-            self.run(driver, self.unreported_steps(driver, token, resource))
+            self._run_blocking(driver, self._unreported_steps(driver, token, resource))
             return None
-        steps = self.steps(driver, token, resource)
+        steps = self._steps(driver, token, resource)
         if not driver.is_async:
             TraceGuard.before_check(connection, resource)
-            self.run(driver, steps)
+            self._run_blocking(driver, steps)
             TraceGuard.after_check(connection, token, resource)
             return None
 
         async def check() -> None:
             await call_in_aiosqlite_thread(connection, TraceGuard.before_check, resource)
-            await self.run_async(driver, steps)
+            await self._run_async(driver, steps)
             await call_in_aiosqlite_thread(connection, TraceGuard.after_check, token, resource)
 
         # Python shows this name in its warning if the caller forgets to await the result.
         check.__qualname__ = "SQLiteFence.check"
         return check()
 
-    def check_steps(self, token: FencingToken, resource: str) -> Steps:
-        """Upsert the token, and read the stored token only if the upsert refuses it.
-
-        Args:
-            token: The token to check.
-            resource: The name of the resource.
-
-        Yields:
-            The statements to run.
-        """
+    def _check_steps(self, token: FencingToken, resource: str) -> Steps:
+        """Upsert the token, and read the stored token only if the upsert refuses it."""
         values = {"resource": resource, "token": int(token), "lock": token.lock}
-        passed = yield Statement(self.upsert_sql(), values, Gives.ROW)
+        passed = yield Statement(self._upsert_sql(), values, Gives.ROW)
         if passed is None:
             found = yield Statement(
                 f"SELECT token, CAST(lock_name AS TEXT) FROM {self._table} WHERE resource = "
@@ -140,17 +132,10 @@ class SQLiteFence(SQLFence):
                 {"resource": resource},
                 Gives.ROW,
             )
-            raise self.refused(token, resource, *(found or (None, None)))
+            raise self._refused(token, resource, *(found or (None, None)))
 
-    def code_of(self, error: Exception) -> Any:
-        """Return the key of ``mistakes`` that matches the name or the text of the error.
-
-        Args:
-            error: The error that the driver raised.
-
-        Returns:
-            The code, or None if the error has no code.
-        """
+    def _code_of(self, error: Exception) -> Any:
+        """Return the key of ``_mistakes`` that matches the name or the text of the error."""
         if getattr(error, "sqlite_errorname", None) == "SQLITE_BUSY_SNAPSHOT":
             return "SQLITE_BUSY_SNAPSHOT"
-        return next((phrase for phrase in self.mistakes if phrase in str(error)), None)
+        return next((phrase for phrase in self._mistakes if phrase in str(error)), None)

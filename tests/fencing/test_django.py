@@ -85,7 +85,7 @@ def test_a_database_without_a_room_gets_plain_sql(
 
     if connections[alias].vendor == "mysql":
         pytest.skip("its table keeps names as bytes, which only its own fence binds")
-    monkeypatch.setattr(DjangoFence, "dialects", {})
+    monkeypatch.setattr(DjangoFence, "_dialects", {})
     fence = DjangoFence("plain")
     fence.create(alias)
     for token in (OLD, OLD, NEW):

@@ -287,7 +287,7 @@ class TestPortable:
 
     @pytest.fixture
     def fence(self, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> SQLAlchemyFence:
-        monkeypatch.setattr(SQLAlchemyFence, "dialects", {})
+        monkeypatch.setattr(SQLAlchemyFence, "_dialects", {})
         fence = SQLAlchemyFence("public.plain")
         with engine.begin() as connection:
             fence.create(connection)

@@ -48,13 +48,13 @@ def test_an_incompatible_aiosqlite_is_reported() -> None:
 def test_the_connection_behind_a_pool_of_mysql_connector_is_found() -> None:
     connection = MySQLConnection()
     pooled = PooledMySQLConnection(MySQLConnectionPool(pool_name="test"), connection)
-    assert MySQLFence().driver_of(pooled).raw() is connection
+    assert MySQLFence()._driver_of(pooled).raw() is connection
 
 
 def test_an_incompatible_pool_of_mysql_connector_is_reported() -> None:
     pooled = type("PooledMySQLConnection", (), {"__module__": "mysql.connector.pooling"})()
     with pytest.raises(ConfigurationError, match="this version of mysql-connector"):
-        MySQLFence().driver_of(pooled).raw()
+        MySQLFence()._driver_of(pooled).raw()
 
 
 def test_the_primary_of_a_django_cache_is_found() -> None:

@@ -16,7 +16,7 @@ from fencedlock.fencing._portable import PortableFence
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
-from fencedlock.fencing.sql import SQLFence
+from fencedlock.fencing.sql import SQLFence, run_check
 from fencedlock.fencing.sqlite import SQLiteFence
 
 __all__ = ["DjangoFence"]
@@ -93,7 +93,7 @@ class DjangoFence:
         ConfigurationError: ``table`` is not a valid table name, or it includes a schema.
     """
 
-    dialects: ClassVar[Mapping[str, type[SQLFence]]] = {
+    _dialects: ClassVar[Mapping[str, type[SQLFence]]] = {
         "postgresql": PostgreSQLFence,
         "mysql": MySQLFence,
         "sqlite": SQLiteFence,
@@ -174,14 +174,14 @@ class DjangoFence:
         """
         name = checked_resource(token, resource)
         connection = connection_of(self, connection)
-        native = self.dialects.get(connection.vendor)
+        native = self._dialects.get(connection.vendor)
         fence = (
             PortableFence(self.table, connection.ops.quote_name, strict=self.strict)
             if native is None
             else native(self.table, strict=self.strict)
         )
         driver = DjangoDriver(connection)
-        fence.run(driver, fence.steps(driver, token, name))
+        run_check(fence, driver, token, name)
         if connection.vendor == "sqlite":
             _SQLiteHooks.of(connection).check_passed(FrameworkGuard(driver.raw(), token))
 
