@@ -54,18 +54,29 @@ def test_the_methods_of_a_client_name_the_class_too(name: str) -> None:
 @every_class
 def test_the_signature_lists_every_argument(cls: Any) -> None:
     parameters = inspect.signature(cls).parameters
-    assert {"name", "client", "ttl", "max_hold", "on_lost", "on_at_risk", "on_safe"} <= {
-        *parameters
-    }
+    common = {"name", "client", "ttl", "max_hold", "on_lost"}
+    assert parameters.keys() - {"value", "candidate"} == common
+
+
+@every_class
+@pytest.mark.parametrize("callback", ["on_at_risk", "on_safe"])
+def test_a_callback_of_the_client_is_refused_with_advice(cls: Any, callback: str) -> None:
+    with pytest.raises(TypeError, match=rf"'{callback}'.*pass it to configure\(\) or connect"):
+        cls("x", **{callback: print})
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
-def test_both_sides_of_an_rwlock_have_the_signatures_of_an_rlock(package: Any) -> None:
+def test_both_sides_of_an_rwlock_are_acquired_like_an_rlock(package: Any) -> None:
     rw = package.RWLock("x")
-    for method in ("acquire", "release"):
-        expected = inspect.signature(getattr(package.RLock("x"), method))
-        assert inspect.signature(getattr(rw.read, method)) == expected
-        assert inspect.signature(getattr(rw.write, method)) == expected
+    expected = inspect.signature(package.RLock("x").acquire)
+    assert inspect.signature(rw.read.acquire) == expected
+    assert inspect.signature(rw.write.acquire) == expected
+
+
+@pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
+@pytest.mark.parametrize("name", ["Permit", "Term", "ReadLock", "WriteLock"])
+def test_only_exclusive_locks_can_be_kept(package: Any, name: str) -> None:
+    assert list(inspect.signature(getattr(package, name).release).parameters) == ["self"]
 
 
 @pytest.mark.parametrize("base", [fencedlock.Semaphore, fencedlock.RWLock, fencedlock.Election])
@@ -96,9 +107,8 @@ def test_acquire_uses_the_timeout_of_an_overridden_permit() -> None:
 
 
 @every_class
-def test_the_type_of_the_client_argument_can_be_imported(cls: Any) -> None:
-    assert inspect.signature(cls).parameters["client"].annotation == "BaseClient | None"
-    assert get_type_hints(cls.__init__)["client"] == fencedlock.BaseClient | None
+def test_the_type_hints_can_be_evaluated_and_accept_a_client(cls: Any) -> None:
+    assert issubclass(fencedlock.Client, get_type_hints(cls.__init__)["client"])
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])

@@ -19,6 +19,7 @@ import redis
 
 import fencedlock
 from fencedlock._api import connecting
+from fencedlock._api.client import recipe_of
 from fencedlock._api.handle import handle_of
 from tests.support.fixture_types import Connect, NewContender, ServerOf
 from tests.support.servers import RedisServer
@@ -93,7 +94,7 @@ def test_a_copy_is_the_same_lock(
 def test_a_lock_s_own_callback_is_not_copied(client: fencedlock.Client, name: str) -> None:
     watch = Watch()
     lock = client.RLock(name, on_lost=watch.told)
-    assert handle_of(copy.deepcopy(lock)).callbacks.on_lost == watch.told
+    assert handle_of(copy.deepcopy(lock)).on_lost == watch.told
 
 
 def test_a_copy_of_a_closed_client_s_lock_is_closed_too(server: RedisServer, name: str) -> None:
@@ -223,7 +224,7 @@ def test_a_pickled_lock_does_not_lose_the_callback_of_its_client(
     with fencedlock.connect(server.url, on_lost=print) as client:
         packed = pickle.dumps(client.RLock(name))
     with handle_of(pickle.loads(packed)).client as made:
-        assert made.recipe.settings["on_lost"] is print
+        assert recipe_of(made).settings["on_lost"] is print
 
 
 def test_the_settings_travel(

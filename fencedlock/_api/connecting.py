@@ -13,8 +13,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypedDict, Unpack, cast
 
-from fencedlock._api.base_client import find_default_client_by, state_of
-from fencedlock._api.client import Client, Recipe
+from fencedlock._api.base_client import find_default_client_by, realm_of, state_of
+from fencedlock._api.client import Client, Recipe, recipe_of
 from fencedlock._api.django_tests import close_with_test_databases
 from fencedlock._api.route import route_of
 from fencedlock._backends.registry import backend_factory
@@ -146,13 +146,18 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             server, in seconds or as a ``timedelta``. Defaults to 30. If the client has never
             reached the server and the connection is refused, the call fails at once, because the
             URL is probably wrong.
-        on_lost: Called as ``on_lost(lock, reason)`` when a lease is lost. This callback,
-            ``on_at_risk`` and ``on_safe`` apply to locks that have no callback of their own.
-            Callbacks run on background threads, and the callbacks of one lock run in the order of
-            their events. Defaults to None.
-        on_at_risk: Called as ``on_at_risk(lock, remaining)`` when a renewal fails. The lease
-            expires in ``remaining`` seconds unless a retry succeeds. Defaults to None.
-        on_safe: Called as ``on_safe(lock)`` when renewals succeed again. Defaults to None.
+        on_lost: Called as ``on_lost(lock, reason)`` when a lease is lost, unless the lock has an
+            ``on_lost`` of its own. Defaults to None.
+
+            All three callbacks receive the object that acquired the lock: a lock, a
+            :class:`Permit` or a :class:`Term`. Use its ``name`` to tell the locks apart. Callbacks
+            run on background threads, and the callbacks of one lock run in the order of their
+            events.
+        on_at_risk: Called as ``on_at_risk(lock, remaining)`` when the renewal of any lock of this
+            client fails. The lease expires in ``remaining`` seconds unless a retry succeeds, so do
+            not start new work. Either ``on_safe`` or ``on_lost`` is always called afterwards, even
+            if you release the lock first. Defaults to None.
+        on_safe: Called as ``on_safe(lock)`` when that lease is no longer at risk. Defaults to None.
         socket_timeout: How long one request waits for its response, in seconds or as a
             ``timedelta``. Defaults to 5. A request for a lock never waits longer than 30% of that
             lock's lease.
@@ -333,13 +338,11 @@ def _own_client_like(unpickled: Client, lock_name: str) -> Client:
 
 def _can_replace(own: Client, unpickled: Client) -> bool:
     """Return True if a client has the same locks as another one, and protects them as well."""
-    assert own.recipe is not None
-    assert unpickled.recipe is not None
-    ours = own.recipe.settings
-    theirs = unpickled.recipe.settings
+    ours = recipe_of(own).settings
+    theirs = recipe_of(unpickled).settings
     protections = ("token_memory", "min_replicas", "lock_delay", "quarantine")
     return (
-        own.realm == unpickled.realm
+        realm_of(own) == realm_of(unpickled)
         and all(ours[name] == theirs[name] for name in protections)
         and all(ours[name] is not None or theirs[name] is None for name in Callbacks._fields)
     )

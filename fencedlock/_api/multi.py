@@ -23,7 +23,6 @@ from fencedlock._api.lock_group import (
 )
 from fencedlock._api.locks import BlockingLock
 from fencedlock._api.statement import leave
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.cancellation import Cancellation
@@ -215,7 +214,6 @@ def _share_one_timeout(locks: list[BlockingLock]) -> None:
     hurry_releases(ending, FOR_EVER)
 
 
-@explaining("async with")
 class MultiLock(BaseMultiLock[BlockingLock]):
     """A group of locks that are acquired together, either all of them or none.
 

@@ -12,27 +12,26 @@ from fencedlock._api.handle import handle_of
 from fencedlock._api.ledger import Statement
 from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, timeout_of
 from fencedlock._api.semaphore import BaseSemaphore
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._core.owners import Owner
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import AwaitableResult, for_tasks, in_thread
-from fencedlock.asyncio._locks import Lock
+from fencedlock.asyncio._locks import ObjectOwnedLock
 from fencedlock.asyncio._operations import Release
 from fencedlock.errors import FencedLockError
 
 
-class Permit(BasePermit, Lock):
+class Permit(BasePermit, ObjectOwnedLock):
     """One or more permits of an asyncio semaphore, returned by :meth:`Semaphore.permit`.
 
     ``async with semaphore.permit() as permit:`` acquires the permits and releases them at the end
     of the block.
 
     A ``Permit`` also has the methods and properties of a :class:`Lock`, such as ``lost``,
-    ``abandoned`` and ``ensure_held()``. It does not support ``detach()``, ``attach()`` or
-    ``release(keep=...)``, and cannot be pickled.
+    ``abandoned`` and ``ensure_held()``. It has no ``detach()``, ``attach()`` or ``attaching()``,
+    its ``release()`` takes no arguments, and it cannot be pickled.
     """
 
     _handle: PermitHandle
@@ -113,7 +112,6 @@ def _exit_of_class(
     return semaphore._leave([], kind, error, trace)  # noqa: SLF001 - a class of this module
 
 
-@explaining("with")
 class Semaphore(BaseSemaphore[Permit]):
     """A distributed semaphore for asyncio tasks.
 
@@ -131,8 +129,6 @@ class Semaphore(BaseSemaphore[Permit]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
@@ -186,7 +182,7 @@ class Semaphore(BaseSemaphore[Permit]):
     async def _take(
         self, permit: Permit, seconds: float, caller: Owner, statement: Statement | None
     ) -> bool:
-        if not await Lock.acquire(permit, True, seconds):
+        if not await ObjectOwnedLock.acquire(permit, True, seconds):
             return False
         # The running task is not the caller under wait_for() of Python 3.11, which has its own.
         handle_of(permit).latest_hold().acquired_by(caller)
@@ -283,8 +279,6 @@ class BoundedSemaphore(Semaphore):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.

@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.holding import unless_checked
@@ -26,8 +25,6 @@ class _TaskLock(HasHandle[Handle], Protocol):
 
     def acquire(self, *, timeout: float) -> Coroutine[Any, Any, bool]: ...
 
-    def attach(self, secret: str) -> Coroutine[Any, Any, None]: ...
-
     def release(self) -> Release: ...
 
     async def __aenter__(self) -> FencingToken: ...
@@ -38,6 +35,10 @@ class _TaskLock(HasHandle[Handle], Protocol):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None: ...
+
+
+class _DetachableLock(_TaskLock, Protocol):
+    def attach(self, secret: str) -> Coroutine[Any, Any, None]: ...
 
 
 def leave(lock: _TaskLock) -> Release:
@@ -58,7 +59,6 @@ async def report_rollback(holds: list[Hold | None], error: BaseException | None)
         await asyncio.to_thread(raise_if_rolled_back, suspects, error)
 
 
-@explaining("with")
 class _Statement:
     """An ``async with`` that gets a lock in a special way, and releases it in the usual way."""
 
@@ -98,7 +98,9 @@ class Within(_Statement):
 class Attaching(_Statement):
     """The context manager that :meth:`fencedlock.asyncio.Lock.attaching` returns."""
 
-    def __init__(self, lock: _TaskLock, secret: str, fallback: Within | None) -> None:
+    _lock: _DetachableLock
+
+    def __init__(self, lock: _DetachableLock, secret: str, fallback: Within | None) -> None:
         super().__init__(lock)
         self._secret = secret
         self._fallback = fallback
@@ -149,7 +151,6 @@ class LostEvent:
         return True
 
 
-@explaining("with")
 class Cancelling:
     """An ``async with`` whose body is cancelled when the lease is lost.
 
