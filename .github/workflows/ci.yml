@@ -1,4 +1,5 @@
 # Runs the README's test command and the checks. .ci/run runs the slow tests too, but needs root.
+# weekly.yml runs everything.
 name: ci
 on:
   push:

@@ -28,6 +28,7 @@ NOT_SIMULATED = sorted(set(PLANTS) - set(OF_ONE_SERVER) | {"check after the read
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", NOT_SIMULATED)
 def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:

@@ -83,6 +83,7 @@ def test_the_same_seed_gives_the_same_history(system: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(60 * (MAX_PLANT_MINUTES + 2))
 @pytest.mark.parametrize(
     ("system", "name"),

@@ -28,6 +28,11 @@ SLOW_POSTGRESQL18 = pytest.param("postgresql18", marks=pytest.mark.slow)
 _numbers = itertools.count(1)
 
 
+def for_release(*kinds: str) -> list[Any]:
+    """Return these kinds of server as parameters that ``tox run -m ci`` leaves out."""
+    return [pytest.param(kind, marks=pytest.mark.release) for kind in kinds]
+
+
 def any_kind_of(family: str) -> str:
     """Return the kind of server to use when any server of this family will do."""
     return {"redis": any_redis_server, "etcd": any_etcd, "postgresql": any_postgresql}[family]()

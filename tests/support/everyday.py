@@ -58,6 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "slow: runs only with --all, or if the command names the test"
     )
+    config.addinivalue_line("markers", "release: left out by tox run -m ci")
     config.addinivalue_line(
         "markers", "needs(*features): runs only on backends that have the features"
     )
@@ -203,7 +204,7 @@ def pytest_terminal_summary(
     if not runs_all(config):
         terminalreporter.line(
             "Slow tests, all combinations of parameters, and other versions of the servers: "
-            "python -m tox run -m all"
+            "python -m tox run -m release"
         )
 
 

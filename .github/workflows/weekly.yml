@@ -1,0 +1,26 @@
+# Runs "tox run -m release", which takes too long for each change. Start it by hand before a release.
+name: weekly
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+permissions: {}
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # For the servers that Ubuntu does not have.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      # The packages, the network namespaces and the chroot need root.
+      - run: sudo env "PATH=$PATH" CI=true .ci/run release
