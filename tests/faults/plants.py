@@ -255,8 +255,8 @@ PLANTS: dict[str, Plant] = {
     "commits that do not wait": in_sql(
         "PERFORM fencedlock.make_durable_v1();",
         "NULL;",
-        ("restart-server",),
-        ("exclusion", "counts", "passing"),
+        ("crash-after-grant",),
+        ("durability",),
     ),
     "commits that skip the standby": in_durable_commits("synchronous_commit", "local"),
     # The client does not get the warning that the wait was cancelled.

@@ -573,6 +573,14 @@ def recovery(history: History, bounds: Bounds) -> Found:
     )
 
 
+def durability(history: History, bounds: Bounds) -> Found:
+    """After a crash of PostgreSQL, a client still has the locks that it was granted."""
+    for event in history.notes:
+        if event.what == "crash":
+            for name in event.data["lost"]:
+                yield f"the crash before {event.at:.6f} has lost the lock {name}"
+
+
 def failovers(history: History, bounds: Bounds) -> Found:
     """After a failover of PostgreSQL, a client soon acquires locks on the new primary, and still
     has the locks that the standby had confirmed.
@@ -626,6 +634,7 @@ RULES: dict[str, Rule] = {
     "timeouts": timeouts,
     "progress": progress,
     "recovery": recovery,
+    "durability": durability,
     "failovers": failovers,
     "sessions": sessions,
     "contenders": contenders,

@@ -172,6 +172,10 @@ def tells_recovery(story: Story) -> None:
     story.tell(1, "run", NOTE, "unrecovered", text="left behind")
 
 
+def tells_durability(story: Story) -> None:
+    story.tell(1, "run", NOTE, "crash", lost=["late"])
+
+
 def tells_failovers_that_lose_a_lock(story: Story) -> None:
     story.tell(1, "run", NOTE, "failover", has_found_primary=True, lost=["late"])
 

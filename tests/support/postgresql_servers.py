@@ -37,6 +37,7 @@ from tests.support.servers import (
     system_program,
     wait_for,
 )
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     import psycopg
@@ -316,6 +317,23 @@ class PostgreSQLLockServer(_Server):
             lambda: self.sql("SELECT pg_is_in_recovery()") == [(False,)],
             "the standby is not promoted",
         )
+
+    def stop_background_writes(self) -> None:
+        """From now on, a commit survives a crash only if it, or a later one, waits for the disk."""
+        self.sql("CHECKPOINT")
+        query = "SELECT pid, wait_event FROM pg_stat_activity WHERE backend_type = 'walwriter'"
+        writer = psutil.Process(eventually(lambda: self.sql(query))[0][0])
+
+        def is_idle() -> bool:
+            return bool(self.sql(query)[0][1] == "WalWriterMain")
+
+        def stops_while_idle() -> bool:
+            writer.resume()
+            eventually(is_idle)
+            _stop([writer])
+            return is_idle()
+
+        eventually(stops_while_idle)
 
     def _children(self) -> list[psutil.Process]:
         """Return the children of the postmaster. Each has a process group of its own."""

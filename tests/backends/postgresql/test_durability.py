@@ -6,7 +6,6 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-import psutil
 import pytest
 
 import fencedlock
@@ -29,22 +28,6 @@ pytestmark = pytest.mark.slow
 QUIET = {"autovacuum": "off", "bgwriter_lru_maxpages": "0", "wal_writer_delay": "10s"}
 
 
-def stop_background_writes(server: PostgreSQLLockServer) -> None:
-    """From now on, a commit survives a crash only if it, or a later one, waits for the disk."""
-    server.sql("CHECKPOINT")
-    query = "SELECT pid, wait_event FROM pg_stat_activity WHERE backend_type = 'walwriter'"
-    writer = psutil.Process(server.sql(query)[0][0])
-
-    def stops_while_idle() -> bool:
-        writer.resume()
-        eventually(lambda: server.sql(query)[0][1] == "WalWriterMain")
-        writer.suspend()
-        eventually(lambda: writer.status() == psutil.STATUS_STOPPED)
-        return bool(server.sql(query)[0][1] == "WalWriterMain")
-
-    eventually(stops_while_idle)
-
-
 def crash(server: PostgreSQLLockServer) -> None:
     server.kill()
     server.start()
@@ -58,15 +41,15 @@ def test_a_crash_loses_no_grant_renewal_or_release(
     client = connect(server.url, ttl=3600)
     client.ping()
     lock = client.RLock("x")
-    stop_background_writes(server)
+    server.stop_background_writes()
     lock.acquire()
     crash(server)
     assert client.inspect("x").token == int(lock.token)
-    stop_background_writes(server)
+    server.stop_background_writes()
     lock.renew(7200)
     crash(server)
     assert client.inspect("x").remaining > 3600
-    stop_background_writes(server)
+    server.stop_background_writes()
     lock.release()
     crash(server)
     assert is_free(client, "x")
@@ -85,7 +68,7 @@ def test_a_hand_off_is_as_durable_as_its_waiter_wants(
         with holder.FairLock("x"):
             taken = threads.submit(lock.acquire)
             eventually(lambda: server.sql("SELECT 1 FROM fencedlock.waiters WHERE bell > 0"))
-            stop_background_writes(server)
+            server.stop_background_writes()
         assert taken.result(60)
         token = lock.token
         crash(server)
@@ -103,7 +86,7 @@ def test_a_release_that_wakes_a_waiter_survives_a_crash(
     with holder.FairLock("x"):
         queue_up(holder, "x", waiter)
         waiter.freeze()  # Its grant would make the release durable as well.
-        stop_background_writes(server)
+        server.stop_background_writes()
     crash(server)
     waiter.kill()
     assert not holder.inspect("x").locked
@@ -122,7 +105,7 @@ def test_without_durability_no_token_repeats_after_the_clock_was_ahead(
     database.set_clock(0)
     for _ in range(grants_since):
         visit(connect(url).RLock("x"))
-    stop_background_writes(server)
+    server.stop_background_writes()
     forgotten = visit(connect(url).RLock("x"))
     crash(server)
     client = connect(url)
@@ -137,7 +120,7 @@ def test_without_durability_a_crash_can_lose_a_grant_but_tokens_still_rise(
     url = f"{server.url}?durable=false&ttl=3600"
     lock = connect(url).RLock("x")
     visit(lock)
-    stop_background_writes(server)
+    server.stop_background_writes()
     lock.acquire()
     forgotten = lock.token
     crash(server)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+from tests.faults.bystanders import bystander_of
 from tests.faults.nemeses import EVERYBODY, NEMESES, Deed, Nemesis, down, restart_server
 from tests.faults.registers import CREATE
 from tests.faults.rules import Bounds
 from tests.faults.targets.base import Target
+from tests.faults.wire import UP
 from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer, any_postgresql
 
 if TYPE_CHECKING:
@@ -45,6 +48,40 @@ def _signal_backends(run: Run, rng: random.Random, function: str, rounds: int) -
         yield ()
 
 
+def crash_after_grant(run: Run, rng: random.Random) -> Deed:
+    """Crash the server after a bystander's grant, before anything else has written it to the disk.
+
+    A crash at a random moment seldom shows a grant that did not wait for the disk. The WAL writer
+    soon writes it, and so does any later commit that waits, such as a write to a register.
+    """
+    server = _target(run).server.direct
+    with run.server_mutex, bystander_of(run.target) as bystander:
+        yield EVERYBODY
+        try:
+            with _requests_held_back(run):
+                server.stop_background_writes()
+                assert bystander.take("late"), "the server grants no lock"
+                server.kill()
+            yield ()
+        finally:
+            server.kill()  # After an error, it may still run without its WAL writer.
+            server.start()
+        run.note("crash", lost=bystander.lost())
+
+
+@contextmanager
+def _requests_held_back(run: Run) -> Iterator[None]:
+    """Let no packet of a contender reach the server until the end of the block."""
+    links = [link for slot in run.slots for link in slot.links]
+    for link in links:
+        link.silence(UP)
+    try:
+        yield
+    finally:
+        for link in links:
+            link.silence()
+
+
 def wipe_server(run: Run, rng: random.Random) -> Deed:
     """Crash the server. It comes back with an empty database, without tables or functions."""
     with run.server_mutex:
@@ -71,6 +108,13 @@ def crash_behind_pooler(run: Run, rng: random.Random) -> Deed:
         yield from down(_target(run).server.direct)
 
 
+OF_ANY_POSTGRESQL = (
+    *NEMESES,
+    Nemesis("terminate-backends", terminate_backends, (0, 0)),
+    Nemesis("cancel-queries", cancel_queries, (0, 0)),
+)
+
+
 class PostgreSQLTarget(Target):
     """A direct connection, with durable grants. No fault excuses two holders."""
 
@@ -78,9 +122,8 @@ class PostgreSQLTarget(Target):
     lease_seconds = 0.8
     socket_timeout_seconds = 0.5
     nemeses: tuple[Nemesis, ...] = (
-        *NEMESES,
-        Nemesis("terminate-backends", terminate_backends, (0, 0)),
-        Nemesis("cancel-queries", cancel_queries, (0, 0)),
+        *OF_ANY_POSTGRESQL,
+        Nemesis("crash-after-grant", crash_after_grant, (0, 0.7)),
     )
 
     def __init__(self, folder: Path) -> None:
@@ -119,7 +162,7 @@ class NonDurableTarget(PostgreSQLTarget):
 
     kind = "postgresql-nondurable"
     nemeses = (
-        *(nemesis for nemesis in PostgreSQLTarget.nemeses if nemesis.name != "restart-server"),
+        *(nemesis for nemesis in OF_ANY_POSTGRESQL if nemesis.name != "restart-server"),
         Nemesis("lose-commits", restart_server, (0, 0.7), breaks_exclusion=True),
         Nemesis("wipe-server", wipe_server, (0, 0.5), breaks_exclusion=True),
     )
@@ -136,7 +179,7 @@ class PgBouncerTarget(PostgreSQLTarget):
 
     kind = "pgbouncer"
     nemeses = (
-        *PostgreSQLTarget.nemeses,
+        *OF_ANY_POSTGRESQL,
         Nemesis("kill-pooler", kill_pooler, (0, 0.7)),
         Nemesis("crash-behind-pooler", crash_behind_pooler, (0, 0.7)),
     )

@@ -17,7 +17,7 @@ from tests.faults import clocks
 from tests.faults.bystanders import Bystander, bystander_of
 from tests.faults.nemeses import EVERYBODY, Deed, Nemesis
 from tests.faults.rules import Bounds
-from tests.faults.targets.postgresql import PostgreSQLTarget
+from tests.faults.targets.postgresql import OF_ANY_POSTGRESQL, PostgreSQLTarget
 from tests.faults.targets.redis import MAX_STEP_LEASES, step_server_clock, why_no_clock
 from tests.support.postgresql_programs import process_folder
 from tests.support.postgresql_servers import PostgreSQLLockServer, ReplicationChain, any_postgresql
@@ -212,7 +212,7 @@ class SynchronousTarget(StandbysTarget):
     kind = "postgresql-sync"
     is_synchronous = True
     nemeses = (
-        *PostgreSQLTarget.nemeses,
+        *OF_ANY_POSTGRESQL,
         *FAILOVERS,
         Nemesis("cancel-commits", cancel_commits, (0, 0.5)),
         Nemesis("lose-standby", lose_standby, (0, 0.5)),
@@ -243,7 +243,7 @@ class AsynchronousTarget(StandbysTarget):
     kind = "postgresql-async"
     is_synchronous = False
     nemeses = (
-        *PostgreSQLTarget.nemeses,
+        *OF_ANY_POSTGRESQL,
         *(replace(nemesis, breaks_exclusion=True) for nemesis in FAILOVERS),
     )
 
