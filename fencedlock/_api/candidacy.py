@@ -1,7 +1,7 @@
 """The machinery of leader election, for threads and for tasks.
 
 An election is a fair, exclusive lock whose holder has a label. Decision 23 gives the reasons. An
-``Election`` has a :class:`Candidacy`, and each of its terms is a Lock with a :class:`TermHandle`.
+``Election`` has a :class:`Candidacy`, and each of its terms is a lock with a :class:`TermHandle`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from urllib.parse import quote, unquote
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import ObjectOwned, handle_of
 from fencedlock._api.spec import LockSpec
-from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.claims import KEPT, LOST, Hold
 from fencedlock._core.failures import is_kind_conflict
@@ -39,7 +38,6 @@ from fencedlock._token import FencingToken
 from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
-    ConfigurationError,
     FencedLockError,
     LockLostError,
     StaleTokenError,
@@ -72,21 +70,14 @@ class Leader:
     token: FencingToken
     """The fencing token of the leader's term."""
 
-    @classmethod
-    def of(cls, info: LockInfo) -> Leader | None:
-        """Find the leader in a snapshot of an election's lock.
 
-        Args:
-            info: The result of :meth:`Client.inspect` for the name of the election.
-
-        Returns:
-            The leader, or None if the election has no leader.
-        """
-        if info.holder is None or info.token is None or info.owner in (KEPT, LOST):
-            return None
-        holder, _, label = info.holder.partition(" ")
-        candidate = unquote(label.removeprefix(LABEL))
-        return cls(candidate or holder, holder, FencingToken(info.name, info.token))
+def leader_in(info: LockInfo) -> Leader | None:
+    """Return the leader in a snapshot of an election's lock, or None if there is no leader."""
+    if info.holder is None or info.token is None or info.owner in (KEPT, LOST):
+        return None
+    holder, _, label = info.holder.partition(" ")
+    candidate = unquote(label.removeprefix(LABEL))
+    return Leader(candidate or holder, holder, FencingToken(info.name, info.token))
 
 
 def find_leader(spec: LockSpec) -> Leader | None:
@@ -95,7 +86,7 @@ def find_leader(spec: LockSpec) -> Leader | None:
     entry = spec.bind().entry
     entry.state.raise_if_closed()
     info = entry.bound.inspect(entry.state.backend.request_timeout_seconds, Detail.LOCK_HOLDER)
-    return Leader.of(info) if info.kind == "lock" else None
+    return leader_in(info) if info.kind == "lock" else None
 
 
 def label_as_candidate(handle: ObjectOwned, candidate: str) -> None:
@@ -184,11 +175,6 @@ class TermHandle(ObjectOwned):
             return isinstance(each, StaleTokenError) and each.presented == hold.token
 
         return ExceptionGroup("", [error]).split(is_refusal)[1] is None
-
-    def refuse_unless_plain(self, needs: Feature, what: str) -> NoReturn:  # noqa: ARG002
-        raise ConfigurationError(
-            f"{what} is supported only by RLock, FairLock and Lock, not by a Term"
-        )
 
 
 def _held_terms_here() -> list[TermHandle]:

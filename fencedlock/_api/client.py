@@ -27,7 +27,7 @@ from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import BlockableLock, Hold
-from fencedlock._core.info import LockInfo, Waiter
+from fencedlock._core.info import LockInfo, Waiter, grant_of
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
@@ -38,7 +38,6 @@ from fencedlock._runtime.cohort import (
     BATCH_SECONDS,
     ENTRY_SECONDS,
 )
-from fencedlock._runtime.detaching import is_secret
 from fencedlock._runtime.holding import sync_depth
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import FencingToken, slot_name, split_slot
@@ -103,7 +102,7 @@ class Client(BaseClient):
         recipe: Recipe | None,
         takes_over: bool = False,
     ) -> None:
-        self.recipe: Recipe | None = recipe
+        self._recipe: Recipe | None = recipe
         """The means to make this client elsewhere; None if it was made from a ready object."""
         self._namespace = namespace
         self._state = lifecycle.open_client(
@@ -144,16 +143,10 @@ class Client(BaseClient):
         If you passed a Redis or etcd client object instead of a URL, the value is
         ``"a ready client object"``.
         """
-        return without_password(self.recipe.url) if self.recipe else "a ready client object"
+        return without_password(self._recipe.url) if self._recipe else "a ready client object"
 
-    @property
-    def realm(self) -> str:
-        """A string that identifies the server and the namespace.
-
-        Clients that were created with the same URL and namespace have the same value, in any
-        process.
-        """
-        server = parsed(self.recipe.url).canonical if self.recipe else self.source
+    def _realm(self) -> str:
+        server = parsed(self._recipe.url).canonical if self._recipe else self.source
         return f"{server} {self._namespace}"
 
     def __repr__(self) -> str:
@@ -161,12 +154,12 @@ class Client(BaseClient):
         return f"<{state}fencedlock.Client of {self.source!r}, id {self.id}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if self.recipe is None:
+        if self._recipe is None:
             raise TypeError(
                 "can't pickle a lock or client that was created from a Redis or etcd client "
                 "object: pass a URL to connect() instead"
             )
-        return self.recipe.make, (self.recipe.url, self.recipe.settings, self.recipe.origin)
+        return self._recipe.make, (self._recipe.url, self._recipe.settings, self._recipe.origin)
 
     def __copy__(self) -> Self:
         return self
@@ -180,8 +173,7 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -193,8 +185,7 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -206,8 +197,7 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -222,8 +212,7 @@ class Client(BaseClient):
         Args:
             name: The name of the semaphore.
             value: The number of permits that can be held at the same time. Defaults to 1.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new semaphore object.
@@ -238,8 +227,7 @@ class Client(BaseClient):
         Args:
             name: The name of the semaphore.
             value: The number of permits that can be held at the same time. Defaults to 1.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new semaphore object.
@@ -253,8 +241,7 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new read-write lock object.
@@ -270,39 +257,12 @@ class Client(BaseClient):
             name: The name of the election.
             candidate: A label that other instances see, such as this instance's address. By
                 default, they see its host name, process ID and thread ID.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
 
         Returns:
             A new election object, which is not campaigning yet.
         """
         return _Election(name, candidate=candidate, client=self, **options)
-
-    def attach(self, secret: str, name: str, **options: Unpack[LockOptions]) -> _Lock:
-        """Take over a detached lock, keeping its fencing token.
-
-        This method is a shortcut that creates a :class:`fencedlock.Lock` and calls its ``attach()``
-        method. For a ``with`` statement, use ``client.Lock(name).attaching(secret)``.
-
-        Args:
-            secret: The string that :meth:`fencedlock.RLock.detach` returned.
-            name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost``, ``on_at_risk`` and ``on_safe``.
-                See :class:`fencedlock.RLock`.
-
-        Returns:
-            A :class:`fencedlock.Lock` that holds the lock. You must release it.
-
-        Raises:
-            FencedLockError: Any error that :meth:`fencedlock.RLock.attach` raises.
-        """
-        if is_secret(name) and not is_secret(secret):  # no message may show it
-            raise ConfigurationError(
-                "the arguments are in the wrong order: call attach(secret, name)"
-            )
-        lock = self.Lock(name, **options)
-        lock.attach(secret)
-        return lock
 
     def statistics(self, groups: Iterable[str] = ()) -> Statistics:
         """Start collecting metrics for this client's locks, and return them.
@@ -478,7 +438,7 @@ class Client(BaseClient):
         batch = BATCH_TOKENS if has_batches and info.kind == "lock" else 1
         for held in info.holders:
             is_meant = token is None or 0 <= int(token) - held.token < batch
-            if is_meant and bound.force_release(held.grant, seconds):
+            if is_meant and bound.force_release(grant_of(held), seconds):
                 text = "lock %r was taken from %s by force_release() (token %d)"
                 logger.warning(text, name, who(held.holder), held.token)
                 lock = slot_name(name, held.slots[0]) if held.slots else name
@@ -579,6 +539,13 @@ class Client(BaseClient):
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def recipe_of(client: Client) -> Recipe:
+    """Return the recipe of a client that was created from a URL."""
+    recipe = client._recipe  # noqa: SLF001 - this module defines the field
+    assert recipe is not None
+    return recipe
 
 
 def _unblock(

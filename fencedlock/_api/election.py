@@ -25,12 +25,16 @@ from fencedlock._api.candidacy import (
     may_campaign_again,
 )
 from fencedlock._api.handle import handle_of, hurry_releases
-from fencedlock._api.locks import Lock
+from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._platform.clock import Deadline
-from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
-from fencedlock._runtime.cancellation import Cancellation, subscribe, unsubscribe
+from fencedlock._runtime.callbacks import LossCallback
+from fencedlock._runtime.cancellation import (
+    Cancellation,
+    raise_if_cancelled,
+    subscribe,
+    unsubscribe,
+)
 from fencedlock.errors import (
     BackendError,
     ConfigurationError,
@@ -43,7 +47,7 @@ _R = TypeVar("_R")
 _Term = TypeVar("_Term", bound=BaseTerm)
 
 
-class Term(BaseTerm, Lock):
+class Term(BaseTerm, ObjectOwnedLock):
     """The period during which one candidate is the leader.
 
     :meth:`Election.campaign` returns a term, and :meth:`Election.run` passes a term to your
@@ -98,17 +102,14 @@ class Term(BaseTerm, Lock):
                     raise
         return False
 
-    def release(self, *, keep: float | timedelta = 0.0) -> None:
+    def release(self) -> None:
         """Give up the leadership. Releasing a term a second time does nothing.
-
-        Args:
-            keep: Not supported. Leave it at the default, 0.
 
         Raises:
             LockLostError: The lease was lost before the release.
         """
         with suppress(NotOwnedError):
-            super().release(keep=keep)
+            super().release()
         self._handle.stop_timer()
 
     def __enter__(self) -> Self:  # type: ignore[override]
@@ -136,13 +137,10 @@ class BaseElection(Primitive, Generic[_Term]):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
     ) -> None:
         if not isinstance(candidate, str):
             raise TypeError(f"candidate must be a str, not {type(candidate).__name__}")
-        callbacks = Callbacks(on_lost, on_at_risk, on_safe)
-        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, callbacks))
+        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, on_lost))
         self.candidate: str = candidate
         self._candidacy: Candidacy[_Term] = Candidacy(self._spec)
 
@@ -151,7 +149,6 @@ class BaseElection(Primitive, Generic[_Term]):
         return partial(type(self), candidate=self.candidate, **options), (self.name,)
 
 
-@explaining("async with")
 class Election(BaseElection[Term]):
     """Leader election, which makes one of several running instances the leader.
 
@@ -159,8 +156,8 @@ class Election(BaseElection[Term]):
     :class:`Term` with its own fencing token. Use :meth:`run` to remain a candidate for as long as
     your service runs, or :meth:`campaign` to lead once.
 
-    The lease and callback arguments work as they do for :class:`RLock`, except that the callbacks
-    receive the :class:`Term` instead of a lock. The method names ``campaign``, ``resign``,
+    The lease and callback arguments work as they do for :class:`RLock`, except that ``on_lost``
+    receives the :class:`Term` instead of a lock. The method names ``campaign``, ``resign``,
     ``leader`` and ``observe`` come from etcd's Go client.
 
     Args:
@@ -173,8 +170,6 @@ class Election(BaseElection[Term]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -274,7 +269,7 @@ class Election(BaseElection[Term]):
         with self._candidacy.running() as run:
             try:
                 subscribe(cancel, run)
-                cancel.raise_if_cancelled(self.name)
+                raise_if_cancelled(cancel, self.name)
                 while (term := self._next_term(run)) is not None:
                     try:
                         with term:
@@ -291,7 +286,7 @@ class Election(BaseElection[Term]):
                             raise
             finally:
                 unsubscribe(cancel, run)
-        cancel.raise_if_cancelled(self.name)
+        raise_if_cancelled(cancel, self.name)
         return None
 
     def _next_term(self, run: Run) -> Term | None:

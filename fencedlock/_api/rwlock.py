@@ -1,6 +1,6 @@
 """RWLock for threads, and the rules for upgrades and downgrades that the asyncio RWLock shares.
 
-Each side of a read-write lock is a FairLock whose claims request its mode.
+Each side of a read-write lock is a fair, reentrant lock whose claims request its mode.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ from typing import Any, Unpack
 from fencedlock._api.arguments import explaining_arguments, seconds_to_wait
 from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import Handle, handle_of
-from fencedlock._api.locks import FairLock
+from fencedlock._api.locks import CallerOwnedLock
 from fencedlock._api.spec import LockKind, LockOptions, Primitive
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import READ, WRITE, PermitRequest
-from fencedlock._runtime.callbacks import LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
@@ -87,12 +86,12 @@ class Sides:
         return self._read.hold()
 
 
-class ReadLock(FairLock):
+class ReadLock(CallerOwnedLock):
     """The shared side of a read-write lock, available as :attr:`RWLock.read`.
 
-    A ``ReadLock`` is reentrant and has the methods and properties of :class:`RLock`. It does not
-    support ``detach()``, ``attach()`` or ``release(keep=...)``. Its ``abandoned`` property is True
-    if the most recent writer lost the lock instead of releasing it.
+    A ``ReadLock`` is reentrant and has the methods and properties of :class:`RLock`, except for
+    ``detach()``, ``attach()``, ``attaching()`` and the ``keep`` argument of ``release()``. Its
+    ``abandoned`` property is True if the most recent writer lost the lock instead of releasing it.
     """
 
     _kind = READER
@@ -131,12 +130,12 @@ class ReadLock(FairLock):
         return super().acquire(blocking, timeout, cancel=cancel)
 
 
-class WriteLock(FairLock):
+class WriteLock(CallerOwnedLock):
     """The exclusive side of a read-write lock, available as :attr:`RWLock.write`.
 
-    A ``WriteLock`` is reentrant and has the methods and properties of :class:`RLock`. It does not
-    support ``detach()``, ``attach()`` or ``release(keep=...)``. Its ``abandoned`` property is True
-    if the previous writer lost the lock instead of releasing it.
+    A ``WriteLock`` is reentrant and has the methods and properties of :class:`RLock`, except for
+    ``detach()``, ``attach()``, ``attaching()`` and the ``keep`` argument of ``release()``. Its
+    ``abandoned`` property is True if the previous writer lost the lock instead of releasing it.
     """
 
     _kind = WRITER
@@ -177,22 +176,19 @@ class WriteLock(FairLock):
         self._sides.raise_if_upgrade()
         return super().acquire(blocking, timeout, cancel=cancel)
 
-    def release(self, *, keep: float | timedelta = 0.0) -> None:
+    def release(self) -> None:
         """Release the write lock.
 
         After :meth:`RWLock.downgrade`, this method releases the read lock instead.
-
-        Args:
-            keep: Not supported. Leave it at the default, 0.
 
         Raises:
             NotOwnedError: The caller does not hold the lock.
             LockLostError: The lease was lost before the release.
         """
         if self._sides.end_downgrade():
-            self._read.release(keep=keep)
+            self._read.release()
         else:
-            super().release(keep=keep)
+            super().release()
 
 
 class BaseRWLock(Primitive):
@@ -202,7 +198,6 @@ class BaseRWLock(Primitive):
         return partial(type(self), **self._spec.pickled_options(type(self))), (self.name,)
 
 
-@explaining("async with")
 class RWLock(BaseRWLock):
     """A distributed read-write lock, held by any number of readers or by one writer.
 
@@ -230,8 +225,6 @@ class RWLock(BaseRWLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
@@ -260,8 +253,6 @@ class RWLock(BaseRWLock):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
     ) -> None:
         self.write: WriteLock = WriteLock(
             name,
@@ -269,8 +260,6 @@ class RWLock(BaseRWLock):
             ttl=ttl,
             max_hold=max_hold,
             on_lost=on_lost,
-            on_at_risk=on_at_risk,
-            on_safe=on_safe,
         )
         self.read: ReadLock = self.write._read  # noqa: SLF001 - a class of this module
         super().__init__(handle_of(self.read).spec)

@@ -1,6 +1,6 @@
 """Semaphore, BoundedSemaphore and Permit for threads, and the base class of all semaphores.
 
-Each acquisition creates a :class:`Permit`, which is a Lock whose claims request permits. A
+Each acquisition creates a :class:`Permit`, which is a lock whose claims request permits. A
 semaphore has a ``Counter`` for its limit, and a ``Ledger`` of the permits that it has acquired.
 """
 
@@ -15,7 +15,7 @@ from fencedlock._api.arguments import checked_count, explaining_arguments
 from fencedlock._api.base_client import BaseClient
 from fencedlock._api.handle import handle_of
 from fencedlock._api.ledger import Ledger, Statement
-from fencedlock._api.locks import Lock
+from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.permits import (
     MAX_VALUE,
     PERMIT,
@@ -28,7 +28,7 @@ from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._api.statement import ExitWatch, WithStatement
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
-from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
+from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.nesting import enclose
@@ -39,15 +39,15 @@ from fencedlock.errors import FencedLockError, NotOwnedError
 _Permit = TypeVar("_Permit", bound=BasePermit)
 
 
-class Permit(BasePermit, Lock):
+class Permit(BasePermit, ObjectOwnedLock):
     """One or more permits of a semaphore, returned by :meth:`Semaphore.permit`.
 
     ``with semaphore.permit() as permit:`` acquires the permits and releases them at the end of the
     block.
 
     A ``Permit`` also has the methods and properties of a :class:`Lock`, such as ``lost``,
-    ``abandoned`` and ``ensure_held()``. It does not support ``detach()``, ``attach()`` or
-    ``release(keep=...)``, and cannot be pickled.
+    ``abandoned`` and ``ensure_held()``. It has no ``detach()``, ``attach()`` or ``attaching()``,
+    its ``release()`` takes no arguments, and it cannot be pickled.
     """
 
     _handle: PermitHandle
@@ -115,11 +115,8 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
-        on_at_risk: RiskCallback | None = None,
-        on_safe: SafetyCallback | None = None,
     ) -> None:
-        callbacks = Callbacks(on_lost, on_at_risk, on_safe)
-        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, callbacks))
+        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, on_lost))
         self._counter = Counter(self._spec, value)
         self._ledger: Ledger[_Permit] = Ledger()
 
@@ -226,7 +223,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
     Each process applies its own ``value``. If processes use different values, for example during a
     deployment, the number of held permits stays within the largest value.
 
-    The keyword arguments work as they do for :class:`RLock`, except that the callbacks receive a
+    The keyword arguments work as they do for :class:`RLock`, except that ``on_lost`` receives a
     :class:`Permit` instead of a lock.
 
     Args:
@@ -239,8 +236,6 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
@@ -291,7 +286,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         """
         permit = self._permit_for_acquire(blocking, timeout)
         seconds = timeout_of(permit)
-        if not Lock.acquire(permit, True, seconds, cancel=cancel):
+        if not ObjectOwnedLock.acquire(permit, True, seconds, cancel=cancel):
             return False
         self._ledger.add(current_owner(), permit, None)
         return True
@@ -321,7 +316,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         permit = self.permit()
         statement = Statement()
         try:
-            Lock.acquire(permit)
+            ObjectOwnedLock.acquire(permit)
             caller = current_owner()
             self._ledger.add(caller, permit, statement)
             hold = handle_of(permit).latest_hold()
@@ -379,8 +374,6 @@ class BoundedSemaphore(Semaphore):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
-        on_at_risk: Called when a renewal fails. Defaults to the client's callback.
-        on_safe: Called when renewals succeed again. Defaults to the client's callback.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.

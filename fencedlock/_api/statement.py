@@ -21,7 +21,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
-from fencedlock._api.wrong_statement import explaining
 from fencedlock._core.claims import Hold
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import raise_unless_none, unless_checked
@@ -36,9 +35,11 @@ class _BlockingLock(HasHandle[Handle], Protocol):
 
     def acquire(self, *, timeout: float) -> bool: ...
 
-    def attach(self, secret: str) -> None: ...
-
     def release(self) -> None: ...
+
+
+class _DetachableLock(_BlockingLock, Protocol):
+    def attach(self, secret: str) -> None: ...
 
 
 class ExitWatch(Dropped):
@@ -91,7 +92,6 @@ def _exit_of_class(
     manager._leave([], kind, error, trace)  # noqa: SLF001 - a class of this module
 
 
-@explaining("async with")
 class WithStatement:
     """The base class of context managers whose ``__exit__`` is watched by the heartbeat."""
 
@@ -219,7 +219,9 @@ class Within(_Statement):
 class Attaching(_Statement):
     """The context manager that :meth:`fencedlock.RLock.attaching` returns."""
 
-    def __init__(self, lock: _BlockingLock, secret: str, fallback: Within | None) -> None:
+    _lock: _DetachableLock
+
+    def __init__(self, lock: _DetachableLock, secret: str, fallback: Within | None) -> None:
         super().__init__(lock)
         self._secret = secret
         self._fallback = fallback

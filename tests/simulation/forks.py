@@ -22,15 +22,12 @@ def client_of_child(parent: Client, make_backend: BackendFactory) -> tuple[Clien
     copies only what the library looks at in a child.
     """
     child = Client.__new__(Client)
-    child.recipe = None
+    child._recipe = None
     table: Any = copy.copy(parent._state)
     child._state = table
     table._make_backend = make_backend
     table.bind_to_new_lock = weakref.WeakMethod(child._bind_to_new_lock)
     table.backend = _memory_of(table.backend)
-    table.claims = {id_: copy.copy(claim) for id_, claim in table.claims.items()}
-    for claim in table.claims.values():
-        claim.wakeup = None  # the thread that slept is not in the child
     resources = [copy.copy(resource) for resource in table.entries.values()]
     table.entries = weakref.WeakValueDictionary({each.name: each for each in resources})
     for resource in resources:
