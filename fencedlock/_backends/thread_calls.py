@@ -103,8 +103,8 @@ class _Contenders:
     def record(self, claim: Claim, response: ClaimResponse) -> None:
         """Remember whether the response shows that the lock is busy for claims like this one."""
         is_refused = isinstance(response, (Busy, Waiting)) and not response.no_service
-        if is_refused or (isinstance(response, tuple) and claim.permit_request is None):
-            self._busy_at[str(claim.permit_request)] = now_seconds()
+        if is_refused or (isinstance(response, tuple) and claim.shared is None):
+            self._busy_at[_request_text(claim)] = now_seconds()
 
     def may_give_up(self, claim: Claim, since: float) -> bool:
         """Return True if the claim has timed out, and the lock was found busy after ``since``.
@@ -113,8 +113,13 @@ class _Contenders:
         """
         return (
             now_seconds() >= claim.give_up_at
-            and self._busy_at.get(str(claim.permit_request), 0.0) >= since
+            and self._busy_at.get(_request_text(claim), 0.0) >= since
         )
+
+
+def _request_text(claim: Claim) -> str:
+    """Return a text that is the same for claims that request the same thing."""
+    return "" if claim.shared is None else str(claim.shared.request)
 
 
 class ThreadCalls:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast, runtime_checkable
 
 from fencedlock._core.info import Detail, LockInfo
@@ -199,13 +198,45 @@ class ClaimWindow(Protocol):
         """Record that a claim has got the lock or has given up."""
 
 
-class Sponsorship(NamedTuple):
-    """Why a reader may skip the queue of a read-write lock. See ``_runtime/nesting.py``."""
+class SharedClaim:
+    """The part of a claim that only semaphores and read-write locks have.
 
-    own_write: Hold | None = None
-    """The write hold that the owner of the reader had when it asked to read."""
-    generation: int = 0
-    """How many readers in a row, including this one, were sponsored by another reader."""
+    The fields are changed as follows:
+
+    - ``request``, ``own_write``, ``generation``: only by the claimant, before its first request.
+    - ``allocations``, ``other_limit``: by the thread that parses a response, without a mutex, and
+      by the listener under the client's mutex. A claim is granted only once, so concurrent writers
+      add the same allocation.
+    """
+
+    def __init__(self, request: PermitRequest) -> None:
+        self.request: PermitRequest = request
+        self.allocations: dict[int, Allocation] = {}
+        """The allocation of each grant that the claim has heard of, by the number of the grant."""
+        self.other_limit: int = 0
+        """A different limit under which another client uses the semaphore, or 0."""
+        self.own_write: Hold | None = None
+        """The write hold that the owner of this reader had when it asked to read."""
+        self.generation: int = 0
+        """How many readers in a row, including this one, were sponsored by another reader."""
+
+    def sponsor_by(self, hold: Hold) -> None:
+        """Let this reader skip the queue for as long as the server knows the sponsoring hold."""
+        assert hold.claim.shared is not None
+        if hold.permits == WRITE:
+            self.own_write = hold
+        else:
+            self.generation = hold.claim.shared.generation + 1
+        self.request = self.request._replace(sponsor=hold.claim_id)
+
+    def allot(self, grant: int, allocation: Allocation) -> None:
+        """Record the allocation that belongs to the grant with this number."""
+        self.allocations[grant] = allocation
+
+    def saw_limit(self, limit: int) -> None:
+        """Record the limit of another holder of the semaphore. 0 means that there is no holder."""
+        if limit and limit != self.request.limit.value:
+            self.other_limit = limit
 
 
 class Notification(NamedTuple):
@@ -232,11 +263,8 @@ class Claim:
       claimant.
     - ``closed``: set by any thread and never cleared. Before a withdrawal it is set under the
       client's mutex, so that no notification is accepted afterwards.
-    - ``may_exist``, ``spent``, ``has_entered``, ``wakeup``, ``cohort``, ``window``,
-      ``permit_request``, ``sponsorship``: only by the claimant, without a mutex.
-    - ``allocations``, ``other_limit``: by the thread that parses a response, without a mutex, and
-      by the listener under the client's mutex. A claim is granted only once, so concurrent writers
-      add the same allocation.
+    - ``may_exist``, ``spent``, ``has_entered``, ``wakeup``, ``cohort``, ``window``, ``shared``:
+      only by the claimant, without a mutex.
     - ``backend_state``: replaced at most once, by the claimant in :meth:`Hold.follow`. The backend
       guards its contents.
 
@@ -287,13 +315,8 @@ class Claim:
     """Set if the claim counts towards the limit on waiters at the server."""
 
     # --- the permits of a shared lock
-    permit_request: PermitRequest | None = None
-    """What is requested of a semaphore or a read-write lock. None for an exclusive lock."""
-    allocations: Mapping[int, Allocation] = {}
-    """The allocation of each grant that the claim has heard of, by the number of the grant."""
-    other_limit: int = 0
-    """A different limit under which another client uses the semaphore, or 0."""
-    sponsorship: Sponsorship = Sponsorship()
+    shared: SharedClaim | None = None
+    """None for an exclusive lock."""
 
     def __init__(
         self,
@@ -343,10 +366,15 @@ class Claim:
         return self.alive_until - 2 * self.keepalive_interval_seconds
 
     @property
+    def kind(self) -> str:
+        """``lock``, ``semaphore`` or ``rwlock``."""
+        return "lock" if self.shared is None else self.shared.request.kind
+
+    @property
     def is_paused(self) -> bool:
         """True if the claim asks for more permits than its own limit. It is not queued then."""
-        request = self.permit_request
-        return request is not None and request.permits > request.limit.value
+        shared = self.shared
+        return shared is not None and shared.request.permits > shared.request.limit.value
 
     def is_active(self) -> bool:
         """Return True while somebody waits for the claim, so that it needs keepalives."""
@@ -480,28 +508,10 @@ class Claim:
 
     # --- the permits of a shared lock
 
-    def request_permits(self, permit_request: PermitRequest) -> None:
+    def request_permits(self, request: PermitRequest) -> SharedClaim:
         """Make this a claim on a semaphore or a read-write lock."""
-        self.permit_request = permit_request
-
-    def sponsor_by(self, hold: Hold) -> None:
-        """Let this reader skip the queue for as long as the server knows the sponsoring hold."""
-        assert self.permit_request is not None
-        if hold.permits == WRITE:
-            sponsorship = Sponsorship(own_write=hold)
-        else:
-            sponsorship = Sponsorship(generation=hold.claim.sponsorship.generation + 1)
-        self.permit_request = self.permit_request._replace(sponsor=hold.claim_id)
-        self.sponsorship = sponsorship
-
-    def allot(self, grant: int, allocation: Allocation) -> None:
-        """Record the allocation that belongs to the grant with this number."""
-        self.allocations = {**self.allocations, grant: allocation}
-
-    def saw_limit(self, limit: int) -> None:
-        """Record the limit of another holder of the semaphore. 0 means that there is no holder."""
-        if limit and self.permit_request is not None and limit != self.permit_request.limit.value:
-            self.other_limit = limit
+        self.shared = SharedClaim(request)
+        return self.shared
 
 
 class HoldUpdate(NamedTuple):
@@ -668,13 +678,19 @@ class Hold:
     @property
     def permits(self) -> int:
         """The number of permits, or ``READ`` or ``WRITE``."""
-        request = self.claim.permit_request
-        return WRITE if request is None else request.permits
+        shared = self.claim.shared
+        return WRITE if shared is None else shared.request.permits
+
+    @property
+    def allocation(self) -> Allocation | None:
+        """The allocation of a shared lock's grant. None for an exclusive lock."""
+        shared = self.claim.shared
+        return None if shared is None else shared.allocations.get(self.token)
 
     @property
     def slots(self) -> tuple[int, ...]:
         """The slots of the permits."""
-        allocation = self.claim.allocations.get(self.token)
+        allocation = self.allocation
         return () if allocation is None else allocation.slots
 
     @property
@@ -683,10 +699,11 @@ class Hold:
         name = self.bound.name
         if slots := self.slots:
             return tuple([FencingToken(slot_name(name, slot), self.token) for slot in slots])
-        write = self.claim.sponsorship.own_write
+        shared = self.claim.shared
+        write = None if shared is None else shared.own_write
         if write is not None and write.is_with_owner():
             return write.fencing_tokens  # a greater token would make fences refuse the writer's
-        allocation = self.claim.allocations.get(self.token)
+        allocation = self.allocation
         if allocation is not None and allocation.joined:
             return (FencingToken(name, allocation.joined),)
         return (FencingToken(name, self.token),)
@@ -698,7 +715,7 @@ class Hold:
         For several permits, this is the tuple of their tokens. Fences refuse a tuple, so nobody can
         check only one of the slots by accident.
         """
-        if self.claim.permit_request is None:
+        if self.claim.shared is None:
             return FencingToken(self.claim.bound.name, self.token)
         tokens = self.fencing_tokens
         return tokens[0] if len(tokens) == 1 else cast("FencingToken", tokens)

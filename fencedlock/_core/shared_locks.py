@@ -182,9 +182,8 @@ def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> 
     )
 
 
-def refusal(name: str, permit_request: PermitRequest | None, kind: str) -> ConfigurationError:
-    """Return the error for a claim on a name that is in use as another kind."""
-    wanted = "lock" if permit_request is None else permit_request.kind
+def refusal(name: str, wanted: str, kind: str) -> ConfigurationError:
+    """Return the error for a claim of the ``wanted`` kind on a name in use as another kind."""
     return kind_conflict(
         f"the name {name!r} is currently in use as a {kind}: give this {wanted} another name, or "
         "wait until the current holders and waiters have finished",

@@ -115,9 +115,9 @@ class Acquisition:
                 f"limit of {request.limit.value}: request fewer permits",
                 lock=entry.name,
             )
-        claim.request_permits(request)
+        shared = claim.request_permits(request)
         if request.permits == READ and (sponsor := nesting.find_sponsor(entry, claim)):
-            claim.sponsor_by(sponsor)
+            shared.sponsor_by(sponsor)
         return Busy() if claim.is_paused else None
 
     def join_window(self, claim: Claim, windows: Windows) -> Window | None:
@@ -186,7 +186,7 @@ def record_response(state: ClientState, claim: Claim, response: ClaimResponse) -
     """Let the claim's window and the client know that the server has responded."""
     if claim.window is not None:
         claim.window.answered(claim, response)
-    if claim.other_limit:
+    if claim.shared is not None and claim.shared.other_limit:
         state.warn_of_two_limits(claim)
     if state.outage.since:
         state.outage.answered(response, state.backend.server_of(claim.bound))
@@ -235,7 +235,7 @@ def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) ->
     if deadline <= now:
         return False
     hold = Hold(claim, token, deadline, abandoned, settings.handle, entry.holds, now)
-    if claim.permit_request is not None:
+    if claim.shared is not None:
         if owner.thread is not None:  # a permit can be handed on, so only its statement encloses
             nesting.enclose(hold)
     elif claim.cohort is not None:

@@ -329,12 +329,12 @@ class ClientState:
     def limit_raised(self, limit: Limit) -> None:
         """Make the claims that wait under this limit poll the server."""
         for claim in self.registered_claims():
-            if claim.permit_request is not None and claim.permit_request.limit is limit:
+            if claim.shared is not None and claim.shared.request.limit is limit:
                 self.request_poll(claim.id)
 
     def warn_of_two_limits(self, claim: Claim) -> None:
         """Log, once for each name, that the claim has met a holder with a different limit."""
-        assert claim.permit_request is not None
+        assert claim.shared is not None
         name = claim.bound.name
         with self.mutex:
             known = self._names_with_two_limits
@@ -345,8 +345,8 @@ class ClientState:
             "semaphore %r is in use with two limits, %d here and %d elsewhere, and the larger "
             "limit applies. Unless a deploy is in progress, use the same limit everywhere",
             name,
-            claim.permit_request.limit.value,
-            claim.other_limit,
+            claim.shared.request.limit.value,
+            claim.shared.other_limit,
         )
 
     # --- timeouts
@@ -386,10 +386,10 @@ class ClientState:
             claim = self.claims.get(claim_id)
             if claim is None or claim.closed:
                 return
-            if allocation is not None:
-                claim.allot(token, claim.allocations.get(token, allocation))
-            elif claim.permit_request is not None:
-                return
+            if claim.shared is not None:
+                if allocation is None:
+                    return
+                claim.shared.allot(token, claim.shared.allocations.get(token, allocation))
             claim.notified(token, abandoned, now_seconds())
         claim.wake()
 

@@ -35,7 +35,7 @@ def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:
     ends. Waiting for another task is fine.
     """
     thread = this_thread.owner
-    entries = [entry] if claim.permit_request is None else entry.state.entries_of(entry.name)
+    entries = [entry] if claim.shared is None else entry.state.entries_of(entry.name)
     for each in entries:
         hold = each.holds.get(thread.id)
         if hold is not None and _is_in_thread(hold, thread):
@@ -50,9 +50,9 @@ def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:
 
 def _competing_holds(entry: LockEntry, claim: Claim) -> list[Hold]:
     """Return the holds of this client that the claim may have to wait for."""
-    if claim.permit_request is None:
+    if claim.shared is None:
         return list(entry.holds.values())
-    if claim.permit_request.permits > 0 and not entry.state.sessions:
+    if claim.shared.request.permits > 0 and not entry.state.sessions:
         return []  # any thread may release a thread's permit, and there may be thousands
     entries = entry.state.entries_of(entry.name)
     holds = [hold for each in entries for hold in list(each.holds.values())]
@@ -75,9 +75,9 @@ def _needs_this_thread(hold: Hold, claim: Claim) -> bool:
 
 def _has_room_beside(holds: list[Hold], claim: Claim) -> bool:
     """Return True if a semaphore has enough permits for the claim even while these holds last."""
-    request = claim.permit_request
-    if request is None or request.permits < 1:
+    if claim.shared is None or claim.shared.request.permits < 1:
         return False
+    request = claim.shared.request
     return fits(request.permits, [hold.permits for hold in holds], request.limit.value)
 
 

@@ -52,6 +52,7 @@ def find_sponsor(entry: LockEntry, claim: Claim) -> Hold | None:
     if writers is not None and (own_write := writers.holds.get(claim.owner.id)):
         return own_write
     for hold in enclosing_holds(entry.name):
-        if hold.permits == READ and hold.claim.sponsorship.generation < MAX_GENERATIONS:
+        shared = hold.claim.shared
+        if shared is not None and hold.permits == READ and shared.generation < MAX_GENERATIONS:
             return hold
     return None

@@ -253,12 +253,7 @@ class Recorder:
         return bool(hold.claim.began_at) and hold.granted_at >= self._since
 
     def _labels(self, claim: Claim) -> _Labels:
-        if claim.owner.is_candidate:
-            kind = "election"
-        elif claim.permit_request is not None:
-            kind = claim.permit_request.kind
-        else:
-            kind = "lock"
+        kind = "election" if claim.owner.is_candidate else claim.kind
         return (kind, self._group_of(claim.bound.name))
 
     def _histogram(self, labels: _Labels, outcome: str) -> _Histogram:

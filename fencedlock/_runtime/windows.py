@@ -54,9 +54,9 @@ class WindowKey(NamedTuple):
     def of(cls, claim: Claim) -> WindowKey:
         """Return the current key of a claim. It changes if the limit of a semaphore does."""
         name = claim.bound.name
-        request = claim.permit_request
-        if request is None:
+        if claim.shared is None:
             return cls(name, claim.fair)
+        request = claim.shared.request
         key = cls(name, is_fair=True, permits=request.permits)
         if request.limit.was_changed:
             return key._replace(changed_limit_id=id(request.limit))
@@ -81,7 +81,7 @@ class Windows:
         Returns:
             The window if the claim has to wait in its backlog, or None if it may send a request.
         """
-        if claim.permit_request is not None and claim.permit_request.sponsor:
+        if claim.shared is not None and claim.shared.request.sponsor:
             return None  # the members may be waiting for its sponsor, which waits for this claim
         key = WindowKey.of(claim)
         with STATE_MUTEX:
@@ -239,7 +239,7 @@ class Window:
         """
         if self._moving is None or now_seconds() >= self._moved_at + MOVING_SECONDS:
             return self._size
-        return 0 if self._moving.permit_request is None else self._size // 2
+        return 0 if self._moving.shared is None else self._size // 2
 
 
 def _copy_for(claim: Claim, error: BackendUnavailableError) -> BackendUnavailableError:

@@ -238,7 +238,7 @@ async def _wait(
         claim.mark_spent()
         return None
     if claim.blocking:
-        if (entry.holds or claim.permit_request) and not claim.detached:
+        if (entry.holds or claim.shared) and not claim.detached:
             raise_if_held_by_thread_of_loop(entry, claim)
         if state.takes_over:
             state.scheduler.check_liveness_soon()

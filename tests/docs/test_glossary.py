@@ -85,7 +85,6 @@ def test_each_thing_of_the_core_is_a_word() -> None:
         "keep",
         "log",
         "membership",
-        "sponsorship",
         "update",
         "call",
         "password",

@@ -56,16 +56,16 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
 
     def has_room(claim: Any, others: list[Hold]) -> bool:
         together = [hold.permits for hold in others if hold in holds] + [
-            claim.permit_request.permits
+            claim.shared.request.permits
         ]
         return (
             len(together) == 1
             if WRITE in together
-            else sum(together) <= claim.permit_request.limit.value
+            else sum(together) <= claim.shared.request.limit.value
         )
 
     def overtakes(claim: Any, earlier: Any) -> bool:
-        is_larger = claim.permit_request.limit.value > earlier.permit_request.limit.value
+        is_larger = claim.shared.request.limit.value > earlier.shared.request.limit.value
         return is_larger and not has_room(earlier, found[earlier])
 
     state.listen(60)

@@ -134,7 +134,7 @@ class EtcdLock:
             try:
                 if claim.detached:
                     return self._attach(claim, give_up_at)
-                if claim.permit_request is not None:
+                if claim.shared is not None:
                     response = self.shared.acquire(claim, join=join, give_up_at=give_up_at)
                     return response or self.waiting(now_seconds() + RECHECK_SECONDS)
                 return self._acquire(claim, join=join, give_up_at=give_up_at)
@@ -251,7 +251,7 @@ class EtcdLock:
             kvs += response.responses[1].response_range.kvs[:1]
         kind = View(self.keys, kvs, response.header.revision).kind
         if kind not in (None, "lock"):
-            raise refusal(self.name, claim.permit_request, kind)
+            raise refusal(self.name, claim.kind, kind)
 
     def _granted_by(self, response: TxnResponse, claim: Claim) -> Grant:
         """Return the grant that a successful transaction has made."""
@@ -701,7 +701,7 @@ def _value_of(hold: Hold, operation: int, owner: str, depth: int) -> bytes:
     holder = hold.owner.holder
     if state.permit_key:
         depth = hold.permits
-        holder = f"{hold.claim.allocations[hold.token]} {holder}"
+        holder = f"{hold.allocation} {holder}"
     return holder_value(state.operation_offset + operation, owner, depth, holder, state.asked_ms)
 
 

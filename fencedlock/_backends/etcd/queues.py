@@ -363,8 +363,8 @@ class SharedLockQueue(LockQueue):
         placed = self._our_waiters.get(claim.id)
         return (
             placed is None
-            or claim.permit_request is None
-            or placed.limit != claim.permit_request.limit.value
+            or claim.shared is None
+            or placed.limit != claim.shared.request.limit.value
         )
 
     def replace_keys(self, kvs: Iterable[KeyValue]) -> None:

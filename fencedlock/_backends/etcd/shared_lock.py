@@ -137,8 +137,8 @@ class EtcdSharedLock:
         Return the latest view if the claim has a place, or if a claim that does not join the queue
         should try again soon.
         """
-        permit_request = claim.permit_request
-        assert permit_request is not None
+        assert claim.shared is not None
+        permit_request = claim.shared.request
         state = claim_state_of(claim)
         conflicts = 0
         had_turn = now_seconds() < claim.recheck_at  # the watcher has woken the claim early
@@ -233,8 +233,7 @@ class EtcdSharedLock:
         """
         keys = self._keys
         state = claim_state_of(claim)
-        assert claim.permit_request is not None
-        prefix = keys.permits + (_RWLOCK_PREFIX if claim.permit_request.kind == "rwlock" else b"")
+        prefix = keys.permits + (_RWLOCK_PREFIX if claim.kind == "rwlock" else b"")
         while True:
             state.reserve_place_number(self._session.places)
             place_key = keys.place_of(claim.id, state.place_number)
@@ -248,12 +247,12 @@ class EtcdSharedLock:
 
     def _report_holders(self, claim: Claim, view: View) -> None:
         """Report the holders to the claim. Raises ConfigurationError for another kind of lock."""
-        assert claim.permit_request is not None
-        if view.kind is not None and view.kind != claim.permit_request.kind:
-            raise refusal(self._name, claim.permit_request, view.kind)
+        assert claim.shared is not None
+        if view.kind is not None and view.kind != claim.kind:
+            raise refusal(self._name, claim.kind, view.kind)
         claim.saw_holder(",".join(sorted({client_id_of(each.owner) for each in view.holders})))
         if view.holders:
-            claim.saw_limit(view.holders[-1].limit)
+            claim.shared.saw_limit(view.holders[-1].limit)
 
     def _plan_turn(
         self, claim: Claim, waiter: Waiter, view: View, conflicts: int, give_up_at: float
@@ -305,9 +304,9 @@ class EtcdSharedLock:
 
     def _writes(self, claim: Claim, allocation: Allocation, give_up_at: float) -> list[Operation]:
         """Return the operations that grant this allocation to the claim."""
-        assert claim.permit_request is not None
+        assert claim.shared is not None
         state = claim_state_of(claim)
-        permits = claim.permit_request.permits
+        permits = claim.shared.request.permits
         holder = f"{allocation} {claim.owner.holder}"
         value = holder_value(0, claim.id, permits, holder, state.stamp())
         writes = [
@@ -321,13 +320,14 @@ class EtcdSharedLock:
 
     def _grant_of(self, claim: Claim, view: View, give_up_at: float) -> Grant:
         """Return the grant of a claim whose key exists in the view."""
+        assert claim.shared is not None
         state = claim_state_of(claim)
         floors = view.state.floors
         ours = view.kvs[state.permit_key]
         self._claiming.tie_hold(ours, state.lease, give_up_at)
         stored = read_holder(ours.value)
         allocation = Allocation.read(stored.holder.partition(" ")[0])
-        claim.allot(floors.token_of(ours.create_revision), allocation)
+        claim.shared.allot(floors.token_of(ours.create_revision), allocation)
         state.record_marks(_marks(self._keys, stored.depth, allocation))
         self._was_alone = len(view.holders) == 1 and not view.places
         # A mark that was written more often than the current holders explain was never deleted.
@@ -364,11 +364,11 @@ def _choices(waiter: Waiter, view: View, most: int) -> list[Allocation]:
 
 def _reader_to_join(claim: Claim, view: View) -> Holder | None:
     """Return a reader whose token the claim can share, and which is likely to stay for a moment."""
-    assert claim.permit_request is not None
+    assert claim.shared is not None
     floors = view.state.floors
     floor = floors.token_of(floors.since)
     readers = [each for each in view.holders if each.permits == READ and each.token > floor]
-    sponsors = [each for each in readers if each.owner == claim.permit_request.sponsor]
+    sponsors = [each for each in readers if each.owner == claim.shared.request.sponsor]
     return (sponsors or readers)[-1] if readers else None
 
 

@@ -100,7 +100,7 @@ class _QueueEntry(NamedTuple):
 
     def waiter(self) -> Waiter:
         claim = self.claim
-        request = claim.permit_request or _EXCLUSIVE_REQUEST
+        request = _request_of(claim)
         return request.waiter(claim.id, claim.owner.holder, claim.waiter_ttl_seconds)
 
 
@@ -147,22 +147,22 @@ class StoredLock:
 
     def acquire(self, claim: Claim, *, join: bool) -> ClaimResponse:
         """Grant the lock if possible. Otherwise, with ``join``, put the claim in the queue."""
-        request = claim.permit_request
-        kind = "lock" if request is None else request.kind
+        shared = claim.shared
+        kind = claim.kind
         with _mutex:
             is_in_use = self.grants or self.queue
             if kind != self._kind and is_in_use:
-                raise refusal(self._name, request, self._kind)
+                raise refusal(self._name, kind, self._kind)
             self._kind = kind
-            if request is not None and self.grants:
+            if shared is not None and self.grants:
                 newest = next(reversed(self.grants.values()))
-                claim.saw_limit(newest.allocation.limit)
+                shared.saw_limit(newest.allocation.limit)
             if claim.closed or (claim.detached and claim.detached not in self.grants):
                 return Gone()
             if claim.detached:
                 self._attach(claim)
             elif claim.id not in self.grants:  # A repeated request gets the same grant.
-                if (is_in_use or request) and not self._may_enter(claim):
+                if (is_in_use or shared) and not self._may_enter(claim):
                     return self._enqueue(claim) if join else Busy()
                 self._grant(claim)
             grant = self.grants[claim.id]
@@ -185,7 +185,7 @@ class StoredLock:
             if not hold.successor:
                 self._end(hold.claim_id, abandoned=False)
                 return True
-            owner = hold.claim_id if hold.claim.permit_request else hold.successor
+            owner = hold.claim_id if hold.claim.shared else hold.successor
             grant = self.grants.pop(hold.claim_id)
             self.grants[owner] = grant
             grant.until = hold.closed_until
@@ -282,7 +282,7 @@ class StoredLock:
 
     def _may_enter(self, claim: Claim) -> bool:
         """Return True if the claim fits beside the holders, and no waiter has priority over it."""
-        request = claim.permit_request or _EXCLUSIVE_REQUEST
+        request = _request_of(claim)
         if request.sponsor and is_sponsored(request, self._holders()):
             return True
         grants = self.grants.values()
@@ -318,14 +318,14 @@ class StoredLock:
         # A test that freezes time.time() must not move them.
         token = max(self._issued + 1, int(steady_unix_seconds() * 1e6))
         self._issued = token
-        request = claim.permit_request
-        if request is None:
+        shared = claim.shared
+        if shared is None:
             permits = WRITE
             allocation = _EXCLUSIVE_ALLOCATION
         else:
-            permits = request.permits
-            allocation = self._allocate(request)
-            claim.allot(token, allocation)
+            permits = shared.request.permits
+            allocation = self._allocate(shared.request)
+            shared.allot(token, allocation)
         if allocation.slots:
             abandoned = not self._abandoned_slots.isdisjoint(allocation.slots)
         else:
@@ -406,3 +406,7 @@ def open_store(store_name: str, namespace: str) -> Store:
 def is_held_in_memory(token: FencingToken) -> bool:
     """Return True if the token holds its lock in any store of this process."""
     return any(store.is_held_with(token) for store in list(_stores.values()))
+
+
+def _request_of(claim: Claim) -> PermitRequest:
+    return _EXCLUSIVE_REQUEST if claim.shared is None else claim.shared.request

@@ -145,8 +145,8 @@ class RedisLock:
         not_after = str(not_after_us)
         holder = claim.owner.holder
         head = self._scripts.acquire.head
-        if claim.permit_request is not None:
-            holder = f"{claim.permit_request} {holder}"
+        if claim.shared is not None:
+            holder = f"{claim.shared.request} {holder}"
             head = self._scripts.shared.acquire.head
         arguments = server.acquire_arguments[holder, claim.lease_seconds, mode, claim.fair]
         if mode != "try":
@@ -166,7 +166,7 @@ class RedisLock:
         """Return the packed call of renew.lua."""
         operation, depth, lease_seconds = hold.next_update()
         keys = self._keys[: self._key_length]
-        if hold.claim.permit_request is None:
+        if hold.claim.shared is None:
             script = self._scripts.renew
             last = [str(depth)]
         else:
@@ -201,7 +201,7 @@ class RedisLock:
         server = self._server
         claim_id = hold.claim_id
         not_after_us = claim.backend_state.not_after_us
-        scripts = self._scripts if claim.permit_request is None else self._scripts.shared
+        scripts = self._scripts if claim.shared is None else self._scripts.shared
         if hold.successor:
             return scripts.leave.pack(
                 self._keys,
@@ -231,7 +231,7 @@ class RedisLock:
 
     def pack_withdraw(self, claim: Claim) -> bytes:
         """Return the packed call of withdraw.lua."""
-        scripts = self._scripts if claim.permit_request is None else self._scripts.shared
+        scripts = self._scripts if claim.shared is None else self._scripts.shared
         return scripts.withdraw.pack(
             self._keys,
             claim.id,

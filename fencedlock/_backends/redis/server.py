@@ -322,15 +322,15 @@ class RedisServer(ServerTime):
                 advice = Advice.read(words.pop())
                 self.polling.advised(advice)
                 rank = advice.rank
-            if claim.permit_request is not None and kind in (b"+granted", b"+waiting", b"+busy"):
-                claim.saw_limit(int(words.pop()))
+            if claim.shared is not None and kind in (b"+granted", b"+waiting", b"+busy"):
+                claim.shared.saw_limit(int(words.pop()))
             if kind == b"+granted":
                 now_us = int(words[1])
                 token = int(words[2])
                 lease_ms = int(words[3])
                 if lease_ms <= _MAX_TTL_MS and token <= MAX_TOKEN:
-                    if claim.permit_request is not None:
-                        claim.allot(token, Allocation.read(words[5].decode()))
+                    if claim.shared is not None:
+                        claim.shared.allot(token, Allocation.read(words[5].decode()))
                     self.learn_time(now_us, asked_at)
                     self.floors.saw(claim.bound.name, token, now_us, int(now_us - self.ahead_us))
                     return token, self._ends_at(asked_at, lease_ms), words[4] == b"1", False
@@ -351,7 +351,7 @@ class RedisServer(ServerTime):
         except (LookupError, ValueError) as error:
             raise self._unexpected_reply(reply) from error
         if kind == b"+refused":
-            raise refusal(claim.bound.name, claim.permit_request, kind_in_use)
+            raise refusal(claim.bound.name, claim.kind, kind_in_use)
         raise self._unexpected_reply(reply)
 
     def _poll_at(self, claim: Claim, issued: int, rank: int, asked_at: float, now: float) -> float:
