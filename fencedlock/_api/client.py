@@ -33,12 +33,12 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime import lifecycle
 from fencedlock._runtime.callbacks import Callbacks
-from fencedlock._runtime.cohort import (
+from fencedlock._runtime.holding import sync_depth
+from fencedlock._runtime.local_queues import (
     BATCH_REQUEST_SECONDS,
     BATCH_SECONDS,
     ENTRY_SECONDS,
 )
-from fencedlock._runtime.holding import sync_depth
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import FencingToken, slot_name, split_slot
 from fencedlock.errors import BackendError, ConfigurationError
@@ -393,7 +393,7 @@ class Client(BaseClient):
         for hold in [] if held is None else list(held.holds.values()):
             if hold.claim_id == info.owner and hold.token != hold.granted:
                 info = replace(info, holder=hold.owner.holder, token=hold.token, issued=hold.token)
-        here = state.waiting_here(name)
+        here = state.queues.backlog_of(name)
         waiters = [Waiter(claim.id, claim.owner.holder, claim.waiter_ttl_seconds) for claim in here]
         return replace(info, waiters=(*info.waiters, *waiters))
 

@@ -35,6 +35,7 @@ from fencedlock._runtime.cancellation import (
     subscribe,
     unsubscribe,
 )
+from fencedlock._runtime.owners import current_owner
 from fencedlock.errors import (
     BackendError,
     ConfigurationError,
@@ -114,7 +115,7 @@ class Term(BaseTerm, ObjectOwnedLock):
 
     def __enter__(self) -> Self:  # type: ignore[override]
         try:
-            self._handle.enter_thread()
+            self._handle.enter_thread(self._handle.own_hold(), current_owner().take_statement())
             self._handle.begin_statement()
         except BaseException:  # an interrupt, after which Python does not call __exit__
             self.release()

@@ -37,15 +37,15 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.acquiring import no_such_hold
-from fencedlock._runtime.blocking import acquire
+from fencedlock._runtime.blocking import acquire, release
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import CROWD
 from fencedlock._runtime.detaching import detached_by
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.holding import acquire_nested, release, release_nested, renew, set_depth
+from fencedlock._runtime.holding import acquire_nested, depth_changed, released_nested, renew
 from fencedlock._runtime.loss import raise_if_lost, report_lost
-from fencedlock._runtime.owners import Caller, HandleOwner, current_owner
+from fencedlock._runtime.owners import Dropped, HandleOwner, current_owner
 from fencedlock._runtime.scheduler import Collected
 from fencedlock._token import FencingToken
 from fencedlock.errors import (
@@ -307,16 +307,11 @@ class Handle:
 
     # --- with statements
 
-    def enter_thread(self) -> FencingToken:
+    def enter_thread(self, hold: Hold, statement: Dropped | None) -> FencingToken:
         """Record that a ``with`` statement has entered the caller's hold, and return its token."""
-        owner = self.owner()
-        settings = self.settings
-        hold = settings.entry.holds.get(owner.id) or self.own_hold()
         token = hold.fencing_token
-        caller = owner if isinstance(owner, Caller) else current_owner()
-        statement = caller.take_statement()
         if statement is not None:
-            statement.entered(hold, settings.state.scheduler.dropped)
+            statement.entered(hold, self.settings.state.scheduler.dropped)
         return token
 
     def enter_task(self) -> FencingToken:
@@ -466,7 +461,8 @@ class Handle:
         settings = self.settings
         hold = self.own_hold()
         settings.entry.entered.set((hold.claim.id, depth))
-        set_depth(settings.state, hold, depth)
+        hold.restore_depth(depth)
+        depth_changed(settings.state, hold)
 
 
 class NewLease(NamedTuple):
@@ -529,9 +525,9 @@ class CallerOwned(Handle):
         if hold is not None and hold.state is not _RELEASED:
             if not settings.entry.is_callers(hold):
                 return self.refuse_other_work(hold, timeout_seconds)
-            settings.entry.entered.set((hold.claim.id, hold.depth + 1))
-            acquire_nested(settings.state, hold)
-            return True
+            settings.entry.note_nested(hold)
+            if acquire_nested(settings.state, hold):
+                return True
         return acquire(settings, owner, timeout_seconds, cancel)
 
     def refuse_other_work(self, hold: Hold, timeout_seconds: float) -> bool:
@@ -565,13 +561,11 @@ class CallerOwned(Handle):
         if hold.depth > 1:
             if keep_seconds:
                 raise self.nested_keep_error(hold.depth)
-            depth = hold.depth
-            try:
-                release_nested(settings.state, hold)
-            finally:
-                settings.entry.entered.set((claim_id, max(0, own_depth - (depth - hold.depth))))
-        else:
-            release(settings, hold, keep_seconds)
+            if hold.remove_level():
+                settings.entry.entered.set((claim_id, max(0, own_depth - 1)))
+                released_nested(settings.state, hold)
+                return
+        release(settings, hold, keep_seconds)
 
 
 class ObjectOwned(Handle):

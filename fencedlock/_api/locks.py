@@ -18,9 +18,9 @@ from fencedlock._api.handle import CallerOwned, ObjectOwned
 from fencedlock._api.spec import LockKind
 from fencedlock._api.statement import (
     Attaching,
-    ExitWatch,
     Within,
     WithStatement,
+    enter,
     leave,
     leave_condition,
 )
@@ -30,6 +30,7 @@ from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.detaching import detach
 from fencedlock._runtime.holding import renew
+from fencedlock._runtime.owners import Dropped
 from fencedlock._token import FencingToken
 
 
@@ -51,12 +52,7 @@ class BlockingLock(WithStatement, BaseLock):
         raise NotImplementedError
 
     def __enter__(self) -> FencingToken:
-        self.acquire()
-        try:
-            return self._handle.enter_thread()
-        except BaseException:  # an interrupt, after which Python does not call __exit__
-            self.release()
-            raise
+        return enter(self, self.acquire)
 
     _leave = leave
 
@@ -292,7 +288,7 @@ class ObjectOwnedLock(BlockingLock):
         self._handle.release()
 
     def _leave(
-        self, watches: list[ExitWatch], _kind: object, error: BaseException | None, _trace: object
+        self, watches: list[Dropped], _kind: object, error: BaseException | None, _trace: object
     ) -> None:
         self._handle.take_over(watches[0].hold if watches else None)
         leave(self, watches, _kind, error, _trace)

@@ -27,6 +27,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
+from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
 
@@ -346,8 +347,9 @@ class MultiLock(BaseMultiLock[BlockingLock]):
             if exits is not None:
                 for lock in self._group.in_order:
                     exit_ = lock.__exit__
-                    handle_of(lock).enter_thread()
-                    exits.append(_Entered(lock, handle_of(lock).hold(), exit_))
+                    hold = handle_of(lock).own_hold()
+                    handle_of(lock).enter_thread(hold, current_owner().take_statement())
+                    exits.append(_Entered(lock, hold, exit_))
             return self.tokens
         except BaseException:  # an interrupt, after which Python does not call __exit__
             self.release()

@@ -10,11 +10,13 @@ from fencedlock._api.arguments import checked_count, lock_timeout, seconds_to_wa
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import ObjectOwned
 from fencedlock._api.spec import LockKind, LockSpec
+from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.nesting import enclose
+from fencedlock._runtime.owners import Dropped
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
 
@@ -61,9 +63,9 @@ class PermitHandle(ObjectOwned):
         """Record that the ``acquire`` of a task has ended."""
         self._is_acquiring = False
 
-    def enter_thread(self) -> FencingToken:
-        enclose(self.latest_hold())
-        return super().enter_thread()
+    def enter_thread(self, hold: Hold, statement: Dropped | None) -> FencingToken:
+        enclose(hold)
+        return super().enter_thread(hold, statement)
 
     def enter_task(self) -> FencingToken:
         enclose(self.latest_hold())

@@ -25,14 +25,14 @@ from fencedlock._api.permits import (
     timeout_of,
 )
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
-from fencedlock._api.statement import ExitWatch, WithStatement
+from fencedlock._api.statement import Within, WithStatement, enter
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.nesting import enclose
-from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import FencedLockError, NotOwnedError
 
@@ -53,13 +53,7 @@ class Permit(BasePermit, ObjectOwnedLock):
     _handle: PermitHandle
 
     def __enter__(self) -> Self:  # type: ignore[override]
-        if not self.acquire(timeout=self._timeout):
-            raise self._handle.timeout_error(self._timeout)
-        try:
-            self._handle.enter_thread()
-        except BaseException:  # an interrupt, after which Python does not call __exit__
-            self.release()
-            raise
+        enter(self, Within(self, self._timeout).acquire)
         return self
 
     def acquire(
@@ -337,7 +331,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         return self._spec.bind().entry.state
 
     def _leave(
-        self, watches: list[ExitWatch], _kind: object, error: BaseException | None, _trace: object
+        self, watches: list[Dropped], _kind: object, error: BaseException | None, _trace: object
     ) -> None:
         try:
             entered = watches[0].hold if watches else None

@@ -25,7 +25,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import raise_unless_none, unless_checked
 from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
-from fencedlock._runtime.owners import Dropped, current_owner
+from fencedlock._runtime.owners import Caller, Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import FencedLockError, NotOwnedError
 
@@ -61,6 +61,7 @@ class ExitWatch(Dropped):
             watch = ExitWatch(exit_, dropped)
             watch.hold = hold
             exit_.args[0][:] = [watch]
+            self.hold = None
 
     def take_hold(self) -> Hold | None:
         hold = self.hold
@@ -74,7 +75,7 @@ class _ExitOfWith:
     def __get__(self, manager: WithStatement | None, _cls: type) -> Callable[..., None]:
         if manager is None:
             return _exit_of_class  # contextlib.ExitStack looks it up in the class
-        watches: list[ExitWatch] = []
+        watches: list[Dropped] = []
         exit_ = partial(manager._leave, watches)  # noqa: SLF001 - a class of this module
         watch = ExitWatch(exit_, manager._client_state().scheduler.dropped)  # noqa: SLF001 - ditto
         watch.hold = None
@@ -100,7 +101,7 @@ class WithStatement:
         raise NotImplementedError
 
     def _leave(
-        self, watches: list[ExitWatch], _kind: object, error: BaseException | None, _trace: object
+        self, watches: list[Dropped], _kind: object, error: BaseException | None, _trace: object
     ) -> None:
         """End the statement, and empty ``watches``.
 
@@ -122,17 +123,40 @@ class WithStatement:
         __exit__ = _ExitOfWith()
 
 
+def enter(lock: _BlockingLock, acquire: Callable[[], object]) -> FencingToken:
+    """Begin the ``with`` statement of a lock, and return the token.
+
+    ``acquire`` gets the lock or raises an error. It must be a function or method that is written in
+    Python, because a signal handler can raise an exception when C code returns.
+    """
+    handle = lock._handle  # noqa: SLF001 - as in leave()
+    owner = handle.owner()
+    watch = (owner if isinstance(owner, Caller) else current_owner()).take_statement()
+    acquire()
+    try:
+        # No call may come before the watch knows the hold.
+        holds = handle.settings.entry.holds
+        hold = holds[owner.id] if owner.id in holds else handle.own_hold()
+        if watch is not None:
+            watch.hold = hold
+        return handle.enter_thread(hold, watch)
+    except BaseException as error:  # an interrupt, after which Python does not call __exit__
+        leave(lock, [] if watch is None else [watch], None, error, None)
+        raise
+
+
 def leave(
     lock: _BlockingLock,
-    watches: list[ExitWatch],
+    watches: list[Dropped],
     _kind: object,
     error: BaseException | None,
     _trace: object,
 ) -> None:
     """End the ``with`` statement of a lock. See :meth:`WithStatement._leave`.
 
-    This releases exactly one level, wherever a signal handler raises an exception. It is a single
-    function because each further call would be another place for such an exception.
+    This releases exactly one level, wherever and however often a signal handler raises an
+    exception. If the level is still there at the end, the statement's watch keeps its hold, and the
+    heartbeat releases it.
 
     ``entered`` is the hold that the statement has entered, and ``hold`` is the hold that the caller
     has now. They differ if the body has detached or lost its hold.
@@ -140,39 +164,43 @@ def leave(
     handle = lock._handle  # noqa: SLF001 - a call of handle_of() could be interrupted
     hold = None
     depth = None  # the depth before the release, once it is known
-    owner = None
+    is_done = False
     try:
         entered = watches[0].hold if watches else None
-        owner = handle.owner()
-        hold = handle.settings.entry.holds.get(owner.id)
+        hold = handle.settings.entry.holds.get(handle.owner().id)
         depth = 0 if hold is None else hold.depth
-        if hold is None and handle.was_detached(entered):
-            return
-        if entered is not None and entered is not hold and entered.is_detached:
-            return  # the current hold does not belong to this statement
-        if entered is not None and entered is not hold and handle.was_replaced(entered):
+        if hold is not None and hold is entered:
+            lock.release()
+        elif _has_detached(handle, entered, hold):
+            hold = None
+        elif entered is not None and handle.was_replaced(entered):
             hold = entered
             raise_unless_none(unless_checked(entered, lost_error(entered)))
         else:
+            if watches and hold is not None:
+                watches[0].hold = hold  # Condition.wait() has acquired the lock anew
             lock.release()
+        is_done = True
     except BaseException as ours:
         if depth is None or (hold is not None and handle.hold() is hold and hold.depth == depth):
             lock.release()  # an interrupt came before the release began
+            is_done = True
         if error is None or not isinstance(ours, FencedLockError):
             raise
         error.add_note(f"the release also failed: {ours}")
     finally:
-        # No call may come between the release and the assignment below. An interrupt there would
-        # make the heartbeat release a second level.
-        if watches:
-            watch = watches.pop()
-            # Without its hold, the watch has no effect when the __exit__ is dropped.
-            if watch.hold is None or watch.hold.claim.owner is (owner or handle.owner()):
-                watch.hold = None
-            else:  # a generator was collected in another thread
-                handle.settings.state.scheduler.dropped(watch)
+        if watches and (is_done or (hold is not None and depth and hold.depth < depth)):
+            watches[0].hold = None
+            del watches[0]
     if hold is not None and hold.transaction is not None:
         raise_if_rolled_back(in_doubt([hold], error), error)
+
+
+def _has_detached(handle: Handle, entered: Hold | None, current: Hold | None) -> bool:
+    """Return True if the body of a statement has detached its hold, so that nothing is released."""
+    if current is None and handle.was_detached(entered):
+        return True
+    return entered is not None and entered.is_detached
 
 
 class _Statement(WithStatement):
@@ -182,23 +210,18 @@ class _Statement(WithStatement):
         self._lock = lock
         self._state = handle_of(lock).settings.state
 
-    def _begin(self) -> None:
+    def acquire(self) -> None:
         """Get the lock."""
         raise NotImplementedError
 
     def __enter__(self) -> FencingToken:
-        self._begin()
-        try:
-            return handle_of(self._lock).enter_thread()
-        except BaseException:  # an interrupt, after which Python does not call __exit__
-            self._lock.release()
-            raise
+        return enter(self._lock, self.acquire)
 
     def _client_state(self) -> ClientState:
         return self._state
 
     def _leave(
-        self, watches: list[ExitWatch], _kind: object, error: BaseException | None, _trace: object
+        self, watches: list[Dropped], _kind: object, error: BaseException | None, _trace: object
     ) -> None:
         handle_of(self._lock).take_over(watches[0].hold if watches else None)
         leave(self._lock, watches, _kind, error, _trace)
@@ -211,7 +234,7 @@ class Within(_Statement):
         super().__init__(lock)
         self._timeout = timeout
 
-    def _begin(self) -> None:
+    def acquire(self) -> None:
         if not self._lock.acquire(timeout=self._timeout):
             raise handle_of(self._lock).timeout_error(self._timeout)
 
@@ -226,13 +249,13 @@ class Attaching(_Statement):
         self._secret = secret
         self._fallback = fallback
 
-    def _begin(self) -> None:
+    def acquire(self) -> None:
         try:
             self._lock.attach(self._secret)
         except NotOwnedError:
             if self._fallback is None:
                 raise
-            self._fallback._begin()  # noqa: SLF001 - a class of this module
+            self._fallback.acquire()
 
 
 def leave_condition() -> None:

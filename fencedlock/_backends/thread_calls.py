@@ -13,15 +13,16 @@ import math
 import weakref
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Sequence
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from typing import Any, TypeVar
 
-from fencedlock._core.backend import Backend, Listener, SleepOn
+from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.failures import is_final, record_attempt
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
 from fencedlock._core.waiting import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.threads import service_executor
 from fencedlock.errors import BackendUnavailableError
 
 _T = TypeVar("_T")
@@ -37,8 +38,8 @@ class _Lane:
     """
 
     def __init__(self) -> None:
-        self.request_threads = ThreadPoolExecutor(8, thread_name_prefix="fencedlock-asyncio")
-        self.release_threads = ThreadPoolExecutor(4, thread_name_prefix="fencedlock-asyncio")
+        self.request_threads = service_executor(8, "fencedlock-asyncio")
+        self.release_threads = service_executor(4, "fencedlock-asyncio")
         """The threads for releases and withdrawals, which must not queue behind lock requests."""
         self.responded_at = 0.0
         """The local time of the last response to a lock request."""
@@ -150,13 +151,7 @@ class ThreadCalls:
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
         await self._in_thread(self._backend.listen, listener, timeout_seconds)
 
-    async def acquire(
-        self,
-        claim: Claim,
-        join: bool,
-        timeout_seconds: float,
-        _sleep: SleepOn | None = None,
-    ) -> ClaimResponse:
+    async def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         if not (claim.blocking and claim.fair):
             return await self._acquire(claim, join, timeout_seconds)
         began_at = now_seconds()

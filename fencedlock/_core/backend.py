@@ -15,7 +15,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import BoundLock, Claim, Hold
@@ -25,14 +25,13 @@ from fencedlock._core.responses import (
     ClaimResponse,
     ReleaseResponse,
     RenewResponse,
-    Waiting,
 )
 from fencedlock._core.shared_locks import Allocation
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop, Future
+    from asyncio import AbstractEventLoop
 
 
 class Listener(Protocol):
@@ -56,14 +55,6 @@ class Listener(Protocol):
         """Schedule a call of :meth:`Backend.maintain` for this local time or earlier."""
 
 
-SleepOn: TypeAlias = Callable[[Waiting, "Future[Any]"], bool]
-"""Lets a task keep sleeping when its request gets the response ``Waiting``.
-
-It is called with the response and the future that the task awaits. It returns True if it will
-complete the future later, and False if the task must handle the response at once.
-"""
-
-
 class LoopCalls(Protocol):
     """The non-blocking calls that the tasks of one event loop make to the lock server.
 
@@ -75,14 +66,8 @@ class LoopCalls(Protocol):
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
         """Open the connection for notifications, and wait until it is ready or the timeout."""
 
-    async def acquire(
-        self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
-    ) -> ClaimResponse:
-        """Request the lock once. With ``join``, join its queue if it is not free.
-
-        As an optimization, an implementation may pass a ``Waiting`` response to ``sleep`` as soon
-        as it arrives. If ``sleep`` returns True, this method returns only when the future is done.
-        """
+    async def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
+        """Request the lock once. With ``join``, join its queue if it is not free."""
 
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
@@ -131,11 +116,8 @@ class Backend(ABC):
     """How long a lock stays closed after a lease has expired without a release."""
     max_lease_seconds: float
     """The longest lease during which the server is certain to remember the holder."""
-    leases_expire: bool = True
-    """False if leases never expire. The heartbeat thread then starts only when it has other work.
-    """
-    window_size: int = 64
-    """How many equal claims of a process may wait at the server. See ``_runtime/windows.py``."""
+    waiters_per_queue: int = 64
+    """How many equal claims of a process may wait at the server. See ``local_queues.py``."""
     renewals_per_round_trip: int | None = None
     """How many renewals or keepalives fit into one round trip, or None if there is no limit."""
     quarantine_seconds: float | None = None

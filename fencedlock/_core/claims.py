@@ -153,40 +153,8 @@ class Waker(Protocol):
         """Wake the waiter. If it is not sleeping now, its next sleep ends at once."""
 
 
-class CohortMembership(Protocol):
-    """The part that a claim plays in a cohort. See ``_runtime/cohort.py``."""
-
-    @property
-    def passed_to(self) -> str:
-        """The id of the claim to which the hold was passed within the process, or empty."""
-
-    def is_head(self, claim: Claim) -> bool:
-        """Return True if the claim talks to the server on behalf of its cohort."""
-
-    def is_stale(self, now: float) -> bool:
-        """Return True if a hold that was passed to the claim is too old to be used."""
-
-    def entered(self, hold: Hold, now: float) -> None:
-        """Record that the claim has become this hold."""
-
-    def pass_on(self, hold: Hold) -> bool:
-        """Pass a released hold to the next claim. Return False if the server must release it."""
-
-    def leave(self, claim: Claim) -> None:
-        """Record that the claim no longer waits, and is no longer the head."""
-
-    def received_hold(self, claim: Claim) -> Hold | None:
-        """Return the released hold that was passed to the claim, if there is one."""
-
-    def begin_return(self) -> bool:
-        """Record an attempt to release a hold that was passed on in vain. True for the first."""
-
-    def wake_followers(self, claim: Claim) -> None:
-        """If the claim is the head, wake all claims that wait behind it."""
-
-
-class ClaimWindow(Protocol):
-    """Limits how many claims of a process wait at the server. See ``_runtime/windows.py``."""
+class ClaimQueue(Protocol):
+    """The queue in which a claim waits inside its process. See ``_runtime/local_queues.py``."""
 
     def answered(self, claim: Claim, response: ClaimResponse) -> None:
         """Record that the server has responded to a member."""
@@ -263,8 +231,9 @@ class Claim:
       claimant.
     - ``closed``: set by any thread and never cleared. Before a withdrawal it is set under the
       client's mutex, so that no notification is accepted afterwards.
-    - ``may_exist``, ``spent``, ``has_entered``, ``wakeup``, ``cohort``, ``window``, ``shared``:
-      only by the claimant, without a mutex.
+    - ``may_exist``, ``first_sent_at``, ``has_entered``, ``wakeup``, ``queue``, ``shared``: only by
+      the claimant, without a mutex.
+    - ``inherited``: once, by the owner that releases that hold, under ``STATE_MUTEX``.
     - ``backend_state``: replaced at most once, by the claimant in :meth:`Hold.follow`. The backend
       guards its contents.
 
@@ -278,14 +247,14 @@ class Claim:
     # --- the progress
     may_exist: bool = False
     """True while the server may know the claim, so that giving up requires a withdrawal."""
+    first_sent_at: float = 0.0
+    """When the first request was sent. The server has granted the lock later than that."""
     grant: Grant | None = None
     """The grant, once a response or a notification has brought it."""
     has_entered: bool = False
-    """True once the claimant has begun to turn the grant into a hold."""
+    """True once the claimant has turned the grant into a hold, which its owner now has."""
     closed: bool = False
-    """True when nobody waits for the claim any more. A later grant must be withdrawn."""
-    spent: bool = False
-    """True when the claim can no longer be granted. To go on waiting takes a new claim."""
+    """True when the claim can no longer become a hold. A later grant must be withdrawn."""
     must_poll: bool = False
     """True when the claimant should send a request, because what it knows may be out of date."""
     issued: int | None = None
@@ -309,10 +278,10 @@ class Claim:
     # --- where the claimant waits
     wakeup: Waker | None = None
     """Wakes the claimant. None until the claimant has to wait."""
-    cohort: CohortMembership | None = None
-    """Set if owners in this process may pass the lock to each other."""
-    window: ClaimWindow | None = None
-    """Set if the claim counts towards the limit on waiters at the server."""
+    queue: ClaimQueue | None = None
+    """The claim's local queue. None if the client had no other claim when this one was made."""
+    inherited: Hold | None = None
+    """The released hold that another owner in this process has passed to the claim."""
 
     # --- the permits of a shared lock
     shared: SharedClaim | None = None
@@ -378,17 +347,13 @@ class Claim:
 
     def is_active(self) -> bool:
         """Return True while somebody waits for the claim, so that it needs keepalives."""
-        return not self.closed
+        return self.grant is None and not self.closed
 
     # --- where the claimant waits
 
-    def join_cohort(self, membership: CohortMembership) -> None:
-        """Record that the claim belongs to a cohort."""
-        self.cohort = membership
-
-    def join_window(self, window: ClaimWindow) -> None:
-        """Record that the claim is a member of a window, or is in its backlog."""
-        self.window = window
+    def join_queue(self, queue: ClaimQueue) -> None:
+        """Record that the claim is a member of a local queue, or is in its backlog."""
+        self.queue = queue
 
     def sleeps_on(self, wakeup: Waker) -> None:
         """Record how to wake the claimant from now on."""
@@ -401,8 +366,9 @@ class Claim:
 
     # --- requests and their responses
 
-    def sending(self) -> None:
+    def sending(self, now: float) -> None:
         """Record that a request is about to be sent."""
+        self.first_sent_at = self.first_sent_at or now
         self.may_exist = True
 
     def not_sent(self, *, existed_before: bool) -> None:
@@ -433,7 +399,6 @@ class Claim:
 
     def gone(self) -> None:
         """Record that the claim has lost its place in the queue."""
-        self.spent = True
         self.may_exist = self.backend_state.unanswered
 
     def released(self) -> None:
@@ -494,16 +459,8 @@ class Claim:
 
     # --- the end of the claim
 
-    def entering(self) -> None:
-        """Record that the claimant is turning the grant into a hold."""
-        self.has_entered = True
-
-    def mark_spent(self) -> None:
-        """Record that the claimant needs a new claim if it wants to go on waiting."""
-        self.spent = True
-
     def close(self) -> None:
-        """Record that nobody waits for the claim any more."""
+        """Record that the claim must not become a hold any more."""
         self.closed = True
 
     # --- the permits of a shared lock
@@ -529,20 +486,25 @@ class Hold:
     take ``STATE_MUTEX`` themselves, unless their docstring says that the caller holds it. They call
     each other, so that mutex must be reentrant. The fields are changed as follows:
 
-    - ``deadline``, ``lease_seconds``, ``lasts_until``, ``unconfirmed``, ``depth``, ``operation``,
+    - ``deadline``, ``lease_seconds``, ``lasts_until``, ``unconfirmed``, ``operation``,
       ``reason``, ``reported_at_risk``, ``has_notice`` and the private fields: by any
       thread, under ``STATE_MUTEX``.
-    - ``state``: likewise, except that :meth:`take_from_owner` sets RELEASED without the mutex, for
-      speed. If that races with :meth:`happened`, the state may be overwritten, but the hold is out
-      of ``siblings`` by then, and that alone decides who releases it.
+    - ``depth``: by the owner, and by the heartbeat for a ``with`` statement that was cut short.
+      Each change is one step without a call, so neither an interrupt nor a thread can split it.
+    - ``state``: under ``STATE_MUTEX``, except that a release sets RELEASED without the mutex. If
+      that races with :meth:`happened`, the state may be overwritten, but only the removal from
+      ``siblings`` decides who releases the hold.
     - ``siblings``: the hold adds and removes its own entry with single dictionary operations. If
       the owner is a handle, the removal takes ``STATE_MUTEX``, because another thread may have
       replaced the entry.
-    - ``granted``, ``claim_id``, and the first values of ``deadline`` and ``unconfirmed``: by the
-      claimant, before any other thread knows the hold.
+    - ``granted``, ``claim_id``, ``first_of_batch``, and the first values of ``deadline`` and
+      ``unconfirmed``: by the claimant, before any other thread knows the hold.
     - ``renew_until``, ``acquirer``, ``release_deadline``, ``is_detached``, ``token``: by the thread
       that is acting as the owner, without a mutex.
-    - ``successor``, ``closed_until``: by the one thread that has ended the hold, without a mutex.
+    - ``successor``, ``closed_until``, ``is_settled``: by the thread that ends the hold.
+
+    Code that has caught an interrupt assigns to ``state`` or ``depth`` itself, because a second
+    interrupt could keep a method from running.
     """
 
     # The defaults are class attributes, for the same reason as in Claim.
@@ -557,6 +519,8 @@ class Hold:
     """Until when the server may keep the hold if it has missed a request for a shorter lease."""
     unconfirmed: Hold | None = None
     """The previous hold of the batch, until the server confirms that their grant is still valid."""
+    first_of_batch: Hold | None = None
+    """The hold that got the server's grant, if this hold was inherited."""
 
     # --- what the server must learn
     depth: int = 1
@@ -586,6 +550,10 @@ class Hold:
     # --- the release
     acquirer: Owner | None = None
     """The thread or task that acquired the hold, if the owner is a handle."""
+    is_settled: bool = False
+    """True if the release needs no further request, because the hold was passed to an heir, or
+    because a signal handler has completed the release.
+    """
     successor: str = ""
     """The owner on the server that keeps the lock closed after the release: :data:`KEPT`,
     :data:`LOST`, or a name that begins with ``DETACHED``. Empty if the release frees the lock.
@@ -651,6 +619,7 @@ class Hold:
         self.granted = previous.granted
         self.claim_id = previous.claim_id
         self.unconfirmed = previous
+        self.first_of_batch = previous.first_of_batch or previous
         self.claim.backend_state = previous.claim.backend_state
 
     def acquired_by(self, caller: Owner) -> None:
@@ -669,9 +638,15 @@ class Hold:
         if self.deadline == math.inf:
             self.deadline = now + self.lease_seconds
 
-    def give_to_owner(self) -> None:
-        """Make this the current hold of its owner."""
-        self.siblings[self.claim.owner.id] = self
+    def give_to_owner(self) -> bool:
+        """Make this the current hold of its owner. Return False if the claim has been closed."""
+        claim = self.claim
+        if claim.closed:
+            return False
+        self.siblings[claim.owner.id] = self
+        claim.has_entered = True
+        # Another thread closes the claim and then reads has_entered, so one sees the other.
+        return not claim.closed
 
     # --- tokens and permits
 
@@ -827,18 +802,42 @@ class Hold:
             self.operation += 1
             self._lease_operation = self.operation
 
-    def change_depth(self, depth: int) -> bool:
-        """Set the depth. Return True if the server must be updated.
+    def add_level(self) -> bool:
+        """Count a nested acquisition. Return False if the hold has been released."""
+        if self.state is _RELEASED:
+            return False
+        self.depth += 1
+        return True
+
+    def remove_level(self) -> bool:
+        """Count a nested release. Return False, and change nothing, if this is the last level."""
+        if self.depth == 1:
+            return False
+        self.depth -= 1
+        return True
+
+    def drop_level(self) -> None:
+        """Remove a level on behalf of the owner. The last level leaves the hold RELEASED."""
+        if self.depth == 1:
+            self.state = _RELEASED
+        else:
+            self.depth -= 1
+
+    def restore_depth(self, depth: int) -> None:
+        """Give a new hold the depth that its owner had before ``Condition.wait``."""
+        self.depth = depth
+
+    def number_change(self) -> bool:
+        """Give the current depth its :attr:`operation`. Return True if the server must be updated.
 
         No update is needed if the depth returns to the value that was last sent, so a short nested
         acquisition costs no request.
         """
         with STATE_MUTEX:
-            self.depth = depth
             # A HoldUpdate for the default would be a call, where a signal handler could raise.
             sent = self._last_update or (0, 1, self.claim.lease_seconds)
             sent_operation, sent_depth, sent_seconds = sent
-            if depth == sent_depth and self.lease_seconds == sent_seconds:
+            if self.depth == sent_depth and self.lease_seconds == sent_seconds:
                 if self._lease_operation <= sent_operation:
                     self.operation = sent_operation
                     return False
@@ -850,6 +849,7 @@ class Hold:
     def next_update(self) -> HoldUpdate:
         """Return the update for a request, and record that it may reach the server."""
         with STATE_MUTEX:
+            self.number_change()
             update = HoldUpdate(self.operation, self.depth, self.lease_seconds)
             if update.operation:
                 self._last_update = update
@@ -930,6 +930,21 @@ class Hold:
         if self.state is not _LOST:  # a fast twin of happened(RELEASED)
             self.state = _RELEASED
         return True
+
+    def pass_to(self, heir: Claim) -> bool:
+        """Pass the released hold to a claim of this process. The caller holds ``STATE_MUTEX``.
+
+        Return False if a signal handler has sent the release, or if the claim no longer needs it.
+        """
+        if self.claim.closed or heir.closed or heir.may_exist:
+            return False
+        heir.inherited = self
+        self.is_settled = True
+        return True
+
+    def settle(self) -> None:
+        """Record that the server has confirmed the release."""
+        self.is_settled = True
 
     def drop_with_owner(self) -> None:
         """Remove the hold of an owner that has ended, and will therefore never release it."""

@@ -9,7 +9,7 @@ STATE_MUTEX = make_mutex()
 """Guards the small state changes that have no client at hand, or that span several objects:
 
 - the lease, the depth and the state of every hold;
-- the queues of cohorts and windows;
+- the local queues;
 - the queue of callbacks, so that callbacks run in the order of the state changes;
 - the counters of statistics;
 - the permits that a semaphore has handed out, and the client of a lock that has none of its own.

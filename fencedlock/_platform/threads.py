@@ -7,7 +7,7 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import TypeVar
@@ -80,6 +80,31 @@ def _may_write(_record: logging.LogRecord) -> bool:
 logging.getLogger("fencedlock").addFilter(_may_write)
 
 
+class _ThisThread(threading.local):
+    is_service: bool = False
+
+
+_this_thread = _ThisThread()
+
+
+def is_service_thread() -> bool:
+    """Return True in a background thread on which renewals, requests or notifications depend.
+
+    The user's code runs in such a thread only as a finalizer, and must not wait for a lock there.
+    """
+    return _this_thread.is_service
+
+
+def become_service_thread() -> None:
+    """Make :func:`is_service_thread` true in the calling thread."""
+    _this_thread.is_service = True
+
+
+def service_executor(count: int, name: str) -> ThreadPoolExecutor:
+    """Return an executor whose threads are service threads."""
+    return ThreadPoolExecutor(count, thread_name_prefix=name, initializer=become_service_thread)
+
+
 class Worker:
     """A background thread that starts when it is first needed.
 
@@ -89,9 +114,15 @@ class Worker:
 
     Any thread may call :meth:`start`. There is no mutex: only the helper thread that acquires
     ``_role`` and the worker thread itself change ``_thread``, ``_run`` and ``running``.
+
+    Args:
+        run: The body of the thread.
+        name: The name of the thread.
+        is_service: False if the thread calls the user's code. See :func:`is_service_thread`.
     """
 
-    def __init__(self, run: Callable[[], object], name: str) -> None:
+    def __init__(self, run: Callable[[], object], name: str, *, is_service: bool = True) -> None:
+        self._is_service = is_service
         self._run = run
         self._name = name
         self._asked = False
@@ -147,6 +178,7 @@ class Worker:
         return not self.started or self.is_current() or self.ended.wait(timeout_seconds)
 
     def _begin(self, started: threading.Lock) -> None:
+        become_service_thread()
         done = not self._role.acquire(blocking=False)
         try:
             if not done:
@@ -162,6 +194,7 @@ class Worker:
             self._work()
 
     def _work(self) -> None:
+        _this_thread.is_service = self._is_service
         self.running = True
         try:
             self._run()

@@ -1,32 +1,36 @@
-"""The parts of an acquisition that are the same for threads and tasks.
+"""The acquire loop, which threads and tasks share, and the step that turns a grant into a hold.
 
-``blocking.py`` has the loop for threads, and ``asyncio/_operations.py`` has the loop for tasks.
-Both use an :class:`Acquisition` for their decisions, and :func:`enter` to turn a grant into a hold.
+The loop is a coroutine, :meth:`Acquisition.run`. Whenever it has to send a request or to sleep, it
+calls a method of its *driver*, which is a subclass. The driver for tasks, in
+``asyncio/_operations.py``, suspends the task. The driver for threads, in ``blocking.py``, blocks
+instead, so a thread runs the whole coroutine in one step and needs no event loop.
 """
 
 from __future__ import annotations
 
 import math
 import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING
 
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import add_context, is_final, is_kind_conflict, was_sent
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
-from fencedlock._core.responses import Busy, ClaimResponse, Grant
+from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.shared_locks import READ, PermitRequest
+from fencedlock._core.waiting import SLOW_SECONDS, Retries
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import nesting
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.holding import forget
+from fencedlock._runtime.local_queues import LocalQueue, inherited_grant
 from fencedlock._runtime.loss import report_owner_ended
 from fencedlock._runtime.owners import TaskOwner, current_owner, new_claim_id
 from fencedlock._runtime.reporting import log_long_wait
-from fencedlock._runtime.takeover import holder_has_ended
-from fencedlock._runtime.windows import Window, Windows
+from fencedlock._runtime.takeover import holder_has_ended, take_over
 from fencedlock.errors import (
     AcquireCancelledError,
     BackendError,
@@ -52,63 +56,259 @@ After that it goes on without notifications, and polls the server more often.
 """
 
 
-class Acquisition:
+class Acquisition(ABC):
     """One call of ``acquire``, which may need several claims, one after another.
 
     A new claim is needed if the previous one has lost its place in the queue, if its grant expired
-    on the way, or if the lock has just been taken from a process that has ended. Only the calling
-    thread or task uses this object.
+    on the way, if somebody else has closed it, or if the lock has just been taken from a process
+    that has ended. Only the calling thread or task uses this object.
 
     Args:
         settings: The lock.
+        owner: Who gets the hold. It must not hold the lock yet.
         timeout_seconds: How long to wait. 0 means a single attempt.
         detached: The server's name for the detached hold to attach, or empty.
     """
 
-    _claim: Claim | None = None
     _previous: Claim | None = None
+    _kept_alive: Claim | None = None
+    """The latest claim for which keepalives were started."""
+    _log_at = 0.0
+    """When to log who holds the lock. It is 0 until the first ``Waiting`` response."""
     _ended_holder_id = ""
     """The holder whose process was found to have ended. The lock is taken from it only once."""
     _has_retried_conflict = False
 
-    def __init__(self, settings: HandleSettings, timeout_seconds: float, detached: str) -> None:
-        self._settings = settings
+    def __init__(
+        self, settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str
+    ) -> None:
+        self.settings: HandleSettings = settings
+        self.state: ClientState = settings.state
+        self._owner = owner
         self._detached = detached
         self._blocking = timeout_seconds > 0
         self._began_at = 0.0 if settings.state.statistics is None else now_seconds()
-        self.deadline: float = (
+        self._deadline = (
             math.inf if timeout_seconds == math.inf else now_seconds() + timeout_seconds
         )
 
-    def new_claim(
-        self, owner: Owner, client_id: str, loop: weakref.ref[AbstractEventLoop] | None = None
-    ) -> Claim:
-        """Return the next claim."""
-        settings = self._settings
-        claim = Claim(
-            new_claim_id(client_id, owner.id),
+    # --- the loop
+
+    async def run(self) -> bool:
+        """Acquire the lock. Return False if the time runs out.
+
+        Nothing is called or awaited after the owner has got its hold. An interrupted or cancelled
+        acquisition therefore never leaves a hold behind.
+        """
+        while True:
+            claim = self.new_claim()
+            try:
+                grant = await self._get_grant(claim)
+                if grant is not None and enter(self.settings, claim, grant):
+                    return True
+                starts_over = grant is not None or claim.closed or self._has_time()
+                await self.withdraw(claim)
+            except BaseException as error:
+                try:
+                    self.abandon(claim, error)
+                except BaseException:  # a second interrupt
+                    self.state.scheduler.dropped(claim)
+                    raise
+                if not self._retries_after_error(claim, error):
+                    raise
+                await self.call(take_over, claim)
+                continue
+            if not starts_over:
+                if not self._retries_after_timeout(claim):
+                    return False
+                await self.call(take_over, claim)
+            self.raise_if_ended()
+            self._previous = claim
+
+    def make_claim(self, client_id: str, loop: weakref.ref[AbstractEventLoop] | None) -> Claim:
+        """Return a claim for :meth:`new_claim`."""
+        settings = self.settings
+        return Claim(
+            new_claim_id(client_id, self._owner.id),
             settings.entry.bound,
-            owner,
+            self._owner,
             settings.lease_seconds,
             settings.fair,
             self._blocking,
-            self.deadline if self._blocking else math.inf,
+            self._deadline if self._blocking else math.inf,
             self._began_at,
             loop,
             self._detached,
         )
-        self._previous = self._claim
-        self._claim = claim
-        return claim
 
-    def request_permits(self, claim: Claim, request: PermitRequest) -> Busy | None:
-        """Make this a claim on a shared lock. Return ``Busy`` if its limit keeps it from asking.
+    async def _get_grant(self, claim: Claim) -> Grant | None:
+        """Wait inside the process if necessary, and then at the server. None if the claim ends."""
+        state = self.state
+        # A thread that closes the client sets the flag and then looks for claims. This code works
+        # in the opposite order, so one of the two always sees the other.
+        state.register(claim)
+        if state.closed:
+            self.raise_if_ended()
+
+        if self.settings.permit_request is not None:
+            self._request_permits(claim, self.settings.permit_request)
+            if claim.is_paused:
+                await self._wait_for_higher_limit(claim)
+                return None
+
+        # A client's only claim needs no local queue, so a free lock does not pay for one.
+        if len(state.claims) > 1 and claim.blocking and not claim.detached:
+            had_place = self._previous is not None and self._previous.issued is not None
+            queue = state.queues.join(claim, had_place=had_place)
+            if queue is not None and not await self._wait_in_backlog(claim, queue):
+                return None
+            if claim.inherited is not None:
+                return inherited_grant(claim.inherited)
+
+        join = claim.blocking and self.joins_at_once(claim)
+        response = await self._request(claim, join)
+        if type(response) is tuple:
+            return response
+        return await self._wait_at_server(claim, response)
+
+    async def _wait_in_backlog(self, claim: Claim, queue: LocalQueue) -> bool:
+        """Wait until the claim is a member of its local queue. Return False if it ends first."""
+        self._begin_waiting(claim)
+        interval_seconds = queue.check_interval_seconds()
+        has_slept = False
+        while queue.is_in_backlog(claim) and not claim.closed:
+            if claim.take_poll_request() and not queue.suits(claim):
+                return False
+            seconds_left = queue.give_up_at(claim, self.state.outage_timeout) - now_seconds()
+            if seconds_left > 0:
+                if has_slept:
+                    queue.fill()
+                await self.sleep(claim, min(seconds_left, interval_seconds), is_queued=False)
+                has_slept = True
+            elif queue.knows_lock_is_busy(claim):
+                return False
+            else:
+                queue.admit(claim)
+        return not claim.closed
+
+    async def _wait_at_server(self, claim: Claim, response: ClaimResponse) -> Grant | None:
+        """Go on from the first response until the lock is granted. None if the claim ends first."""
+        while not isinstance(response, tuple):
+            self.raise_if_ended()
+            if claim.closed:
+                return None
+            if isinstance(response, Gone):
+                self._record_gone(claim)
+                return None
+            if isinstance(response, Busy):
+                with self.state.mutex:
+                    claim.busy(response)
+            else:
+                with self.state.mutex:
+                    claim.waiting(response)
+            if claim.blocking:
+                self._begin_waiting(claim)
+            if isinstance(response, Waiting):
+                await self._sleep_in_queue(claim, response)
+            if claim.grant is not None or claim.closed:
+                return claim.grant
+            if not claim.blocking or now_seconds() >= self._deadline:
+                _raise_if_no_service(claim, response)
+                return None
+            response = await self._request(claim, join=True)
+        return response
+
+    async def _sleep_in_queue(self, claim: Claim, response: Waiting) -> None:
+        """Sleep until the claim is granted or closed, has to poll the server, or times out."""
+        if not self._log_at:
+            self._log_at = response.asked_at + SLOW_SECONDS
+        while claim.grant is None and not claim.closed:
+            now = now_seconds()
+            poll_at = min(self._deadline, claim.recheck_at)
+            if now >= poll_at or claim.take_poll_request():
+                return
+            # Most claims are granted before their first keepalive, so it is scheduled late.
+            keepalive_at = math.inf if self._kept_alive is claim else claim.first_keepalive_at
+            if now >= keepalive_at:
+                self._kept_alive = claim
+                self.keep_alive(claim)
+            elif now >= self._log_at:
+                self._log_at = math.inf
+                self.log_holder(claim)
+            else:
+                until = min(poll_at, keepalive_at, self._log_at)
+                await self.sleep(claim, until - now, is_queued=True)
+
+    async def _wait_for_higher_limit(self, claim: Claim) -> None:
+        """Sleep for a while, because the claim requests more permits than its semaphore has."""
+        if claim.blocking:
+            self._begin_waiting(claim)
+            if claim.is_paused:
+                seconds = min(self._deadline - now_seconds(), SLOW_SECONDS)
+                await self.sleep(claim, seconds, is_queued=False)
+
+    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:
+        """Request the lock until the server responds. With ``join``, join its queue if it is busy.
+
+        Raises:
+            BackendUnavailableError: The server has not responded within the caller's time.
+        """
+        state = self.state
+        retries: Retries | None = None
+        while True:
+            give_up_at = claim.give_up_at if retries is None else retries.give_up_at
+            seconds = self.settings.request_seconds
+            if give_up_at != math.inf:
+                seconds = state.seconds_for_claim(claim, give_up_at)
+            existed_before = claim.may_exist
+            try:
+                if join and not self.is_listening():
+                    seconds = await self._listen(claim, seconds)
+                claim.sending(now_seconds())
+                response = await self.send(claim, join, seconds)
+            except (BackendError, ConfigurationError) as error:
+                _record_failure(state, claim, error, existed_before=existed_before)
+                if not isinstance(error, BackendUnavailableError) or is_final(error):
+                    raise
+                retries = retries or Retries(claim.give_up_at, state.outage_timeout)
+                retries.failed(error, now_seconds())
+            else:
+                _record_response(state, claim, response)
+                return response
+            await self._pause_before_retry(claim, retries)
+            if claim.grant is not None or claim.closed:
+                return claim.grant or Gone()
+
+    async def _listen(self, claim: Claim, request_seconds: float) -> float:
+        """Subscribe to notifications. Return how much of the request's timeout is left."""
+        began_at = now_seconds()
+        await self.listen(claim, min(request_seconds, LISTENING_SECONDS))
+        self.raise_if_ended()
+        return self.state.seconds_for_claim(claim, began_at + request_seconds)
+
+    async def _pause_before_retry(self, claim: Claim, retries: Retries) -> None:
+        """Sleep until the next retry, or raise the error if there is no time for one."""
+        self.raise_if_ended()
+        while claim.blocking and claim.grant is None and not claim.closed:
+            seconds = retries.retry_at - now_seconds()
+            if seconds <= 0:
+                break
+            self._begin_waiting(claim)
+            await self.sleep(claim, seconds, is_queued=False)
+        is_over = retries.are_exhausted or not claim.blocking
+        if is_over and claim.grant is None and not claim.closed:
+            raise retries.take_error()
+
+    # --- decisions of the loop
+
+    def _request_permits(self, claim: Claim, request: PermitRequest) -> None:
+        """Make this a claim on a shared lock.
 
         Raises:
             ConfigurationError: It asks for more permits than the limit. That is allowed while the
                 limit is 0, or is being raised from 0.
         """
-        entry = self._settings.entry
+        entry = self.settings.entry
         if request.permits > request.limit.value > 0 and self._previous is None:
             raise ConfigurationError(
                 f"you requested {request.permits} permits, but semaphore {entry.name!r} has a "
@@ -118,47 +318,45 @@ class Acquisition:
         shared = claim.request_permits(request)
         if request.permits == READ and (sponsor := nesting.find_sponsor(entry, claim)):
             shared.sponsor_by(sponsor)
-        return Busy() if claim.is_paused else None
 
-    def join_window(self, claim: Claim, windows: Windows) -> Window | None:
-        """Add the claim to its window if it needs one. Return the window if the claim must wait."""
-        # The followers of a cohort get here only when they all leave it, as they do in an outage.
-        is_head = claim.cohort is not None and claim.cohort.is_head(claim)
-        if is_head or claim.detached or not claim.blocking:
-            return None
-        had_place = self._previous is not None and self._previous.issued is not None
-        return windows.add(claim, self._settings.state.backend.window_size, had_place=had_place)
+    def _begin_waiting(self, claim: Claim) -> None:
+        """Prepare a claim for its first sleep. Call it before reading what would end the sleep."""
+        if claim.wakeup is None:
+            self.prepare_to_sleep(claim)
+            if self.state.takes_over:
+                self.state.scheduler.check_liveness_soon()
 
-    def first_request_seconds(self, claim: Claim) -> float:
-        """Return the timeout for the first request of a claim."""
-        if claim.give_up_at == math.inf:
-            return self._settings.request_seconds
-        return self._settings.state.seconds_for_claim(claim, self.deadline)
+    def _record_gone(self, claim: Claim) -> None:
+        if claim.issued is None and not claim.detached:
+            raise BackendError(
+                "the lock server unexpectedly reported this acquisition as cancelled: try again",
+                lock=claim.bound.name,
+            )
+        claim.gone()
 
-    def is_over(self, claim: Claim) -> bool:
-        """Return True if a claim that got no grant should not be replaced by a new one."""
-        return bool(self._detached) or not claim.spent or now_seconds() >= self.deadline
+    def _has_time(self) -> bool:
+        """Return True if a claim that has ended without a grant should be replaced."""
+        return self._blocking and not self._detached and now_seconds() < self._deadline
 
-    def retries_after_error(self, claim: Claim, error: BaseException) -> bool:
-        """Return True if the caller should take over the lock and retry, instead of raising.
+    def _retries_after_error(self, claim: Claim, error: BaseException) -> bool:
+        """Return True if the loop should take over the lock and retry, instead of raising.
 
         A deploy may have killed the last process that used the name as another kind of lock.
         """
-        state = self._settings.state
-        may_retry = state.takes_over and not self._has_retried_conflict
-        if may_retry and is_kind_conflict(error):
+        state = self.state
+        if state.takes_over and not self._has_retried_conflict and is_kind_conflict(error):
             self._has_retried_conflict = True
             return True
         if state.statistics is not None:
             state.statistics.failed(claim, error)
         return False
 
-    def retries_after_timeout(self, claim: Claim) -> bool:
+    def _retries_after_timeout(self, claim: Claim) -> bool:
         """Return True if the holder's process has ended, so that one more attempt is worthwhile.
 
-        The caller takes over the lock first. The remaining attempt does not wait.
+        The loop takes over the lock first. The remaining attempt does not wait.
         """
-        state = self._settings.state
+        state = self.state
         if claim.holder_id != self._ended_holder_id and holder_has_ended(state, claim):
             self._ended_holder_id = claim.holder_id
             self._blocking = False
@@ -167,117 +365,158 @@ class Acquisition:
             state.statistics.failed(claim, None)
         return False
 
+    # --- what a driver implements
 
-def before_request(state: ClientState, claim: Claim) -> None:
-    """Register a claim that is about to send a request.
+    @abstractmethod
+    def new_claim(self) -> Claim:
+        """Return the next claim, from :meth:`make_claim`."""
 
-    Raises:
-        AcquireCancelledError: The client has been closed.
-    """
-    # A thread that closes the client sets the flag and then looks for claims. This function works
-    # in the opposite order, so one of the two always sees the other.
-    state.register(claim)
-    if state.closed:
-        raise_if_client_closed(state, claim.bound.name)
-    claim.sending()
+    @abstractmethod
+    def raise_if_ended(self) -> None:
+        """Raise AcquireCancelledError if the acquisition was cancelled or the client was closed."""
+
+    @abstractmethod
+    def is_listening(self) -> bool:
+        """Return True if the caller is subscribed to notifications."""
+
+    @abstractmethod
+    def joins_at_once(self, claim: Claim) -> bool:
+        """Return True if the first request of a blocking claim joins the server's queue."""
+
+    @abstractmethod
+    async def listen(self, claim: Claim, timeout_seconds: float) -> None:
+        """Subscribe to notifications."""
+
+    @abstractmethod
+    def send(self, claim: Claim, join: bool, timeout_seconds: float) -> Awaitable[ClaimResponse]:
+        """Request the lock once. See ``BoundLock.acquire``."""
+
+    @abstractmethod
+    def prepare_to_sleep(self, claim: Claim) -> None:
+        """Give the claim its wakeup, or raise WouldDeadlockError if the caller must not wait."""
+
+    @abstractmethod
+    async def sleep(self, claim: Claim, seconds: float, *, is_queued: bool) -> None:
+        """Sleep until the claim is woken, or for at most this long. Then :meth:`raise_if_ended`.
+
+        ``is_queued`` is True if the claim waits for a notification from the server.
+        """
+
+    @abstractmethod
+    def keep_alive(self, claim: Claim) -> None:
+        """Send a keepalive for the claim now, and regularly from then on."""
+
+    @abstractmethod
+    def log_holder(self, claim: Claim) -> None:
+        """Call :func:`log_holder`."""
+
+    @abstractmethod
+    async def call(self, function: Callable[..., object], claim: Claim) -> None:
+        """Call a blocking function with the client and the lock of the claim."""
+
+    @abstractmethod
+    async def withdraw(self, claim: Claim) -> None:
+        """Give up a claim, and wait briefly until the server has removed it."""
+
+    @abstractmethod
+    def abandon(self, claim: Claim, error: BaseException) -> None:
+        """Give up a claim whose acquisition is ending with this error."""
 
 
-def record_response(state: ClientState, claim: Claim, response: ClaimResponse) -> None:
-    """Let the claim's window and the client know that the server has responded."""
-    if claim.window is not None:
-        claim.window.answered(claim, response)
+def _record_response(state: ClientState, claim: Claim, response: ClaimResponse) -> None:
+    """Let the claim's local queue and the client know that the server has responded."""
+    if claim.queue is not None:
+        claim.queue.answered(claim, response)
     if claim.shared is not None and claim.shared.other_limit:
         state.warn_of_two_limits(claim)
     if state.outage.since:
         state.outage.answered(response, state.backend.server_of(claim.bound))
 
 
-def record_failure(
-    error: BackendError, state: ClientState, claim: Claim, *, existed_before: bool
-) -> TypeGuard[BackendUnavailableError]:
-    """Add the lock's name to the error of a request. Return True if the request may be retried.
+def _record_failure(
+    state: ClientState, claim: Claim, error: FencedLockError, *, existed_before: bool
+) -> None:
+    """Record that a request has failed, and add the lock's name to a backend's error.
 
     ``existed_before`` is the value that ``claim.may_exist`` had before the request.
     """
     if not was_sent(error):
         claim.not_sent(existed_before=existed_before)
-    if isinstance(error, BackendUnavailableError):
-        if not state.closed:
-            state.outage.began(error, state.backend.server_of(claim.bound))
-        if claim.cohort is not None:
-            # Without this, each follower would start its outage timeout only when it becomes head.
-            claim.cohort.wake_followers(claim)
-    if error.lock is None:
+    if isinstance(error, BackendUnavailableError) and not state.closed:
+        state.outage.began(error, state.backend.server_of(claim.bound))
+    if isinstance(error, BackendError) and error.lock is None:
         add_context(error, lock=claim.bound.name, owner=claim.id)
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
-    if not isinstance(error, BackendUnavailableError) or is_final(error):
-        return False
-    if claim.window is not None:
-        claim.window.failed(claim, error)
-    return True
+    if isinstance(error, BackendUnavailableError) and claim.queue and not is_final(error):
+        claim.queue.failed(claim, error)
+
+
+def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:
+    """Raise BackendUnavailableError if the servers have failed, rather than found the lock busy."""
+    if response.no_service:
+        name = claim.bound.name
+        raise BackendUnavailableError(
+            f"lock {name!r}: {response.no_service}", lock=name, owner=claim.id
+        )
 
 
 # Every acquisition runs this function, so it is not split into further calls.
-def enter(settings: HandleSettings, owner: Owner, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
-    """Turn a grant into a hold. Return False if the grant is no longer valid."""
+def enter(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
+    """Turn a grant into a hold. Return False if the grant is no longer valid.
+
+    The owner gets the hold in the very last step. Until then, giving up the claim undoes all steps.
+    """
     state = settings.state
     entry = settings.entry
+    owner = claim.owner
     token, deadline, abandoned, is_brief = grant
-    claim.entering()  # before the clock is read: see Session.take_back
     now = now_seconds()
-    renew_after = claim.lease_seconds / 3
-    if is_brief:
-        if claim.may_exist:
-            state.backend.saw(claim.bound.name, token, now)
-        elif claim.cohort is None or claim.cohort.is_stale(now):
-            return False
-        renew_after = min(BRIEF_RENEWAL_SECONDS, (deadline - now) / 3)
     if deadline <= now:
         return False
+    claim.granted(grant)
     hold = Hold(claim, token, deadline, abandoned, settings.handle, entry.holds, now)
-    if claim.shared is not None:
-        if owner.thread is not None:  # a permit can be handed on, so only its statement encloses
-            nesting.enclose(hold)
-    elif claim.cohort is not None:
-        claim.cohort.entered(hold, now)
+
+    renew_after = claim.lease_seconds / 3
+    if is_brief:
+        renew_after = min(BRIEF_RENEWAL_SECONDS, (deadline - now) / 3)
+        if claim.may_exist:
+            state.backend.saw(claim.bound.name, token, now)
+        elif claim.inherited is not None:
+            hold.follow(claim.inherited)
+        else:
+            return False  # the claim has been withdrawn
+    if owner.is_candidate:
+        renew_after = min(renew_after, hold.next_renewal_seconds(now))
+    if settings.max_hold_seconds is not None:
+        hold.limit(settings.max_hold_seconds, now, renew_after if is_brief else 0.0)
+        renew_after = min(renew_after, hold.next_renewal_seconds(now))
+    state.scheduler.begin(hold, renew_after, now + renew_after)
 
     if owner.thread is owner:
         entry.entered.set((claim.id, 1))
     elif isinstance(owner, TaskOwner):
         owner.at_end(hold, partial(report_owner_ended, state))
     else:
-        if owner.is_candidate:
-            renew_after = min(renew_after, hold.next_renewal_seconds(now))
         acquirer = current_owner()
         hold.acquired_by(acquirer)
-        settings.supersede(hold.siblings.get(owner.id), acquirer)
-    if settings.max_hold_seconds is not None:
-        hold.limit(settings.max_hold_seconds, now, renew_after if is_brief else 0.0)
-        renew_after = min(renew_after, hold.next_renewal_seconds(now))
+        previous = entry.holds.get(owner.id)
+        if claim.closed:
+            return False  # the grant has ended, so the previous hold may be a valid one
+        settings.supersede(previous, acquirer)
+    # A permit can be handed on, so only its statement encloses.
+    if claim.shared is not None and owner.thread is not None:
+        nesting.enclose(hold)
 
-    hold.give_to_owner()
-    state.scheduler.begin(hold, renew_after, now + renew_after)
-    # As in before_request, either this thread sees the flag, or the closing thread sees the hold.
-    if state.closed or claim.closed:
-        forget(state, hold)
-        return False
-    state.unregister(claim)  # not earlier, so that a closing thread finds the claim or the hold
-    if claim.window is not None:
-        claim.window.leave(claim)
+    if claim.queue is not None:
+        claim.queue.leave(claim)
     if claim.wakeup is not None:  # the claim has waited
         state.scheduler.discard(claim)
         state.long_waits.ended(claim, "acquired")
-    settings.acquired(hold)
+    if state.is_from_parent(claim) and not claim.closed:
+        raise forked_in_handler(entry.name)
     if state.statistics is not None:
         state.statistics.acquired(hold)
-    return True
-
-
-def undo_enter(settings: HandleSettings, claim: Claim) -> None:
-    """Remove the hold of a claim, in case an exception has interrupted :func:`enter`."""
-    for hold in list(settings.entry.holds.values()):
-        if hold.claim is claim:
-            forget(settings.state, hold)
+    return settings.give_to_owner(hold)
 
 
 def log_holder(state: ClientState, claim: Claim) -> None:
@@ -300,6 +539,14 @@ def raise_if_client_closed(state: ClientState, name: str) -> None:
             f"the acquisition of lock {name!r} was cancelled because its client was closed",
             lock=name,
         )
+
+
+def forked_in_handler(name: str) -> RuntimeError:
+    """Return the error for a child process that has continued an acquisition of its parent."""
+    return RuntimeError(
+        f"this process was forked while its parent was acquiring lock {name!r}: do not fork in a "
+        "signal handler. Set a flag in the handler, and fork after the handler has returned"
+    )
 
 
 def no_such_hold(settings: HandleSettings) -> NotOwnedError:

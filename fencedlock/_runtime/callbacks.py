@@ -129,7 +129,7 @@ class CallbackThreads:
             what: What has happened. It is logged if no thread can be started.
             call: Calls the callback with its arguments.
         """
-        worker: Worker = Worker(lambda: self._run(worker), "fencedlock-callbacks")
+        worker: Worker = Worker(lambda: self._run(worker), "fencedlock-callbacks", is_service=False)
         try:
             with STATE_MUTEX:
                 self._pending.setdefault(name, []).append(_Call(kind, call))

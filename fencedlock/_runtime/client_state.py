@@ -16,7 +16,6 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from fencedlock._core.backend import Backend, BackendFactory
-from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
@@ -29,12 +28,11 @@ from fencedlock._platform.liveness import identity
 from fencedlock._platform.process import initialized
 from fencedlock._platform.threads import SharedWeakSet
 from fencedlock._runtime.callbacks import BindCallback, Callbacks, CallbackThreads
-from fencedlock._runtime.cohort import Cohorts
+from fencedlock._runtime.local_queues import LocalQueues
 from fencedlock._runtime.owners import current_owner, new_client_id
 from fencedlock._runtime.reporting import LongWaits, Outage
 from fencedlock._runtime.scheduler import Collected, Scheduler
 from fencedlock._runtime.statistics import Recorder
-from fencedlock._runtime.windows import Windows
 from fencedlock.errors import BackendError, ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -60,22 +58,11 @@ SHARED_MODES = ("permit", "read", "write")
 class LoopSession(Protocol):
     """What a client needs to know about an event loop that uses it. See ``asyncio/_session.py``."""
 
-    @property
-    def cohorts(self) -> Cohorts:
-        """The cohorts of the loop's tasks."""
-
-    @property
-    def windows(self) -> Windows:
-        """The windows of the loop's tasks."""
-
     def is_here(self) -> bool:
         """Return True if the loop is running in the calling thread."""
 
     def reconnected(self) -> None:
         """Send a keepalive for every waiting claim of the loop now."""
-
-    def take_back(self, now: float) -> bool:
-        """Release holds that were passed to tasks that don't run. True to be called again."""
 
     def close_if_ended(self) -> None:
         """Close the session if its loop was closed without being shut down."""
@@ -94,7 +81,7 @@ class ClientState:
 
     - ``entries``, ``statistics``, ``_names_with_two_limits``: by any thread, under :attr:`mutex`.
       That mutex also guards the progress of claims and the schedules of the heartbeat.
-    - ``claims``, ``withdrawing``, ``sessions``: by any thread, in single operations that need no
+    - ``claims``, ``sessions``: by any thread, in single operations that need no
       mutex. Readers iterate over a copy.
     - ``closed``, ``at_exit``, ``has_ended``, ``listening``, ``closer``: set by any thread, without
       a mutex, and never cleared while the client is in use.
@@ -160,13 +147,8 @@ class ClientState:
             partial(_call, weakref.WeakMethod(self.maintain_by)),
         )
         self.claims: dict[str, Claim] = {}
-        """The registered claims by their id. A notification may arrive for any of them."""
-        self.withdrawing: set[Claim] = set()
-        """The claims that are being withdrawn. Closing the client must complete that."""
-        self.end_withdrawal: Callable[[Claim], None] = self.withdrawing.discard
-        """Undoes :meth:`begin_withdrawal`. It is C code, so no signal handler can interrupt it."""
-        self.cohorts: Cohorts = Cohorts(has_batches=Feature.BATCHES in self.backend.capabilities)
-        self.windows: Windows = Windows()
+        """The claims by their id, until they have become a hold or have been withdrawn."""
+        self.queues: LocalQueues = LocalQueues(self.backend)
         self.callback_threads: CallbackThreads = CallbackThreads()
         self.sessions: dict[object, LoopSession] = {}
         """The session of each event loop whose tasks use this client."""
@@ -250,23 +232,22 @@ class ClientState:
         """Undo :meth:`register`."""
         self.claims.pop(claim.id, None)
 
-    def begin_withdrawal(self, claim: Claim) -> None:
-        """Close and unregister a claim. The caller withdraws it, then calls ``end_withdrawal``."""
-        with self.mutex:
-            claim.close()
-            self.withdrawing.add(claim)
-            self.claims.pop(claim.id, None)
+    def give_to_owner(self, hold: Hold) -> bool:
+        """Replace a registered claim with its hold. Return False if the claim has been closed."""
+        if not hold.give_to_owner():
+            return False
+        # No call may follow, because an interrupt would leave the hold behind.
+        if hold.claim.id in self.claims:
+            del self.claims[hold.claim.id]
+        return True
 
     def registered_claims(self) -> list[Claim]:
-        """Return the claims that are in progress."""
-        return list(self.claims.values())
+        """Return the claims for which somebody is waiting."""
+        return [claim for claim in list(self.claims.values()) if not claim.closed]
 
-    def waiting_here(self, name: str) -> list[Claim]:
-        """Return the claims on this name that wait inside the process, unknown to the server."""
-        claims = self.cohorts.followers(name) + self.windows.backlog_of(name)
-        for session in self.all_sessions():
-            claims += session.cohorts.followers(name) + session.windows.backlog_of(name)
-        return claims
+    def is_from_parent(self, claim: Claim) -> bool:
+        """Return True if the process was forked after the claim was made, and this is the child."""
+        return not (initialized[0] and claim.id.startswith(self.client_id))
 
     def active_holds(self) -> list[Hold]:
         """Return the holds that are neither lost nor released. Takes no mutex."""
@@ -509,6 +490,13 @@ class LockEntry:
         if info is None or len(info.waiters) + len(info.holders) >= CROWD:
             self._crowd = _CachedInfo(now_seconds() + CROWD_CACHE_SECONDS, info)
         return info
+
+    def note_nested(self, hold: Hold) -> None:
+        """Record that the calling context is about to add a level to this hold."""
+        claim_id, depth = self.entered.get()
+        # The context is one level ahead if the caller has interrupted a nested acquisition.
+        own_depth = max(depth, hold.depth) if claim_id == hold.claim.id else hold.depth
+        self.entered.set((hold.claim.id, own_depth + 1))
 
     def is_callers(self, hold: Hold) -> bool:
         """Return False if the calling thread has this hold, but on behalf of another context."""

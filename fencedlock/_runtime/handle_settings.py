@@ -63,9 +63,12 @@ class HandleSettings:
         The thread or task that acquired such a hold still has to release it.
         """
 
-    def acquired(self, hold: Hold) -> None:
-        """Record a new hold."""
+    def give_to_owner(self, hold: Hold) -> bool:
+        """Complete an acquisition. Return False if its claim has been closed in the meantime."""
+        if not self.state.give_to_owner(hold):
+            return False
         self.latest = hold
+        return True
 
     def supersede(self, previous: Hold | None, acquirer: Owner) -> None:
         """Record that ``acquirer`` has got the lock for a handle that owns its holds.

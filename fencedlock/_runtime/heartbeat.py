@@ -22,7 +22,8 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.cleanups import MIN_REQUEST_SECONDS
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import release_collected, release_dropped
+from fencedlock._runtime.holding import release_collected, release_dropped, release_in_background
+from fencedlock._runtime.local_queues import ENTRY_SECONDS, inherited_grant
 from fencedlock._runtime.loss import (
     renewal_failed,
     renewal_succeeded,
@@ -33,6 +34,7 @@ from fencedlock._runtime.loss import (
 from fencedlock._runtime.owners import Dropped
 from fencedlock._runtime.scheduler import CloseClient, Mail, Scheduler, expiry_of
 from fencedlock._runtime.takeover import LivenessMonitor
+from fencedlock._runtime.withdrawing import displace, give_up
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -95,6 +97,10 @@ class Heartbeat:
     def _receive(self, mail: Mail) -> None:
         if isinstance(mail, CloseClient):
             self._close_client(mail.deadline)
+        elif isinstance(mail, Claim):
+            give_up(self._state, mail, reachable=False)
+        elif isinstance(mail, Hold):
+            release_in_background(self._state, mail)
         elif isinstance(mail, Dropped):
             hold = mail.take_hold()
             if hold is not None:
@@ -113,7 +119,8 @@ class Heartbeat:
         if not self._has_checked_settings:
             self._has_checked_settings = True
             self._warn_of_settings()
-        self._maintain(now)
+        self._maintain()
+        self._take_back_from_heirs(now)
         self._scheduler.run_liveness_check(now, partial(self._monitor.check, self._spare_seconds))
 
     def _most_urgent(self, due: list[Hold | Claim]) -> list[Hold | Claim]:
@@ -162,15 +169,24 @@ class Heartbeat:
             for warning in self._state.backend.check_settings(seconds):
                 logger.warning("fencedlock has found that %s", warning)
 
-    def _maintain(self, now: float) -> None:
+    def _maintain(self) -> None:
         """Do the periodic work of the backend and of the event loops' sessions."""
         state = self._state
         state.close_ended_sessions()
         backend_at = state.backend.maintain(now_seconds())
         self._maintain_at = math.inf if backend_at is None else backend_at
-        for session in state.all_sessions():
-            if session.take_back(now):
-                self._maintain_at = min(self._maintain_at, now + MAX_RETRY_SECONDS)
+
+    def _take_back_from_heirs(self, now: float) -> None:
+        """Release a lock that was passed to an heir which does not run, such as a blocked task.
+
+        Nobody has to ask for this, because every hold leads to a check of the connection soon.
+        """
+        for heir in self._state.queues.heirs():
+            assert heir.inherited is not None
+            if inherited_grant(heir.inherited) is None:
+                displace(self._state, heir, reachable=False)
+            else:
+                self._maintain_at = min(self._maintain_at, now + ENTRY_SECONDS)
 
     def _retry_cleanups(self) -> None:
         """Try the cleanups that are due, but only briefly, and only until a renewal is due."""

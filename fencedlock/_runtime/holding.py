@@ -1,6 +1,8 @@
 """What an owner does with its hold: release it, nest it, and renew it.
 
-An uncontended lock needs only :func:`release`. ``loss.py`` handles holds that end in other ways.
+Threads and tasks share this code. A release has three steps: :func:`begin_release`, a request, and
+:func:`finish_release`. Only the request differs, and is sent by ``blocking.py`` or by
+``asyncio/_operations.py``. ``loss.py`` handles holds that end in other ways.
 """
 
 from __future__ import annotations
@@ -11,14 +13,13 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from fencedlock._core.claims import KEPT, Hold
+from fencedlock._core.claims import Hold
 from fencedlock._core.failures import add_context
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, Renewed
 from fencedlock._core.waiting import pause_seconds
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.loss import (
     lost_error,
     raise_if_lost,
@@ -27,73 +28,59 @@ from fencedlock._runtime.loss import (
     report_safe,
 )
 from fencedlock._runtime.owners import TaskOwner
-from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError, LockLostError
+from fencedlock.errors import (
+    BackendError,
+    BackendUnavailableError,
+    FencedLockError,
+    LockLostError,
+    NotOwnedError,
+)
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
-_HELD = LeaseState.HELD  # looking up a member of an enum is slow, and every release needs this one
 
-
-def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> None:  # noqa: C901
-    """End a hold at its outermost release.
-
-    If the server does not respond, the heartbeat retries the release and no error is raised.
-
-    Args:
-        settings: The lock.
-        hold: The hold to end.
-        keep_seconds: How long the lock stays closed to everybody afterwards.
-
-    Raises:
-        LockLostError: The lease had already ended.
-    """
-    state = settings.state
-    if hold.state is not _HELD or now_seconds() >= hold.deadline:
-        raise_unless_none(unless_checked(hold, release_lost(state, hold)))
-    try:
-        claim = hold.claim
-        if not end_here(state, hold, keep_seconds):
-            return  # it was lost, or a thread that closes the client is releasing it
-        if claim.cohort is not None and claim.cohort.pass_on(hold):
-            state.scheduler.discard(hold)
-            return
-        if hold.release_deadline is None:
-            seconds = settings.request_seconds
-            if hold.lease_seconds != settings.lease_seconds:  # renew(ttl) has changed the lease
-                seconds = state.request_seconds(hold.lease_seconds)
-            response = claim.bound.release(hold, seconds, 2)
-        elif seconds := hold.release_deadline.left():
-            response = claim.bound.release(hold, seconds, 1)
-            hold.release_deadline.restart()
-        else:
-            release_in_background(state, hold, None)
-            return
-        # This comes after the request, because a waiter should not have to wait for it.
+def begin_release(state: ClientState, hold: Hold) -> bool:
+    """End a hold in this process. Return True if the caller has to send the release."""
+    if not end_here(state, hold):
+        return False  # it was lost, or a thread that closes the client is releasing it
+    if state.queues.pass_on(hold):
         state.scheduler.discard(hold)
-    except BaseException as error:
-        release_in_background(state, hold, error)
-        if not isinstance(error, FencedLockError):
-            raise
-        return
-    if response is not RELEASED:
-        raise_unless_none(unless_checked(hold, error_of_response(state, hold, response)))
+        return False
+    return True
+
+
+def finish_release(
+    state: ClientState, hold: Hold, outcome: ReleaseResponse | BaseException | None
+) -> bool:
+    """Record the outcome of a release. Return True if it shows that the lock had been lost.
+
+    If the request has failed, or if there was no time to send it, the heartbeat takes over.
+    """
+    if outcome is None or isinstance(outcome, BaseException):
+        release_in_background(state, hold)
+        if isinstance(outcome, FencedLockError) and not hold.is_settled:
+            text = "the release of lock %r was not confirmed; retrying until its lease expires: %s"
+            logger.warning(text, hold.bound.name, outcome)
+        return False
+    # This comes after the request, because a thread that closes the client waits for it.
+    state.scheduler.discard(hold)
+    is_confirmed = outcome is RELEASED or hold.is_settled
+    if not is_confirmed and error_of_response(state, hold, outcome) is not None:
+        return True
     if hold.reported_at_risk:
         report_safe(state, hold)
+    return False
 
 
-def end_here(state: ClientState, hold: Hold, keep_seconds: float = 0.0) -> bool:
+def end_here(state: ClientState, hold: Hold) -> bool:
     """End a hold in this process, but not on the server. Return False if another thread has."""
     is_first = hold.take_from_owner()
     owner = hold.claim.owner
     if type(owner) is TaskOwner:
         owner.forget(hold)
-    if not is_first:
-        return False
-    if state.statistics is not None:
+    if is_first and state.statistics is not None:
         state.statistics.released(hold)
-    if keep_seconds:
-        hold.leave_to(KEPT, keep_seconds, now_seconds())
-    return True
+    return is_first
 
 
 def forget(state: ClientState, hold: Hold) -> None:
@@ -101,8 +88,6 @@ def forget(state: ClientState, hold: Hold) -> None:
     if hold.is_with_owner():
         end_here(state, hold)
     hold.happened(LeaseEvent.RELEASED)
-    if hold.claim.cohort is not None:
-        hold.claim.cohort.leave(hold.claim)
     state.scheduler.discard(hold)
     if hold.reported_at_risk:
         report_safe(state, hold)
@@ -118,15 +103,15 @@ def error_of_response(
 
     ``NotOurs`` in response to the first attempt means that the lock had been taken from us. After a
     retry it can also mean that the first attempt succeeded, or that the lease expired during the
-    retries. Both are harmless, because the protected work was already done. The same applies if a
-    thread that closes the client has released the hold.
+    retries. Both are harmless, because the protected work was already done. The same applies if
+    somebody else has sent the release too, and has closed the hold's claim to say so.
     """
     if response is RELEASED:
         return None
     assert isinstance(response, NotOurs)
     was_released = response.ended >= hold.granted
     has_expired = now_seconds() >= hold.deadline and not hold.successor
-    if (response.replayed or state.closed) and (was_released or has_expired):
+    if (response.replayed or state.closed or hold.claim.closed) and (was_released or has_expired):
         return None
     report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, NOT_OURS_REASON)
     return lost_error(hold)
@@ -179,17 +164,11 @@ def raise_unless_none(error: LockLostError | None) -> None:
 # --- releases by the heartbeat
 
 
-def release_in_background(state: ClientState, hold: Hold, error: BaseException | None) -> None:
-    """Have the heartbeat complete a release that was cut short, by ``error`` if there is one."""
+def release_in_background(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat complete a release that was cut short."""
     forget(state, hold)
-    cohort = hold.claim.cohort
-    if cohort is None or not cohort.passed_to:
+    if not hold.is_settled:
         release_later(state, hold)
-    elif (follower := state.claims.get(cohort.passed_to)) is not None:
-        follower.wake()
-    if isinstance(error, FencedLockError):
-        text = "the release of lock %r was not confirmed; retrying until its lease expires: %s"
-        logger.warning(text, hold.bound.name, error)
 
 
 def release_later(state: ClientState, hold: Hold) -> None:
@@ -198,15 +177,12 @@ def release_later(state: ClientState, hold: Hold) -> None:
 
 
 def release_unused(state: ClientState, hold: Hold) -> None:
-    """Have the heartbeat release a hold that was passed to a follower which has given up."""
+    """Have the heartbeat release a hold that was passed to an heir which has given up."""
 
     def send(timeout_seconds: float) -> None:
-        assert hold.claim.cohort is not None
-        is_first = hold.claim.cohort.begin_return()
-        response = hold.bound.release(hold, timeout_seconds)
-        if is_first:  # only the response to the first attempt proves a loss
-            error_of_response(state, hold, response)
+        error_of_response(state, hold, hold.bound.release(hold, timeout_seconds))
 
+    hold.claim.close()  # the release may be sent more than once
     clean_up(state, hold, send)
 
 
@@ -225,11 +201,11 @@ def release_dropped(state: ClientState, hold: Hold) -> None:
     """Release one level on behalf of a ``with`` statement whose ``__exit__`` never ran."""
     if not (hold.is_active() and hold.is_with_owner()):
         return
-    if hold.depth > 1:
-        set_depth(state, hold, hold.depth - 1)
-    elif end_here(state, hold):
-        forget(state, hold)
-        release_later(state, hold)
+    hold.drop_level()
+    if hold.is_active():
+        depth_changed(state, hold)
+    else:
+        release_in_background(state, hold)
 
 
 def release_collected(state: ClientState, hold: Hold) -> None:
@@ -247,8 +223,10 @@ def release_collected(state: ClientState, hold: Hold) -> None:
 # --- reentrancy
 
 
-def acquire_nested(state: ClientState, hold: Hold) -> None:
+def acquire_nested(state: ClientState, hold: Hold) -> bool:
     """Add one level to a hold. No I/O is needed, because the lease is valid by the local clock.
+
+    Return False if the hold has just been released, so that the caller needs a new one.
 
     Raises:
         LockLostError: The lease has ended.
@@ -258,35 +236,34 @@ def acquire_nested(state: ClientState, hold: Hold) -> None:
     except LockLostError as error:
         error.add_note("call release() before you acquire the lock again")
         raise
-    depth = hold.depth
+    except NotOwnedError:
+        return False
+    if not hold.add_level():
+        return False
     try:
-        set_depth(state, hold, depth + 1)
+        depth_changed(state, hold)
         if hold.renew_until != math.inf and hold.show_progress(now_seconds()):
             state.scheduler.add(hold, 0.0)
-    except BaseException:  # a signal handler has raised, so this acquisition does not count
-        hold.change_depth(depth)
+    except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
+        hold.depth -= 1
         raise
+    return True
 
 
-def release_nested(state: ClientState, hold: Hold) -> None:
-    """Remove one level from a hold, without I/O.
+def released_nested(state: ClientState, hold: Hold) -> None:
+    """Complete a release that has removed one of several levels. No I/O.
 
     Raises:
-        LockLostError: The lease has ended. The level is removed anyway.
+        LockLostError: The lease has ended.
     """
-    depth = hold.depth - 1
-    try:
-        if not hold.checked:
-            raise_if_lost(state, hold)
-        set_depth(state, hold, depth)
-    except BaseException:
-        hold.change_depth(depth)
-        raise
+    if not hold.checked:
+        raise_if_lost(state, hold)
+    depth_changed(state, hold)
 
 
-def set_depth(state: ClientState, hold: Hold, depth: int) -> None:
-    """Set the depth of a hold, and have the heartbeat send it to the server soon."""
-    if hold.change_depth(depth):
+def depth_changed(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat send the new depth of a hold to the server soon."""
+    if hold.number_change():
         state.scheduler.sync_soon(hold)
 
 

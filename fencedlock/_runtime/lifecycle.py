@@ -24,7 +24,7 @@ from fencedlock._runtime.holding import forget, release_later
 from fencedlock._runtime.loss import report_lost
 from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.scheduler import Scheduler
-from fencedlock._runtime.withdrawing import give_up
+from fencedlock._runtime.withdrawing import displace
 from fencedlock.errors import ConfigurationError, FencedLockError
 
 CLOSE_SECONDS = 5.0
@@ -97,7 +97,7 @@ def close(state: ClientState) -> None:
     for session in state.all_sessions():
         if session.is_here():  # this call blocks the loop, so the loop cannot close its session
             session.close_from_outside(0.0)
-    if not (state.scheduler.started or state.claims or state.withdrawing):
+    if not (state.scheduler.started or state.claims):
         _end(state, deadline)
         return
     try:
@@ -144,17 +144,12 @@ def _end(state: ClientState, deadline: Deadline) -> None:
 
 def _withdraw_claims(state: ClientState, deadline: Deadline) -> None:
     silent: set[Hashable] = set()
-    for claim in [*state.claims.values(), *state.withdrawing]:
-        if claim.has_entered:  # the withdrawal ends its hold too, so the hold must not stay valid
-            for hold in state.scheduler.holds():
-                if hold.claim is claim:
-                    _take_away(state, hold)
+    for claim in list(state.claims.values()):
         server = state.backend.server_of(claim.bound)
-        if give_up(state, claim, reachable=server not in silent):
+        if displace(state, claim, reachable=server not in silent):
             deadline.restart()
         else:
             silent.add(server)
-        claim.wake()
 
 
 def _release_holds(state: ClientState, deadline: Deadline) -> None:

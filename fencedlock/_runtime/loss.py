@@ -131,8 +131,6 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
     if not _mark_lost(state, hold, event, reason):
         return
     state.scheduler.discard(hold)
-    if hold.claim.cohort is not None:
-        hold.claim.cohort.leave(hold.claim)
     if state.statistics is not None:
         state.statistics.lost(hold)
     logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)

@@ -11,7 +11,6 @@ says who changes it.
 
 from __future__ import annotations
 
-import _thread
 import itertools
 import os
 import secrets
@@ -27,7 +26,7 @@ from functools import cache, partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.owners import Owner
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.process import in_child
@@ -96,9 +95,9 @@ class Caller(Owner):
 
 
 class ThreadOwner(Caller):
-    """One thread of one process. Only :attr:`entering` changes after construction."""
+    """One thread of one process. Only the thread itself changes the fields."""
 
-    __slots__ = ("_life", "_native_id", "ident")
+    __slots__ = ("_life", "_native_id", "in_progress")
 
     kind = "thread"
 
@@ -106,7 +105,8 @@ class ThreadOwner(Caller):
         self._native_id = threading.get_native_id()
         super().__init__(f"{_host()}/{os.getpid()}/{self._native_id}", self)
         self._life = weakref.ref(life)
-        self.ident: int = _thread.get_ident()
+        self.in_progress: dict[str, Claim | Hold] = {}
+        """What the thread is acquiring or releasing, by lock name. ``blocking.py`` maintains it."""
 
     def alive(self) -> bool:
         return self._life() is not None
@@ -226,7 +226,7 @@ class _ThisThread(threading.local):
     def begin(self) -> None:
         """Create a new owner for this thread, at its first use or after a fork."""
         self._life = _Life()
-        self.owner: Caller = ThreadOwner(self._life)
+        self.owner: ThreadOwner = ThreadOwner(self._life)
 
 
 this_thread: _ThisThread = _ThisThread()

@@ -52,7 +52,14 @@ class CloseClient(NamedTuple):
     deadline: Deadline
 
 
-Mail: TypeAlias = Dropped | Collected | CloseClient
+Unwanted: TypeAlias = Claim | Hold | Dropped | Collected
+"""Something that its owner can no longer clean up, so that the heartbeat has to.
+
+It is the claim of an interrupted acquisition, the hold of an interrupted release, a ``with``
+statement whose ``__exit__`` has not run, or the holds of a lock that was garbage-collected.
+"""
+
+Mail: TypeAlias = Unwanted | CloseClient
 """A message for the heartbeat thread."""
 
 
@@ -76,8 +83,8 @@ class Scheduler:
     - ``_sleeps_until``: the heartbeat sets it, and any thread clears it. No mutex.
     - ``stop_by``: set by the thread that closes the client, which may be the heartbeat.
       ``_is_exiting``: set by the thread that runs the exit handlers or the reset after a fork.
-      ``_before_start``: cleared by whichever thread starts the heartbeat. None of these three ever
-      returns to its first value, so they need no mutex.
+      ``_before_start``, ``dropped``: replaced by whichever thread starts the heartbeat. None of
+      these ever returns to its first value, so they need no mutex.
 
     Args:
         backend: The backend of the client.
@@ -104,14 +111,12 @@ class Scheduler:
         self.cleanups: Cleanups = Cleanups()
         self._mailbox: SimpleQueue[Mail | None] = SimpleQueue()
         """None only wakes the thread."""
-        self.dropped: Callable[[Dropped | Collected], None] = (
-            self._mailbox.put if backend.leases_expire else self._post_and_start
-        )
-        """Has the thread release holds that their owner can no longer release.
+        self._post = self._mailbox.put
+        self.dropped: Callable[[Unwanted], None] = self._post_and_start
+        """Has the thread clean up something. It takes no mutex, so destructors may call it.
 
-        It takes no mutex, so destructors may call it. If leases expire, the thread already runs,
-        and this is ``SimpleQueue.put`` itself. No signal handler can then raise an exception before
-        the message is queued.
+        Once the thread has been started, this is ``SimpleQueue.put`` itself. That is C code, so no
+        signal handler can raise an exception before the message is queued.
         """
         self._wake_at = math.inf
         """When the thread plans to wake. Whoever needs it earlier must also send it mail."""
@@ -215,12 +220,13 @@ class Scheduler:
         """Have the thread release everything and end. Destructors may call this."""
         self._mailbox.put(CloseClient(deadline))
 
-    def _post_and_start(self, mail: Dropped | Collected) -> None:
-        """Post mail for a backend whose leases never end, so that the thread may not run yet."""
+    def _post_and_start(self, mail: Unwanted) -> None:
+        """Post mail while the thread has not been started yet."""
         self._mailbox.put(mail)
-        has_holds = bool(mail.holds) if isinstance(mail, Collected) else mail.hold is not None
-        if has_holds and not self._is_exiting:
-            self.start()
+        is_empty = isinstance(mail, Dropped) and mail.hold is None
+        if not (is_empty or self._is_exiting):
+            with suppress(RuntimeError):  # the system cannot start another thread
+                self.start()
 
     def _expect(self, due: float) -> None:
         """Make sure that the thread runs and wakes no later than this time.
@@ -259,6 +265,7 @@ class Scheduler:
         except RuntimeError:
             if not interpreter_ends():
                 raise
+        self.dropped = self._post
 
     def interpreter_exits(self) -> None:
         """Record that the interpreter is exiting, so destructors no longer start the thread."""

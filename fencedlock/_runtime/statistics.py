@@ -198,7 +198,7 @@ class Recorder:
             for group in (*self.groups, _DEFAULT_GROUP)
         }
         self._events: SimpleQueue[tuple[contextvars.Context, Event]] = SimpleQueue()
-        self._worker = Worker(self._call_observers, "fencedlock-observers")
+        self._worker = Worker(self._call_observers, "fencedlock-observers", is_service=False)
 
     # --- recording
 

@@ -1,4 +1,7 @@
-"""How a claim ends without becoming a hold: it is closed here, and withdrawn from the server."""
+"""How a claim ends without becoming a hold: it is closed here, and withdrawn from the server.
+
+Every step is safe to repeat. If an interrupt cuts a call short, the heartbeat makes it again.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,11 @@ from functools import partial
 
 from fencedlock._core.claims import Claim
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import release_unused
+from fencedlock._runtime.holding import forget, release_unused
 from fencedlock.errors import FencedLockError
 
 WITHDRAW_SECONDS = 0.25
 """How long a caller that gives up waits for the withdrawal. The heartbeat takes over after that."""
-
-_GAVE_UP = "stopped waiting for"
 
 
 def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool:
@@ -20,42 +21,63 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
 
     Args:
         state: The client.
-        claim: The claim. Giving it up twice does no harm.
+        claim: The claim.
         reachable: False leaves the withdrawal to the heartbeat without trying it first.
 
     Returns:
         False if the server should be treated as unreachable from now on.
     """
-    seconds = min(WITHDRAW_SECONDS, state.request_seconds(claim.lease_seconds))
-    try:
-        stop_waiting(state, claim)
-        if not claim.may_exist:
-            return reachable
-        if reachable:
-            claim.bound.withdraw(claim, seconds)
-            return True
-        withdraw_later(state, claim)
-    except FencedLockError:
-        withdraw_later(state, claim)
-    except BaseException:  # a signal handler has raised, and any of the steps above may be missing
-        claim.close()
-        state.unregister(claim)
-        _leave_local_queues(state, claim)
-        withdraw_later(state, claim)
-        state.scheduler.discard(claim)
-        state.long_waits.ended(claim, _GAVE_UP)
-        raise
-    finally:
-        state.end_withdrawal(claim)
-    return False
+    if state.is_from_parent(claim):
+        return reachable  # a withdrawal would take the lock away from the parent
+    stop_waiting(state, claim)
+    if claim.may_exist:
+        reachable = reachable and _withdraw(state, claim)
+        if not reachable:
+            withdraw_later(state, claim)
+    state.unregister(claim)
+    return reachable
+
+
+def displace(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool:
+    """Give up somebody else's claim, unless it has become a hold. See :func:`give_up`.
+
+    The claimant starts over with a new claim, unless the client is closed.
+    """
+    claim.close()  # from here on, the claim cannot become a hold
+    if not claim.has_entered:
+        reachable = give_up(state, claim, reachable=reachable)
+        claim.wake()
+    return reachable
 
 
 def stop_waiting(state: ClientState, claim: Claim) -> None:
-    """End a claim in this process. The caller withdraws it, then calls ``state.end_withdrawal``."""
-    state.begin_withdrawal(claim)
+    """End a claim in this process. The caller withdraws it, and then unregisters it."""
+    with state.mutex:
+        claim.close()
     state.scheduler.discard(claim)
-    _leave_local_queues(state, claim)
-    state.long_waits.ended(claim, _GAVE_UP)
+    if claim.grant is not None:  # the claimant may have begun to turn the grant into a hold
+        for hold in state.scheduler.holds():
+            if hold.claim is claim:
+                forget(state, hold)
+    if claim.queue is not None:
+        claim.queue.leave(claim)
+    if claim.inherited is not None:
+        release_unused(state, claim.inherited)
+    state.long_waits.ended(claim, "stopped waiting for")
+
+
+def withdraw_seconds(state: ClientState, claim: Claim) -> float:
+    """Return the timeout for the first attempt to withdraw a claim."""
+    return min(WITHDRAW_SECONDS, state.request_seconds(claim.lease_seconds))
+
+
+def _withdraw(state: ClientState, claim: Claim) -> bool:
+    """Try once to remove the claim from the server. Return True if that has succeeded."""
+    try:
+        claim.bound.withdraw(claim, withdraw_seconds(state, claim))
+    except FencedLockError:
+        return False
+    return True
 
 
 def withdraw_later(state: ClientState, claim: Claim) -> None:
@@ -66,14 +88,3 @@ def withdraw_later(state: ClientState, claim: Claim) -> None:
         state.expires_at(claim),
         claim.bound,
     )
-
-
-def _leave_local_queues(state: ClientState, claim: Claim) -> None:
-    """Remove a claim from its window and its cohort, and release a hold that was passed to it."""
-    if claim.window is not None:
-        claim.window.leave(claim)
-    if claim.cohort is not None:
-        claim.cohort.leave(claim)
-        received = claim.cohort.received_hold(claim)
-        if received is not None:
-            release_unused(state, received)

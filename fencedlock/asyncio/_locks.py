@@ -14,7 +14,6 @@ from fencedlock._api.spec import LockKind
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
 from fencedlock._core.info import LockInfo
-from fencedlock._core.leases import LeaseState
 from fencedlock._core.owners import Owner
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.acquiring import no_such_hold
@@ -32,7 +31,7 @@ from fencedlock.asyncio._operations import (
     Release,
     acquire,
     detach,
-    release_nested,
+    released_nested,
 )
 from fencedlock.asyncio._statements import (
     Attaching,
@@ -250,8 +249,7 @@ class CallerOwnedLock(TaskLock):
                 hold = settings.entry.holds.get(owner.id)  # it may be nested in a newer client
                 if hold is None:
                     return await acquire(settings, owner, timeout_seconds)
-        if hold is not None and hold.state is not LeaseState.RELEASED:
-            acquire_nested(settings.state, hold)
+        if hold is not None and acquire_nested(settings.state, hold):
             return True
         return await acquire(settings, owner, timeout_seconds)
 
@@ -279,11 +277,11 @@ class CallerOwnedLock(TaskLock):
     def _release(self, keep: float | timedelta) -> Release:
         handle = self._handle
         hold = handle.own_hold("cannot release un-acquired lock")
-        if hold.depth == 1:
-            return end_hold(handle, hold, keep)
-        if keep:
+        if keep and hold.depth > 1:
             raise handle.nested_keep_error(hold.depth)
-        return release_nested(handle.settings.state, hold)
+        if hold.remove_level():
+            return released_nested(handle.settings.state, hold)
+        return end_hold(handle, hold, keep)
 
 
 class ObjectOwnedLock(TaskLock):

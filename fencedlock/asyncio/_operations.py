@@ -1,310 +1,138 @@
-"""How a task acquires, waits for and releases a lock.
-
-The functions here are the twins of those for threads in ``_runtime/blocking.py`` and
-``_runtime/holding.py``. They make the same decisions, and differ only in how they wait.
-"""
+"""How a task acquires and releases a lock. ``_runtime/blocking.py`` does the same for a thread."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, NoReturn
 
-from fencedlock._core.backend import SleepOn
-from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.failures import was_sent
+from fencedlock._core.claims import KEPT, Claim, Hold
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.owners import Owner
-from fencedlock._core.responses import ClaimResponse, Gone, Grant, ReleaseResponse, Waiting
-from fencedlock._core.waiting import (
-    KeepPlace,
-    Outcome,
-    Pause,
-    SendRequest,
-    Sleep,
-    Step,
-    wait_for_grant,
-)
+from fencedlock._core.responses import ClaimResponse, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import holding
-from fencedlock._runtime.acquiring import (
-    LISTENING_SECONDS,
-    Acquisition,
-    before_request,
-    enter,
-    log_holder,
-    raise_if_client_closed,
-    record_failure,
-    record_response,
-    undo_enter,
-)
-from fencedlock._runtime.client_state import ClientState, LockEntry
+from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
+from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
 from fencedlock._runtime.detaching import detaching
 from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import (
-    end_here,
+    begin_release,
     error_of_response,
+    finish_release,
     raise_unless_none,
     release_in_background,
     release_lost,
     unless_checked,
 )
-from fencedlock._runtime.loss import report_safe
-from fencedlock._runtime.takeover import take_over
-from fencedlock._runtime.windows import Window
-from fencedlock._runtime.withdrawing import WITHDRAW_SECONDS, give_up, stop_waiting, withdraw_later
-from fencedlock.asyncio._session import Session, TaskWakeup, retrieve_exception, session_of
-from fencedlock.errors import (
-    BackendError,
-    ConfigurationError,
-    LockLostError,
-    WouldDeadlockError,
+from fencedlock._runtime.loss import lost_error
+from fencedlock._runtime.withdrawing import (
+    WITHDRAW_SECONDS,
+    give_up,
+    stop_waiting,
+    withdraw_later,
+    withdraw_seconds,
 )
+from fencedlock.asyncio._session import Session, TaskWakeup, retrieve_exception, session_of
+from fencedlock.errors import LockLostError
 
-_HELD = LeaseState.HELD  # looking up a member of an enum is slow, and every release needs this one
+# Looking up a member of an enum is slow, and every release needs these.
+_HELD = LeaseState.HELD
+_RELEASED = LeaseState.RELEASED
 
 
-async def acquire(  # noqa: C901, PLR0912 - one loop with all ways out
+def acquire(
     settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str = ""
-) -> bool:
-    """Acquire a lock that ``owner`` does not hold yet. Return False if the time runs out.
+) -> Coroutine[Any, Any, bool]:
+    """Acquire a lock that ``owner`` does not hold yet. The result is False if the time runs out.
 
-    There is no ``await`` between creating the hold and returning. A cancelled task therefore either
-    has no hold, or is already in the body of its statement.
-
-    For ``timeout_seconds`` and ``detached``, see :class:`Acquisition`.
+    For the arguments, see :class:`Acquisition`.
     """
-    state = settings.state
-    entry = settings.entry
-    state.raise_if_closed()
-    acquisition = Acquisition(settings, timeout_seconds, detached)
-    deadline = acquisition.deadline
-    while True:
-        session = session_of(state)
-        claim = acquisition.new_claim(owner, session.client_id, session.loop_reference)
-        outcome: Outcome | None = None
-        try:
-            if claim.blocking and not (claim.fair or detached):
-                if not session.cohorts.try_to_lead(claim):
-                    outcome = await _wait_in_cohort(session, claim, deadline)
-            elif settings.permit_request is not None:
-                outcome = acquisition.request_permits(claim, settings.permit_request)
-            # Tasks that are still waiting for the first subscription have not registered a claim.
-            if outcome is None and (state.claims or not session.listening):
-                window = acquisition.join_window(claim, session.windows)
-                if window is not None:
-                    outcome = await _wait_in_backlog(session, claim, window, deadline)
-            if outcome is None:
-                seconds = acquisition.first_request_seconds(claim)
-                if claim.blocking and session.listening:
-                    outcome = await _send_and_sleep(entry, session, claim, seconds, deadline)
-                else:
-                    # A fair claim joins the queue with its first request, so that the tasks of a
-                    # loop are queued in the order in which they called.
-                    join = claim.blocking and claim.fair
-                    outcome = await _send_request(session, claim, join, seconds)
-            grant = (
-                outcome
-                if type(outcome) is tuple
-                else claim.grant or await _wait(entry, session, claim, outcome, deadline)
-            )
-            if grant is not None and enter(settings, owner, claim, grant):
-                if claim.wakeup is not None:
-                    session.discard(claim)
-                return True
-            withdrawn = _give_up(session, claim)
-            if withdrawn is not None:
-                await asyncio.wait((withdrawn,), timeout=WITHDRAW_SECONDS)
-        except BaseException as error:
-            undo_enter(settings, claim)
-            _give_up(session, claim)
-            if not acquisition.retries_after_error(claim, error):
-                raise
-            await session.in_thread(claim.bound, take_over, state, claim.bound)
-            continue
-        if grant is None and acquisition.is_over(claim):
-            if not acquisition.retries_after_timeout(claim):
-                return False
-            await session.in_thread(claim.bound, take_over, state, claim.bound)
-        raise_if_client_closed(state, entry.name)
+    settings.state.raise_if_closed()
+    return TaskAcquisition(settings, owner, timeout_seconds, detached).run()
 
 
-def _begin_waiting(session: Session, claim: Claim) -> TaskWakeup:
-    wakeup = TaskWakeup(session)
-    claim.sleeps_on(wakeup)
-    session.state.register(claim)
-    return wakeup
+class TaskAcquisition(Acquisition):
+    """The driver for tasks."""
 
+    _session: Session
+    _wakeup: TaskWakeup
 
-async def _wait_in_cohort(session: Session, claim: Claim, deadline: float) -> ClaimResponse | None:
-    """Wait behind the head of the cohort. Return None if the claim must send a request."""
-    state = session.state
-    cohorts = session.cohorts
-    wakeup = _begin_waiting(session, claim)
-    cohorts.follow(claim)
-    session.watch_cohorts()
-    while True:
-        raise_if_client_closed(state, claim.bound.name)
-        now = now_seconds()
-        if (
-            cohorts.has_offer(claim)
-            or now >= deadline
-            or state.is_away(claim.bound)
-            or not cohorts.should_wait(claim, now, deadline)
-        ):
-            return cohorts.stop_following(claim, now, deadline)
-        await wakeup.wait(deadline - now)
+    def new_claim(self) -> Claim:
+        session = session_of(self.state)
+        self._session = session
+        return self.make_claim(session.client_id, session.loop_reference)
 
+    def raise_if_ended(self) -> None:
+        raise_if_client_closed(self.state, self.settings.entry.name)
 
-async def _wait_in_backlog(
-    session: Session, claim: Claim, window: Window, deadline: float
-) -> ClaimResponse | None:
-    """Wait in the backlog of a window. Return None if the claim must send a request."""
-    state = session.state
-    wakeup = _begin_waiting(session, claim)
-    for step in window.wait(claim, deadline, state.outage_timeout):
-        raise_if_client_closed(state, claim.bound.name)
-        await wakeup.wait(step.until - now_seconds())
-    return Gone() if claim.closed else None
+    def is_listening(self) -> bool:
+        return self._session.listening
 
+    def joins_at_once(self, claim: Claim) -> bool:
+        # A fair claim always does, so that tasks are queued in the order in which they called.
+        return claim.fair or self._session.listening
 
-async def _send_and_sleep(
-    entry: LockEntry, session: Session, claim: Claim, timeout_seconds: float, deadline: float
-) -> Outcome:
-    """Request the lock and join its queue. If the response is ``Waiting``, also sleep once.
+    async def listen(self, claim: Claim, timeout_seconds: float) -> None:
+        await self._session.listen(timeout_seconds, claim.give_up_at)
 
-    The task is not woken for that response, which would add a round of the event loop to every
-    hand-off. This is the twin of ``ThreadWait._sleep_once``.
-    """
-    state = session.state
-    wakeup = TaskWakeup(session)
-    claim.sleeps_on(wakeup)
+    def send(self, claim: Claim, join: bool, timeout_seconds: float) -> Awaitable[ClaimResponse]:
+        return self._session.calls.acquire(claim, join, timeout_seconds)
 
-    def sleep(response: Waiting, future: asyncio.Future[Any]) -> bool:
-        with state.mutex:
-            claim.waiting(response)
-        if claim.grant is not None or claim.must_poll or state.closed or state.outage.since:
-            return False
-        try:
-            raise_if_held_by_thread_of_loop(entry, claim)
-        except WouldDeadlockError:
-            return False  # _wait raises it again, in the task
-        if state.takes_over:
-            state.scheduler.check_liveness_soon()
-        until = min(claim.first_keepalive_at, claim.recheck_at, deadline)
-        wakeup.watch(future, until - now_seconds())
-        return True
-
-    try:
-        return await _send_request(session, claim, True, timeout_seconds, sleep)
-    finally:
-        wakeup.reset()
-
-
-async def _send_request(
-    session: Session, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
-) -> Outcome:
-    """Request the lock once. An error that allows a retry is returned instead of raised."""
-    state = session.state
-    existed_before = claim.may_exist
-    try:
-        if join and not session.listening:
-            began_at = now_seconds()
-            await session.listen(min(timeout_seconds, LISTENING_SECONDS), claim.give_up_at)
-            timeout_seconds = state.seconds_for_claim(claim, began_at + timeout_seconds)
-        before_request(state, claim)
-        response = await session.calls.acquire(claim, join, timeout_seconds, sleep)
-        record_response(state, claim, response)
-        return response
-    except BackendError as error:
-        if record_failure(error, state, claim, existed_before=existed_before):
-            return error
-        raise
-    except ConfigurationError as error:
-        if not was_sent(error):
-            claim.not_sent(existed_before=existed_before)
-        raise
-
-
-async def _wait(
-    entry: LockEntry, session: Session, claim: Claim, outcome: Outcome, deadline: float
-) -> Grant | None:
-    """Wait for a grant after the first request has brought none. None if the claim ends first."""
-    state = session.state
-    if claim.closed:  # it has timed out inside the process, or the client is closing
-        raise_if_client_closed(state, entry.name)
-        claim.mark_spent()
-        return None
-    if claim.blocking:
+    def prepare_to_sleep(self, claim: Claim) -> None:
+        entry = self.settings.entry
         if (entry.holds or claim.shared) and not claim.detached:
             raise_if_held_by_thread_of_loop(entry, claim)
-        if state.takes_over:
-            state.scheduler.check_liveness_soon()
-    wakeup = _begin_waiting(session, claim)
-    join = claim.blocking and session.listening
-    steps = wait_for_grant(claim, outcome, deadline, state.outage_timeout, now_seconds, join=join)
-    result: Outcome | None = None
-    while True:
-        try:
-            with state.mutex:
-                step = steps.send(result)
-        except StopIteration as stop:
-            grant: Grant | None = stop.value
-            return grant
-        result = await _take(entry, session, claim, wakeup, step)
-        # A grant is never taken back, so it can be read without the mutex.
-        if claim.grant is not None and result is None:
-            return claim.grant
+        self._wakeup = TaskWakeup(self._session)
+        claim.sleeps_on(self._wakeup)
 
+    async def sleep(self, claim: Claim, seconds: float, *, is_queued: bool) -> None:
+        await self._wakeup.wait(seconds)
+        self.raise_if_ended()
 
-async def _take(
-    entry: LockEntry, session: Session, claim: Claim, wakeup: TaskWakeup, step: Step
-) -> Outcome | None:
-    """Carry out one step of ``wait_for_grant``. Return the outcome if the step was a request."""
-    state = session.state
-    raise_if_client_closed(state, entry.name)
-    if isinstance(step, (Sleep, Pause)):
-        await wakeup.wait(step.until - now_seconds())
-        raise_if_client_closed(state, entry.name)
-    elif isinstance(step, SendRequest):
-        seconds = state.seconds_for_claim(claim, step.give_up_at)
-        outcome = await _send_request(session, claim, step.join, seconds)
-        if not isinstance(outcome, tuple):
-            raise_if_client_closed(state, entry.name)  # closing may have withdrawn the claim
-        return outcome
-    elif isinstance(step, KeepPlace):
-        session.keep_alive(claim)
-    else:
-        logging = session.start(session.in_thread(claim.bound, log_holder, state, claim))
+    def keep_alive(self, claim: Claim) -> None:
+        self._session.keep_alive(claim)
+
+    def log_holder(self, claim: Claim) -> None:
+        session = self._session
+        logging = session.start(session.in_thread(claim.bound, log_holder, self.state, claim))
         logging.add_done_callback(retrieve_exception)
-    return None
 
+    async def call(self, function: Callable[..., object], claim: Claim) -> None:
+        await self._session.in_thread(claim.bound, function, self.state, claim.bound)
 
-def _give_up(session: Session, claim: Claim) -> asyncio.Future[None] | None:
-    """End a claim, and begin to withdraw it without waiting for the server.
+    async def withdraw(self, claim: Claim) -> None:
+        withdrawn = self._begin_withdrawal(claim)
+        if withdrawn is not None:
+            await asyncio.wait((withdrawn,), timeout=WITHDRAW_SECONDS)
 
-    Returns:
-        A future that is done when the withdrawal has ended, or None if the loop sends no request.
-    """
-    state = session.state
-    session.discard(claim)
-    if not claim.may_exist or session.closed or session.loop.is_closed():
-        give_up(state, claim, reachable=False)
-        return None
-    stop_waiting(state, claim)
-    ended: asyncio.Future[None] = session.loop.create_future()
+    def abandon(self, claim: Claim, error: BaseException) -> None:
+        self._begin_withdrawal(claim)  # a cancelled task must not wait for the server
 
-    def on_end(succeeded: bool) -> None:
-        if not succeeded:
-            withdraw_later(state, claim)
-        state.end_withdrawal(claim)
-        session.finish(ended)
+    def _begin_withdrawal(self, claim: Claim) -> asyncio.Future[None] | None:
+        """End a claim, and begin to withdraw it without waiting for the server.
 
-    seconds = min(WITHDRAW_SECONDS, state.request_seconds(claim.lease_seconds))
-    session.calls.withdraw(claim, seconds, on_end)
-    return ended
+        Returns:
+            A future that is done when the withdrawal has ended, or None if the loop sends nothing.
+        """
+        state = self.state
+        session = self._session
+        if not claim.may_exist or session.closed or session.loop.is_closed():
+            give_up(state, claim, reachable=False)
+            return None
+        stop_waiting(state, claim)
+        ended: asyncio.Future[None] = session.loop.create_future()
+
+        def on_end(succeeded: bool) -> None:
+            if not succeeded:
+                withdraw_later(state, claim)
+            state.unregister(claim)
+            session.finish(ended)
+
+        session.calls.withdraw(claim, withdraw_seconds(state, claim), on_end)
+        return ended
 
 
 class Release:
@@ -367,21 +195,21 @@ def release(
         lost = release_lost(state, hold)
         if lost is not None:
             return Release.ended(unless_checked(hold, lost))
-    if not end_here(state, hold, keep_seconds):
-        return Release.ended(None)  # a thread that closes the client is releasing it
-    if session is None:
-        release_in_background(state, hold, None)
-        return Release.ended(None)
     pending = Release(session)
     try:
-        if hold.claim.cohort is not None and hold.claim.cohort.pass_on(hold):
-            state.scheduler.discard(hold)
+        if keep_seconds:
+            hold.leave_to(KEPT, keep_seconds, now_seconds())
+        if not begin_release(state, hold):
             pending.end(None)
-            return pending
-        on_response = partial(_finish_release, state, hold, pending)
-        session.calls.release(hold, state.request_seconds(hold.lease_seconds), on_response)
-    except BaseException as error:
-        release_in_background(state, hold, error)
+        elif session is None:
+            release_in_background(state, hold)
+            pending.end(None)
+        else:
+            on_response = partial(_finish_release, state, hold, pending)
+            session.calls.release(hold, state.request_seconds(hold.lease_seconds), on_response)
+    except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
+        hold.state = _RELEASED
+        state.scheduler.dropped(hold)
         raise
     return pending
 
@@ -391,21 +219,16 @@ def _finish_release(
 ) -> None:
     error = None
     try:
-        if isinstance(response, BaseException):
-            release_in_background(state, hold, response)
-            return
-        state.scheduler.discard(hold)  # a thread that closes the client waits for this
-        error = unless_checked(hold, error_of_response(state, hold, response))
-        if error is None and hold.reported_at_risk:
-            report_safe(state, hold)
+        if finish_release(state, hold, response):
+            error = unless_checked(hold, lost_error(hold))
     finally:
         pending.end(error)  # even if a log handler has raised an exception
 
 
-def release_nested(state: ClientState, hold: Hold) -> Release:
-    """Remove one level from a hold. The result has already ended."""
+def released_nested(state: ClientState, hold: Hold) -> Release:
+    """Complete a release that has removed one of several levels. The result has already ended."""
     try:
-        holding.release_nested(state, hold)
+        holding.released_nested(state, hold)
     except LockLostError as error:
         return Release.ended(error)
     return Release.ended(None)

@@ -7,25 +7,18 @@ import itertools
 import math
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, TypeVar, TypeVarTuple, cast
 
 from fencedlock._core.backend import LoopCalls
-from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import BoundLock, Claim
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import initialized, reset_if_forked
+from fencedlock._platform.threads import service_executor
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.cohort import (
-    CHECK_SECONDS,
-    FIRST_CHECK_SECONDS,
-    SECONDS_PER_FOLLOWER,
-    Cohorts,
-)
 from fencedlock._runtime.owners import running_loop, this_thread
 from fencedlock._runtime.schedules import Schedules
-from fencedlock._runtime.windows import Windows
 from fencedlock._runtime.withdrawing import give_up
 
 MAX_THREADS = 8
@@ -65,9 +58,6 @@ class Session:
         self.client_id: str = f"{state.client_id}-{next(_numbers)}"
         """The prefix of the ids of all claims that are made in this loop."""
         self.closed: bool = False
-        self.cohorts: Cohorts = Cohorts(has_batches=Feature.BATCHES in state.backend.capabilities)
-        self.windows: Windows = Windows()
-        self._cohort_timer: asyncio.TimerHandle | None = None
         self._thread = this_thread.owner
         self._has_subscribed = False
         """True once the first attempt to subscribe to notifications has ended, in whatever way."""
@@ -75,7 +65,7 @@ class Session:
         self._subscription_gate = asyncio.Lock()
         self._subscribers = 0
         """The number of tasks that are inside :meth:`listen`."""
-        self._threads = ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="fencedlock-asyncio")
+        self._threads = service_executor(MAX_THREADS, "fencedlock-asyncio")
         self.calls: LoopCalls = state.backend.calls_of_loop(loop, self.client_id, self._threads)
         self._keepalives: Schedules[Claim] = Schedules()
         self._keepalive_timer: asyncio.TimerHandle | None = None
@@ -180,52 +170,13 @@ class Session:
         else:
             call_soon(self.loop, finish, future)
 
-    # --- cohorts
-
-    def watch_cohorts(self) -> None:
-        """Have the first follower of each cohort check on its head soon. One timer serves all."""
-        if self._cohort_timer is not None:
-            return
-        count = len(self.cohorts.names_with_followers())
-        if count:
-            seconds = FIRST_CHECK_SECONDS + count * SECONDS_PER_FOLLOWER
-            self._cohort_timer = self.loop.call_later(seconds, self._wake_first_followers)
-            self.state.maintain_by(now_seconds() + CHECK_SECONDS)
-
-    def _wake_first_followers(self) -> None:
-        self._cohort_timer = None
-        for name in self.cohorts.names_with_followers():
-            followers = self.cohorts.followers(name)
-            if followers:
-                followers[0].wake()
-        self.watch_cohorts()
-
-    def take_back(self, now: float) -> bool:
-        """Release holds that were passed to tasks that don't run. The heartbeat thread calls it.
-
-        Return True if it should be called again later.
-        """
-        heads = self.cohorts.heads_with_unused_holds()
-        for claim in heads:
-            assert claim.cohort is not None
-            # A task that enters from now on reads a later time, so it refuses the hold as well.
-            if claim.cohort.is_stale(now):
-                give_up(self.state, claim, reachable=False)
-        return bool(heads or self.cohorts.names_with_followers())
-
     # --- keepalives
 
     def keep_alive(self, claim: Claim) -> None:
-        """Send a keepalive for a waiting claim now, and regularly until it is discarded."""
+        """Send a keepalive for a waiting claim now, and regularly for as long as it waits."""
         with self.state.mutex:
             self._keepalives.plan(claim, claim.keepalive_interval_seconds, 0.0)
         self._set_keepalive_timer(0.0)
-
-    def discard(self, claim: Claim) -> None:
-        """Stop the keepalives of a claim."""
-        if not self._keepalives.retract(claim):
-            with self.state.mutex:
-                self._keepalives.drop(claim)
 
     def _set_keepalive_timer(self, at: float) -> None:
         if at >= self._keepalive_at:
@@ -240,10 +191,13 @@ class Session:
         self._keepalive_timer = None
         self._keepalive_at = math.inf
         with self.state.mutex:
-            due = self._keepalives.take_due(now_seconds())
+            active = []
+            for claim in self._keepalives.take_due(now_seconds()):
+                if claim.is_active():
+                    active.append(claim)
+                else:
+                    self._keepalives.drop(claim)
             next_due = self._keepalives.next_due()
-        # A thread that closes the client ends claims without removing them from this schedule.
-        active = [claim for claim in due if claim.is_active()]
         if active:
             self.start(self._send_keepalives(active))
         self._set_keepalive_timer(next_due)
@@ -252,8 +206,7 @@ class Session:
         lease_seconds = min(claim.lease_seconds for claim in claims)
         responses = await self.calls.keep_alive(claims, self.state.request_seconds(lease_seconds))
         for claim, response in zip(claims, responses, strict=True):
-            if not self.state.keepalive_answered(claim, response):
-                self.discard(claim)
+            self.state.keepalive_answered(claim, response)
 
     # --- notifications
 
@@ -349,13 +302,12 @@ class TaskWakeup:
     thread of the loop changes the fields.
     """
 
-    __slots__ = ("_session", "_sleep", "_timer", "_woken")
+    __slots__ = ("_session", "_sleep", "_woken")
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._sleep: asyncio.Future[None] | None = None
         self._woken = False
-        self._timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
         """Wake the task. If it is not sleeping now, its next sleep ends at once."""
@@ -374,28 +326,16 @@ class TaskWakeup:
         if self._woken or timeout_seconds <= 0:
             self._woken = False
             return
-        sleep = self._session.loop.create_future()
-        self.watch(sleep, timeout_seconds)
+        loop = self._session.loop
+        sleep = loop.create_future()
+        timer = loop.call_later(timeout_seconds, finish, sleep)
+        self._sleep = sleep
         try:
             await sleep
         finally:
-            self.reset()
-
-    def watch(self, sleep: asyncio.Future[None], timeout_seconds: float) -> None:
-        """Complete this future at the next wake-up or at the timeout, whichever comes first."""
-        if self._timer is not None:
-            self._timer.cancel()
-        if timeout_seconds != math.inf:
-            self._timer = self._session.loop.call_later(timeout_seconds, finish, sleep)
-        self._sleep = sleep
-
-    def reset(self) -> None:
-        """Forget the future, its timer, and any wake-up."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self._sleep = None
-        self._woken = False
-        self._timer = None
+            timer.cancel()
+            self._sleep = None
+            self._woken = False
 
 
 def call_soon(

@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+from fencedlock._platform.threads import become_service_thread
 from fencedlock.compat._keys import is_redis_error
 from fencedlock.compat._steps import finish, start_task
 
@@ -64,6 +65,7 @@ class ThreadRenewal:
 
 
 def _renew_in_thread(job: Job, stopped: threading.Event, owner: Callable[[], object]) -> None:
+    become_service_thread()
     while not stopped.wait(job.timeout_seconds / RENEWALS_PER_TIMEOUT):
         if owner() is None or not finish(job.run_once()):
             return

@@ -39,7 +39,7 @@ WRITE = pytest.param("write", marks=needs_shared_locks)
 
 
 def window_of(client: Client) -> int:
-    return client._state.backend.window_size
+    return client._state.backend.waiters_per_queue
 
 
 async def until(condition: Callable[[], Any]) -> None:
@@ -189,7 +189,7 @@ def test_the_cohort_of_an_rlock_does_not_flood_the_server_after_an_outage(
 
     def have_settled() -> bool:
         claims = list(state.claims.values())
-        backlog = state.waiting_here(lock.name)
+        backlog = state.queues.backlog_of(lock.name)
         return all(each.issued is not None or each in backlog for each in claims)
 
     async def main() -> None:

@@ -12,5 +12,5 @@ VARIABLE = "FENCEDLOCK_FAULTS_CROWDED"
 
 def lower_thresholds() -> None:
     """Let one claim fill a window, and two clients make the third one watch a marker on etcd."""
-    Backend.window_size = EtcdBackend.window_size = 1
+    Backend.waiters_per_queue = EtcdBackend.waiters_per_queue = 1
     watcher.FAR_CLIENTS = 2

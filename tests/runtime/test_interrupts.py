@@ -255,7 +255,7 @@ def test_at_each_place_of_a_multilock(is_busy: bool, stage: _Stage, name: str) -
 @pytest.mark.parametrize("size", [1, 2], ids=["in the cohort", "as a member"])
 def test_at_each_place_of_a_wait_in_a_window(size: int, stage: _Stage, name: str) -> None:
     state, lock = stage.client._state, stage.client.FairLock(name)
-    state.backend.window_size = size
+    state.backend.waiters_per_queue = size
 
     def visit() -> None:
         with lock:

@@ -48,7 +48,7 @@ class EtcdBackend(Backend):
     capabilities: Capabilities = Capabilities(
         server="etcd", features=frozenset(Feature) - {Feature.BATCHES}
     )
-    window_size: int = 16  # each request reads the whole queue
+    waiters_per_queue: int = 16  # each request reads the whole queue
 
     def __init__(self, connections: Connections, settings: BackendSettings) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds

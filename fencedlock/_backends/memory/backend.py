@@ -30,7 +30,6 @@ class MemoryBackend(Backend):
             {Feature.SHARED_LOCKS, Feature.DETACH, Feature.KEEP, Feature.LOCK_DELAY}
         ),
     )
-    leases_expire: bool = False
 
     def __init__(self, store_name: str, settings: BackendSettings) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
 from typing import ParamSpec, TypeVar
 
-from fencedlock._core.backend import Backend, Listener, SleepOn
+from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.responses import ClaimResponse, ReleaseResponse
 
@@ -38,9 +38,7 @@ class MemoryLoopCalls:
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
         """Do nothing, because a release wakes the waiting claims directly."""
 
-    async def acquire(
-        self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
-    ) -> ClaimResponse:
+    async def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         return claim.bound.acquire(claim, join, timeout_seconds)
 
     async def keep_alive(

@@ -27,10 +27,10 @@ from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.redis.wire import LineReply
 from fencedlock._backends.server_time import MAX_LATE, clock_jump_error
 from fencedlock._backends.thread_calls import ThreadCalls
-from fencedlock._core.backend import Backend, Listener, SleepOn
+from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.failures import was_sent
-from fencedlock._core.responses import ClaimResponse, Gone, ReleaseResponse, Waiting
+from fencedlock._core.responses import ClaimResponse, Gone, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -73,9 +73,7 @@ class RedisLoopCalls:
             self._server.ask_time(timeout_seconds)
         self._subscriber.open(listener, remaining_timeout(timeout_seconds, began_at))
 
-    async def acquire(  # noqa: C901 - it mirrors its twin step by step
-        self, claim: Claim, join: bool, timeout_seconds: float, sleep: SleepOn | None = None
-    ) -> ClaimResponse:
+    async def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         # This is the twin of RedisLock.acquire().
         server = self._server
         bound = _lock_of(claim)
@@ -83,22 +81,6 @@ class RedisLoopCalls:
         backend_state: RedisClaimState = claim.backend_state
         before_us = backend_state.not_after_us
         mode = mode_of(claim, join)
-        waiting: ClaimResponse | None = None
-        asked_at = 0.0
-
-        def on_waiting(request: Request, reply: bytes) -> bool:
-            nonlocal waiting
-            if sleep is None or not reply.startswith(b"+waiting"):
-                return False
-            try:
-                waiting = server.read_claim_response(claim, reply, asked_at)
-            except FencedLockError:
-                return False  # The caller parses the reply again, and raises the error.
-            if request.sent == 1:
-                backend_state.settled(before_us)
-            assert request.future is not None  # Only requests of tasks have this hook.
-            return isinstance(waiting, Waiting) and sleep(waiting, request.future)
-
         while late < MAX_LATE:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
@@ -108,14 +90,14 @@ class RedisLoopCalls:
                 backend_state.settled(before_us)
                 return Gone()
             try:
-                reply, sent = await self._call(make, timeout_seconds, on_waiting if sleep else None)
+                reply, sent = await self._call(make, timeout_seconds)
             except BackendUnavailableError as error:
                 if not was_sent(error):
                     backend_state.settled(before_us)
                 raise
             if sent == 1:  # No other copy of the request can still reach the server.
                 backend_state.settled(before_us)
-            response = waiting or server.read_claim_response(claim, reply, asked_at)
+            response = server.read_claim_response(claim, reply, asked_at)
             if response is not None:
                 return response
             late += 1
@@ -182,18 +164,12 @@ class RedisLoopCalls:
 
     # --- sending through the pipe
 
-    async def _call(
-        self,
-        make: Callable[[], bytes],
-        timeout_seconds: float,
-        intercept: Callable[[Request, bytes], bool] | None = None,
-    ) -> tuple[bytes, int]:
+    async def _call(self, make: Callable[[], bytes], timeout_seconds: float) -> tuple[bytes, int]:
         """Call a script. Return its reply and how often the call was sent."""
         future: asyncio.Future[tuple[LineReply, int]] = self._loop.create_future()
-        request = Request(make, now_seconds(), timeout_seconds, future=future, intercept=intercept)
+        request = Request(make, now_seconds(), timeout_seconds, future=future)
         self._pipe.ask(request)
-        # If the reply was intercepted, the wake-up of the claim ends the future without a result.
-        reply, sent = await future or (b"", request.sent)
+        reply, sent = await future
         if isinstance(reply, Exception):
             raise self._server.refused(reply)
         return reply, sent

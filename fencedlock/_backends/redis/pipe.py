@@ -66,7 +66,6 @@ class Request:
         "asked_at",
         "future",
         "give_up_at",
-        "intercept",
         "make",
         "on_reply",
         "sent",
@@ -81,7 +80,6 @@ class Request:
         *,
         on_reply: OnReply | None = None,
         future: asyncio.Future[tuple[LineReply, int]] | None = None,
-        intercept: Callable[[Request, bytes], bool] | None = None,
     ) -> None:
         self.make: Callable[[], bytes] = make
         self.asked_at: float = asked_at
@@ -91,8 +89,6 @@ class Request:
         self.sent: int = 0
         self.with_text: bool = False
         """True if the server has not loaded the script, so that the script's text must be sent."""
-        self.intercept: Callable[[Request, bytes], bool] | None = intercept
-        """Sees a successful reply first. If it returns True, it will complete the future later."""
 
     @property
     def is_open(self) -> bool:
@@ -109,8 +105,7 @@ class Request:
                 on_reply(reply, self.sent)
         elif not future.done():
             if type(reply) is bytes:
-                if self.intercept is None or not self.intercept(self, reply):
-                    future.set_result((reply, self.sent))
+                future.set_result((reply, self.sent))
             elif not future.get_loop().is_closed():
                 if isinstance(reply, FencedLockError):
                     future.set_exception(reply)

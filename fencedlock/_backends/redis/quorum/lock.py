@@ -462,7 +462,7 @@ class QuorumLock:
             if response is RELEASED and not was_requesting:
                 claim.released()
             else:
-                claim.sending()
+                claim.sending(now_seconds())
             if isinstance(response, NotOurs) and was_lifted:
                 # The hold was not lost. It has a new token by now, and must be withdrawn.
                 response = None

@@ -25,6 +25,7 @@ from fencedlock._core.responses import (
     RenewResponse,
     Waiting,
 )
+from fencedlock._platform.clock import now_seconds
 
 BUSY_SECONDS = 0.1
 """How long a ``Busy`` response is believed, since it does not say when the lock will be free."""
@@ -105,7 +106,7 @@ class Vote:
         """Record that an acquire request is about to be sent to this run of the server."""
         self.is_requesting = True
         self.run_id = run_id
-        self.claim.sending()
+        self.claim.sending(now_seconds())
 
     def end_request(self) -> None:
         """Record that the acquire request has got a response or has failed."""
