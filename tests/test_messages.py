@@ -121,7 +121,7 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
         with other.FairLock(name):
             pass
 
-    crowd = [threading.Thread(target=visit) for _ in range(15)]  # all fit into a window
+    crowd = [threading.Thread(target=visit) for _ in range(15)]  # all become members
     with client.RLock(name):
         for waiter in crowd:
             waiter.start()

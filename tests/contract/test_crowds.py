@@ -38,7 +38,7 @@ SEMAPHORE = pytest.param("Semaphore", marks=needs_shared_locks)
 WRITE = pytest.param("write", marks=needs_shared_locks)
 
 
-def window_of(client: Client) -> int:
+def members_of(client: Client) -> int:
     return client._state.backend.waiters_per_queue
 
 
@@ -53,10 +53,10 @@ def make(kind: str, name: str, client: Client) -> Any:
 
 
 @pytest.mark.parametrize("cls", ["FairLock", SEMAPHORE, WRITE])
-def test_a_window_of_tasks_waits_at_the_server_and_all_are_served_in_order(
+def test_only_the_members_wait_at_the_server_and_all_are_served_in_order(
     cls: str, client: Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
-    count, served = window_of(client) + 30, []
+    count, served = members_of(client) + 30, []
     lock, observer = make(cls, name, client), connect(backend.url)
 
     async def work(number: int) -> None:
@@ -69,16 +69,16 @@ def test_a_window_of_tasks_waits_at_the_server_and_all_are_served_in_order(
                 tasks.create_task(work(number))
             await until(lambda: len(client.inspect(name).waiters) == count)
             # The first claim of a client does not count.
-            assert len(observer.inspect(name).waiters) <= window_of(client) + 1
+            assert len(observer.inspect(name).waiters) <= members_of(client) + 1
 
     asyncio.run(main())
     assert served == list(range(count))
     assert is_free(client, name)
 
 
-def test_threads_keep_their_order_when_the_whole_window_gives_up(client: Client, name: str) -> None:
+def test_threads_keep_their_order_when_all_members_give_up(client: Client, name: str) -> None:
     lock, cancellation, served = client.FairLock(name), fencedlock.Cancellation(), []
-    leaving = window_of(client) + 1
+    leaving = members_of(client) + 1
 
     def work(number: int) -> None:
         lock.acquire(cancel=cancellation if number < leaving else None)
@@ -100,7 +100,7 @@ def test_threads_keep_their_order_when_the_whole_window_gives_up(client: Client,
 def test_waiters_in_the_process_time_out_and_are_cancelled(
     cls: str, client: Client, name: str
 ) -> None:
-    lock, count = make(cls, name, client), window_of(client) + 10
+    lock, count = make(cls, name, client), members_of(client) + 10
 
     async def wait(**options: float) -> bool:
         if not await lock.acquire(**options):
@@ -123,11 +123,11 @@ def test_waiters_in_the_process_time_out_and_are_cancelled(
 
 
 @needs_shared_locks
-def test_changes_of_the_limit_do_not_widen_the_window(
+def test_changes_of_the_limit_do_not_add_members(
     client: Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
     semaphore, observer = make("Semaphore", name, client), connect(backend.url)
-    count = 5 * window_of(client)
+    count = 5 * members_of(client)
 
     def have_entered(tasks: list[asyncio.Task[bool]], limit: int) -> bool:
         return sum(task.done() for task in tasks) == limit
@@ -138,7 +138,7 @@ def test_changes_of_the_limit_do_not_widen_the_window(
         for limit in range(2, 7):
             await semaphore.release()  # a surplus release raises the limit
             await until(partial(have_entered, tasks, limit))
-        assert len(observer.inspect(name).waiters) <= 2 * window_of(client) + 1
+        assert len(observer.inspect(name).waiters) <= 2 * members_of(client) + 1
         await semaphore.release(count)
         assert all(await asyncio.gather(*tasks))
         await asyncio.gather(*[permit.release() for permit in permits])
@@ -174,14 +174,14 @@ def test_a_thousand_waiters_meet_a_server_that_fails(
     handle_of(holder).client.close()  # type: ignore[attr-defined]
 
 
-def test_the_cohort_of_an_rlock_does_not_flood_the_server_after_an_outage(
+def test_the_backlog_of_an_rlock_does_not_flood_the_server_after_an_outage(
     new_server: NewServer, connect: Connect, name: str
 ) -> None:
     server = new_server()
     client = connect(server.url, socket_timeout=0.5, outage_timeout=100, ttl=600)
     other, state = connect(server.url, ttl=600), client._state
     lock, holder = make("RLock", name, client), other.Lock(name)
-    count = 5 * window_of(client)
+    count = 5 * members_of(client)
 
     async def work() -> None:
         async with lock:
@@ -200,7 +200,7 @@ def test_the_cohort_of_an_rlock_does_not_flood_the_server_after_an_outage(
         await until(lambda: len(state.claims) > count)
         server.thaw()
         await until(have_settled)
-        assert len(other.inspect(name).waiters) <= window_of(client) + 1
+        assert len(other.inspect(name).waiters) <= members_of(client) + 1
         holder.release()
         await asyncio.gather(*tasks)
 

@@ -16,7 +16,7 @@ import pytest
 import fencedlock.asyncio
 from fencedlock import Client, FencedLockError
 from fencedlock._core import claims
-from fencedlock._runtime import acquiring, blocking, cohort, holding, withdrawing
+from fencedlock._runtime import acquiring, blocking, holding, local_queues, withdrawing
 from fencedlock.asyncio import _operations as operations
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 
 FILES = {
     module.__file__
-    for module in (acquiring, blocking, withdrawing, holding, cohort, claims, operations)
+    for module in (acquiring, blocking, withdrawing, holding, local_queues, claims, operations)
 }
 
 
@@ -58,8 +58,9 @@ def in_threads(client: Client, name: str, users: int, timeout: float, closer: Cl
     def use(_: int) -> None:
         sys.settrace(closer.trace)
         with suppress(FencedLockError), lock.within(timeout):
-            if next(turns) < users:
-                eventually(lambda: client.closed or client._state.claims)
+            turn = next(turns)
+            if turn < users:
+                eventually(lambda: client.closed or len(client._state.claims) >= users - turn)
 
     with ThreadPoolExecutor(users) as threads:
         list(threads.map(use, range(users)))
@@ -87,9 +88,10 @@ def in_tasks(client: Client, name: str, users: int, timeout: float, closer: Clos
 def test_closing_at_each_line_leaves_nothing(
     run: Any, backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cohort, "BATCH_SECONDS", 1.0)
+    monkeypatch.setattr(local_queues, "BATCH_SECONDS", 1.0)
     other, left, numbers = connect(backend.url, ttl=20), [], itertools.count()
-    for story, users, timeout in (("gives up", 1, 0.03), ("takes turns", 2, 60)):
+    # Of four users, one holds the lock, two wait at the server, and the last one is the heir.
+    for story, users, timeout in (("gives up", 1, 0.03), ("takes turns", 4, 60)):
         tried: set[str] = set()
         while True:
             client, theirs = connect(backend.url, ttl=20), other.Lock(f"{name}/{next(numbers)}")

@@ -252,8 +252,8 @@ def test_at_each_place_of_a_multilock(is_busy: bool, stage: _Stage, name: str) -
 
 
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
-@pytest.mark.parametrize("size", [1, 2], ids=["in the cohort", "as a member"])
-def test_at_each_place_of_a_wait_in_a_window(size: int, stage: _Stage, name: str) -> None:
+@pytest.mark.parametrize("size", [1, 2], ids=["in the backlog", "as a member"])
+def test_at_each_place_of_a_wait_in_a_local_queue(size: int, stage: _Stage, name: str) -> None:
     state, lock = stage.client._state, stage.client.FairLock(name)
     state.backend.waiters_per_queue = size
 
@@ -262,19 +262,19 @@ def test_at_each_place_of_a_wait_in_a_window(size: int, stage: _Stage, name: str
             pass
 
     with ThreadPoolExecutor() as pool, stage.theirs:
-        for count in (1, 2):  # the first one needs no window
+        for count in (1, 2):  # the first one needs no local queue
             pool.submit(visit)
             eventually(lambda: len(stage.other.inspect(name).waiters) == count)  # noqa: B023
-        (window,) = state.windows._by_key.values()
+        (queue,) = state.queues._by_key.values()
         for number in range(1, MAX_PLACES):
             interrupt = Interrupt(number, TimeLimit)
             with suppress(TimeLimit):
                 interrupt.run(lambda: lock.acquire(timeout=0.005))
-            assert (len(window._members), window.backlog()) == (1, []), interrupt.where
+            assert (len(queue._members), queue.backlog()) == (1, []), interrupt.where
             if not interrupt.came:
                 break
     assert number > 10
-    assert not state.windows._by_key
+    assert not state.queues._by_key
 
 
 @pytest.mark.slow

@@ -203,7 +203,7 @@ def test_a_forked_child_holds_nothing_and_can_lock(
         free.release()
         waiting = threading.Thread(target=wait)
         waiting.start()
-        eventually(lambda: observer.inspect(name).waiters)  # at the server, not only in the cohort
+        eventually(lambda: observer.inspect(name).waiters)  # at the server, not only in the backlog
         pid = os.fork()
         if pid == 0:
             status = 1

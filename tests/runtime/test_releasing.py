@@ -5,16 +5,13 @@ from __future__ import annotations
 import itertools
 import weakref
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import cast
 
 import pytest
 
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.leases import LeaseEvent, LeaseState
 from fencedlock._core.owners import Owner
-from fencedlock._core.responses import RELEASED
-from fencedlock._runtime import holding
-from fencedlock._runtime.handle_settings import HandleSettings
 
 STATES = (LeaseState.HELD, LeaseState.UNKNOWN)
 """A release of a lost or released hold raises before it comes to the twins."""
@@ -26,11 +23,12 @@ def a_hold(state: LeaseState, siblings: str) -> Hold:
     bound = SimpleNamespace(
         name="x",
         begin=lambda: SimpleNamespace(unanswered=False),
-        release=lambda *_: RELEASED,
     )
     owner = cast("Owner", SimpleNamespace(id=1, thread=object()))
     claim = Claim("c/1/1", cast("BoundLock", bound), owner, 30.0, fair=True, blocking=True)
-    hold = Hold(claim, 7, float("inf"), abandoned=False, handle=weakref.ref(claim), siblings={})
+    hold = Hold(
+        claim, 7, float("inf"), abandoned=False, handle=weakref.ref(claim), siblings={}, now=0
+    )
     hold.state = state
     hold.siblings[1] = hold
     if siblings != "itself":
@@ -44,14 +42,9 @@ def a_hold(state: LeaseState, siblings: str) -> Hold:
 def test_a_release_leaves_what_unwinding_leaves(
     state: LeaseState, siblings: str, depth: int
 ) -> None:
-    nothing: Any = SimpleNamespace(
-        lease_seconds=30.0,
-        request_seconds=1.0,
-        state=SimpleNamespace(statistics=None, scheduler=SimpleNamespace(discard=lambda _: None)),
-    )
     released, unwound = a_hold(state, siblings), a_hold(state, siblings)
     released.depth = unwound.depth = depth
-    holding.release(cast("HandleSettings", nothing), released)
+    assert released.take_from_owner()
     unwound.happened(LeaseEvent.RELEASED)
     del unwound.siblings[1]
     assert (released.state, released.reason, released.depth, set(released.siblings)) == (

@@ -10,6 +10,7 @@ from __future__ import annotations
 import dis
 import functools
 import gc
+import itertools
 import socket
 import sys
 import threading
@@ -244,8 +245,20 @@ def _handlers_of(code: CodeType, offset: int) -> list[int]:
 @functools.cache
 def _checks_of(code: CodeType) -> frozenset[int]:
     """Return the offsets of the instructions at whose end Python looks for signals."""
+    instructions = list(dis.get_instructions(code))
     return frozenset(
         instruction.offset
-        for instruction in dis.get_instructions(code)
-        if instruction.opname.startswith(("CALL", "JUMP_BACKWARD"))
+        for instruction, following in itertools.zip_longest(instructions, instructions[1:])
+        if instruction.opname.startswith("JUMP_BACKWARD")
+        or (instruction.opname.startswith("CALL") and not _runs_a_coroutine(following))
     )
+
+
+def _runs_a_coroutine(instruction: dis.Instruction) -> bool:
+    """Return True for the instruction that follows the call in ``await f()`` or ``f().send()``.
+
+    That call creates a coroutine. Python does not look for signals at its end, as with any call of
+    Python code, but a tracer gets no ``return`` event that would say so.
+    """
+    is_attribute = instruction.opname in ("LOAD_METHOD", "LOAD_ATTR")
+    return instruction.opname == "GET_AWAITABLE" or (is_attribute and instruction.argval == "send")

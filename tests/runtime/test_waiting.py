@@ -1,0 +1,322 @@
+"""The acquire loop, driven step by step with a clock that stands still between the steps."""
+
+from __future__ import annotations
+
+import math
+import types
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from fencedlock._api.handle import handle_of
+from fencedlock._core import claims, waiting
+from fencedlock._core.claims import Claim
+from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
+from fencedlock._core.waiting import SLOW_SECONDS
+from fencedlock._platform.wakeup import Wakeup
+from fencedlock._runtime import acquiring, client_state
+from fencedlock._runtime.acquiring import Acquisition
+from fencedlock._runtime.handle_settings import HandleSettings
+from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.withdrawing import stop_waiting
+from fencedlock.errors import BackendError, BackendUnavailableError
+from tests.support.claims import LEASE_SECONDS
+from tests.support.fixture_types import Connect
+
+OUTAGE_SECONDS = 5.0
+REQUEST_SECONDS = 50.0
+PAUSE_SECONDS = 0.25
+KEEPALIVE_SECONDS = LEASE_SECONDS / 3
+
+
+@dataclass
+class Send:
+    join: bool
+    timeout_at: float
+
+
+@dataclass
+class Sleep:
+    """A sleep in the queue of the server."""
+
+    until: float
+
+
+@dataclass
+class Pause:
+    """A sleep during which no notification can arrive."""
+
+    until: float
+
+
+Step = Send | Sleep | Pause
+Outcome = ClaimResponse | Exception | None
+
+
+@types.coroutine
+def ask_the_test(step: Step) -> Generator[Step, Any, Any]:
+    return (yield step)
+
+
+class Driver(Acquisition):
+    """Suspends at each request and each sleep. The test says what has come of it, and when."""
+
+    claim: Claim
+    """The latest claim."""
+    entered_with: Grant | None = None
+
+    def __init__(self, settings: HandleSettings, timeout_seconds: float) -> None:
+        super().__init__(settings, current_owner(), timeout_seconds, "")
+        self.now = 0.0
+        self.keepalives: list[float] = []
+        self.logs: list[float] = []
+        self.steps = self.run()
+
+    def step(self, now: float, outcome: Outcome = None) -> Step:
+        """Return the next step, at this time, after this outcome of the last one."""
+        self.now = now
+        step: Step
+        if isinstance(outcome, Exception):
+            step = self.steps.throw(outcome)
+        else:
+            step = self.steps.send(outcome)
+        return step
+
+    def end(self, now: float, outcome: Outcome = None) -> Grant | None:
+        """Return the grant with which the acquisition ends, or None if it times out."""
+        with pytest.raises(StopIteration) as stopped:
+            self.step(now, outcome)
+        assert stopped.value.value is (self.entered_with is not None)
+        return self.entered_with
+
+    def enter(self, _settings: HandleSettings, claim: Claim, grant: Grant) -> bool:
+        self.entered_with = grant
+        self.state.unregister(claim)
+        return True
+
+    def new_claim(self) -> Claim:
+        self.claim = self.make_claim(self.state.client_id, None)
+        return self.claim
+
+    def raise_if_ended(self) -> None:
+        pass
+
+    def is_listening(self) -> bool:
+        return True
+
+    def joins_at_once(self, claim: Claim) -> bool:
+        return False
+
+    async def listen(self, claim: Claim, timeout_seconds: float) -> None:
+        raise AssertionError
+
+    async def send(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
+        response: ClaimResponse = await ask_the_test(Send(join, self.now + timeout_seconds))
+        return response
+
+    def prepare_to_sleep(self, claim: Claim) -> None:
+        claim.sleeps_on(Wakeup())
+
+    async def sleep(self, claim: Claim, seconds: float, *, is_queued: bool) -> None:
+        until = self.now + seconds
+        await ask_the_test(Sleep(until) if is_queued else Pause(until))
+
+    def keep_alive(self, claim: Claim) -> None:
+        self.keepalives.append(self.now)
+
+    def log_holder(self, claim: Claim) -> None:
+        self.logs.append(self.now)
+
+    async def call(self, function: Callable[..., object], claim: Claim) -> None:
+        raise AssertionError
+
+    async def withdraw(self, claim: Claim) -> None:
+        self.abandon(claim, None)
+
+    def abandon(self, claim: Claim, error: BaseException | None) -> None:
+        stop_waiting(self.state, claim)
+        self.state.unregister(claim)
+
+
+Begin = Callable[..., Driver]
+
+
+@pytest.fixture
+def begin(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> Iterator[Begin]:
+    """A function that begins an acquisition, which sends its first request at the time 0."""
+    client = connect("memory://", ttl=LEASE_SECONDS, outage_timeout=OUTAGE_SECONDS)
+    drivers: list[Driver] = []
+    for module in (acquiring, client_state):
+        monkeypatch.setattr(module, "now_seconds", lambda: drivers[-1].now if drivers else 0.0)
+    monkeypatch.setattr(claims, "TRUSTED_FRACTION", 1.0)
+    monkeypatch.setattr(waiting, "pause_seconds", lambda _: PAUSE_SECONDS)
+    monkeypatch.setattr(client_state.ClientState, "request_seconds", lambda *_: REQUEST_SECONDS)
+    lock = client.FairLock("x")
+
+    def make(timeout: float = math.inf) -> Driver:
+        driver = Driver(handle_of(lock).settings, timeout)
+        drivers.append(driver)
+        monkeypatch.setattr(acquiring, "enter", driver.enter)
+        assert isinstance(driver.step(0), Send)
+        return driver
+
+    yield make
+    for driver in drivers:
+        driver.steps.close()
+    monkeypatch.undo()
+
+
+@pytest.fixture
+def no_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keepalives never become due, so that they add no steps."""
+    monkeypatch.setattr(Claim, "first_keepalive_at", math.inf)
+
+
+without_keepalives = pytest.mark.usefixtures("no_keepalives")
+
+
+def queued(at: float, *, recheck_at: float = 100.0) -> Waiting:
+    return Waiting(at, 5, recheck_at)
+
+
+def test_a_grant_is_the_end(begin: Begin) -> None:
+    grant = (7, 9.0, False, False)
+    assert begin().end(0, grant) == grant
+
+
+def test_a_busy_lock_is_the_end_for_a_claim_that_may_not_wait(begin: Begin) -> None:
+    driver = begin(timeout=0)
+    assert driver.end(0, Busy()) is None
+    assert not driver.claim.may_exist
+
+
+def test_a_claim_that_may_wait_asks_for_a_place(begin: Begin) -> None:
+    assert begin(timeout=8).step(0, Busy()) == Send(join=True, timeout_at=8)
+
+
+def test_a_busy_lock_does_not_unmake_a_packet_without_an_answer(begin: Begin) -> None:
+    driver = begin(timeout=0)
+    driver.claim.backend_state = types.SimpleNamespace(unanswered=True)
+    assert driver.end(0, Busy()) is None
+    assert driver.claim.may_exist
+
+
+@without_keepalives
+def test_a_claim_with_a_place_sleeps_until_its_deadline(begin: Begin) -> None:
+    driver = begin(timeout=4)
+    assert driver.step(0, queued(0)) == Sleep(4)
+    assert driver.step(3.75) == Sleep(4)
+    assert driver.end(4) is None
+    assert driver.claim.closed
+
+
+@without_keepalives
+def test_it_asks_again_when_the_lease_of_the_holder_may_have_ended(begin: Begin) -> None:
+    driver = begin()
+    assert driver.step(0, queued(0, recheck_at=3)) == Sleep(3)
+    assert driver.step(3) == Send(join=True, timeout_at=3 + REQUEST_SECONDS)
+    assert driver.step(3, queued(3)) == Sleep(SLOW_SECONDS)
+
+
+def test_it_asks_again_when_it_is_told_to(begin: Begin) -> None:
+    driver = begin()
+    driver.step(0, queued(0))
+    driver.claim.request_poll()
+    assert isinstance(driver.step(1), Send)
+    assert not driver.claim.must_poll
+
+
+def test_a_notification_ends_the_sleep(begin: Begin) -> None:
+    driver = begin()
+    driver.step(0, queued(0))
+    driver.claim.notified(6, abandoned=True, now=1.0)
+    assert driver.end(1) == (6, LEASE_SECONDS, True, True)
+
+
+def test_a_notification_that_overtakes_the_response_saves_the_sleep(begin: Begin) -> None:
+    driver = begin()
+    driver.claim.notified(6, abandoned=False, now=0.0)
+    assert driver.end(0, queued(0)) == (6, LEASE_SECONDS, False, True)
+
+
+def test_the_heartbeat_learns_of_a_claim_when_its_first_keepalive_is_due(begin: Begin) -> None:
+    driver = begin()
+    assert driver.step(0, queued(0)) == Sleep(KEEPALIVE_SECONDS)
+    assert driver.step(KEEPALIVE_SECONDS) == Sleep(SLOW_SECONDS)
+    assert driver.step(2 * KEEPALIVE_SECONDS) == Sleep(SLOW_SECONDS)
+    assert driver.keepalives == [KEEPALIVE_SECONDS]
+
+
+@without_keepalives
+def test_a_long_wait_is_logged_once(begin: Begin) -> None:
+    driver = begin()
+    assert driver.step(0, queued(0)) == Sleep(SLOW_SECONDS)
+    assert driver.step(SLOW_SECONDS) == Sleep(100)
+    assert driver.step(3 * SLOW_SECONDS) == Sleep(100)
+    assert driver.logs == [SLOW_SECONDS]
+
+
+@without_keepalives
+def test_a_long_wait_counts_from_the_request(begin: Begin) -> None:
+    assert begin().step(KEEPALIVE_SECONDS, queued(0)) == Sleep(SLOW_SECONDS)
+
+
+def test_a_claim_that_lost_its_place_is_replaced(begin: Begin) -> None:
+    driver = begin()
+    first = driver.claim
+    driver.step(0, queued(0, recheck_at=1))
+    driver.step(1)
+    assert isinstance(driver.step(1, Gone()), Send)
+    assert first.closed
+    assert not first.may_exist
+    assert driver.claim.id != first.id
+
+
+def test_a_claim_without_a_place_can_lose_none(begin: Begin) -> None:
+    with pytest.raises(BackendError, match="unexpectedly reported"):
+        begin().step(0, Gone())
+
+
+def test_a_server_that_does_not_answer_is_asked_until_the_deadline(begin: Begin) -> None:
+    error = BackendUnavailableError("gone")
+    driver = begin(timeout=4)
+    assert driver.step(0, error) == Pause(PAUSE_SECONDS)
+    assert driver.step(0.5) == Send(join=False, timeout_at=4)
+    assert driver.step(3.875, error) == Pause(4)
+    with pytest.raises(BackendUnavailableError) as caught:
+        driver.step(4)
+    assert caught.value is error
+
+
+def test_without_a_deadline_it_is_asked_until_the_outage_timeout(begin: Begin) -> None:
+    driver = begin()
+    driver.step(0, BackendUnavailableError("gone"))
+    assert driver.step(1) == Send(join=False, timeout_at=OUTAGE_SECONDS)
+    with pytest.raises(BackendUnavailableError):
+        driver.step(OUTAGE_SECONDS, BackendUnavailableError("gone"))
+
+
+def test_an_answer_ends_the_outage(begin: Begin) -> None:
+    driver = begin()
+    driver.step(0, BackendUnavailableError("gone"))
+    driver.step(4)
+    assert driver.step(4, Busy()) == Send(join=True, timeout_at=4 + REQUEST_SECONDS)
+    driver.step(4.5, BackendUnavailableError("gone"))
+    assert driver.step(5) == Send(join=True, timeout_at=4.5 + OUTAGE_SECONDS)
+
+
+def test_a_claim_that_may_not_wait_raises_at_once(begin: Begin) -> None:
+    with pytest.raises(BackendUnavailableError):
+        begin(timeout=0).step(2, BackendUnavailableError("gone"))
+
+
+def test_the_error_is_that_of_the_last_request_that_had_time(begin: Begin) -> None:
+    driver = begin(timeout=1)
+    assert isinstance(driver.step(0, BackendUnavailableError("refused")), Pause)
+    assert isinstance(driver.step(0.3), Send)
+    assert isinstance(driver.step(0.6, BackendUnavailableError("loading")), Pause)
+    assert isinstance(driver.step(0.9), Send)
+    with pytest.raises(BackendUnavailableError, match="loading"):
+        driver.step(1.0, BackendUnavailableError("late"))
