@@ -26,9 +26,7 @@ def a_hold(state: LeaseState, siblings: str) -> Hold:
     )
     owner = cast("Owner", SimpleNamespace(id=1, thread=object()))
     claim = Claim("c/1/1", cast("BoundLock", bound), owner, 30.0, fair=True, blocking=True)
-    hold = Hold(
-        claim, 7, float("inf"), abandoned=False, handle=weakref.ref(claim), siblings={}, now=0
-    )
+    hold = Hold(claim, 7, float("inf"), abandoned=False, handle=weakref.ref(claim), siblings={})
     hold.state = state
     hold.siblings[1] = hold
     if siblings != "itself":
