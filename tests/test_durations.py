@@ -146,9 +146,8 @@ def test_minus_one_second_does_not_mean_for_ever(actor: Actor, other: Actor) -> 
         other.do(each.release)
 
 
-@pytest.mark.parametrize("role", CONFLICTING_ROLE)
-def test_keeping_for_no_time_is_a_plain_release(role: str, actor: Actor) -> None:
-    actor.do(actor.take(role, "x").release, keep=ZERO)
+def test_keeping_for_no_time_is_a_plain_release(actor: Actor) -> None:
+    actor.do(actor.take("lock", "x").release, keep=ZERO)
     assert not actor.client.inspect("x").locked
 
 

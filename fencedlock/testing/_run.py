@@ -31,7 +31,7 @@ from fencedlock._api.candidacy import leader_in
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
 from fencedlock._api.handle import ObjectOwned, handle_of
-from fencedlock._api.locks import Lock
+from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.permits import PERMIT
 from fencedlock._api.semaphore import Permit
 from fencedlock._api.spec import LockSpec
@@ -66,7 +66,7 @@ _HOLD = PERMIT._replace(mode="pytest")
 _EXCLUSIVE_HOLD = _HOLD._replace(permit_request=None)
 
 
-class _Exclusive(Lock):
+class _Exclusive(ObjectOwnedLock):
     """Takes the place of a write lock if the backend has no shared locks."""
 
     def __init__(self, spec: LockSpec) -> None:
@@ -102,7 +102,7 @@ class Run:
     def __init__(self, config: pytest.Config) -> None:
         if not hasattr(config.option, "fencedlock_url"):
             raise pytest.UsageError("the fencedlock plugin is not loaded: pass -p fencedlock")
-        self.held: dict[str, Lock] = {}
+        self.held: dict[str, ObjectOwnedLock] = {}
         self._config = config
         self._pid = os.getpid()
         self._prefix = f"runs/{config.option.fencedlock_run_id}"
@@ -110,14 +110,14 @@ class Run:
         self._item: pytest.Item | None = None
         self._failure = ""
         self._choosers: dict[str, str | None] = {}
-        self._presence: Lock | None = None
+        self._presence: ObjectOwnedLock | None = None
         self._borrowed: dict[str, _Borrowed] = {}
         """The shared fixtures that other workers have made, by the name of their lock."""
         self._scopes: Scopes | None = None
         xdist_run = getattr(config, "workerinput", {}).get("testrunuid")
         self._stop_name = xdist_run and f"runs/{xdist_run} (stop)"
         """The group that a worker enters when it ends early. None without xdist."""
-        self._stop: Lock | None = None
+        self._stop: ObjectOwnedLock | None = None
         self._next_poll = Deadline(0)
 
     @cached_property
@@ -136,7 +136,7 @@ class Run:
         permit_request: PermitRequest,
         timeout: float | timedelta | None = None,
         note: str = "",
-    ) -> Lock:
+    ) -> ObjectOwnedLock:
         hold = self._new_lock(name, permit_request)
         if state_of(self._client).outage.since:
             self._client.ping()  # so that not every test waits out the same outage
@@ -147,7 +147,7 @@ class Run:
             raise handle_of(hold).timeout_error(seconds)
         return hold
 
-    def _new_lock(self, name: str, permit_request: PermitRequest) -> Lock:
+    def _new_lock(self, name: str, permit_request: PermitRequest) -> ObjectOwnedLock:
         if permit_request != ALONE:
             self._capabilities.require(Feature.SHARED_LOCKS, "shared=, permits= and one_of()")
         can_share = Feature.SHARED_LOCKS in self._capabilities
@@ -157,7 +157,7 @@ class Run:
         spec = self._specs[name]
         return Permit(spec, permit_request, None) if can_share else _Exclusive(spec)
 
-    def _enter_group(self, group: str, timeout: float | None = None) -> Lock:
+    def _enter_group(self, group: str, timeout: float | None = None) -> ObjectOwnedLock:
         """Become a member of a group of workers, until the returned lock is released.
 
         If the backend has no shared locks, each member holds a lock of its own.
@@ -207,7 +207,7 @@ class Run:
         except MARK_ERRORS as error:
             self._failure = f"this test did not get its resources: {error}"
 
-    def take(self, need: Need, test: str) -> Lock:
+    def take(self, need: Need, test: str) -> ObjectOwnedLock:
         """Hold a lock until the end of the test."""
         if need.name not in self.held:
             self.held[need.name] = self._hold(*need, note=test[:200])
@@ -342,7 +342,9 @@ class Run:
         request.addfinalizer(self.ensure_held)
         return note
 
-    def _take_down(self, session: pytest.Session, made: Lock, teardown: ExitStack) -> None:
+    def _take_down(
+        self, session: pytest.Session, made: ObjectOwnedLock, teardown: ExitStack
+    ) -> None:
         """Tear down a shared fixture once all workers are done, without blocking any of them."""
         # This runs during the teardown of the last test, whose timeouts should not apply to it.
         cancel_timer = getattr(self._config.hook, "pytest_timeout_cancel_timer", None)
@@ -383,7 +385,7 @@ def _refuse_parameters(request: pytest.FixtureRequest, names: list[str]) -> None
             names += set(fixture.argnames) - set(names)
 
 
-def _release(hold: Lock) -> None:
+def _release(hold: ObjectOwnedLock) -> None:
     with suppress(FencedLockError):  # a loss is logged
         hold.release()
 
