@@ -316,7 +316,8 @@ def test_with_on_an_asyncio_lock_fails_and_acquires_nothing(connect: Connect) ->
     client = connect("memory://", namespace="statements")
     cancelling = fencedlock.asyncio.Lock("lock", client=client).cancelling()
     term = fencedlock.asyncio.Election("election", client=client).campaign()
-    for manager in [*context_managers(fencedlock.asyncio, client), cancelling, term]:
+    managers: list[Any] = [*context_managers(fencedlock.asyncio, client), cancelling, term]
+    for manager in managers:
         with pytest.raises(TypeError, match="not support the context manager"), manager:
             pytest.fail("it was entered")
         assert list(client.locks()) == []

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
+from fencedlock._api.locks import BlockingLock
 from fencedlock._api.spec import spec_of
 from fencedlock._core.claims import Hold
 from tests.faults.history import NOTE, Recorder
@@ -82,7 +83,7 @@ class Together:
         return [handle_of(lock).own_hold() for lock in self.locks if lock.owned()]
 
 
-def probe(client: fencedlock.Client, name: str) -> fencedlock.Lock | fencedlock.FairLock:
+def probe(client: fencedlock.Client, name: str) -> BlockingLock:
     """Return a handle that can be acquired only if nobody holds anything of this name."""
     if name == SEMAPHORE:
         return client.Semaphore(name, max(LIMITS)).permit(max(LIMITS))

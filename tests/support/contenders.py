@@ -18,6 +18,7 @@ import psutil
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
+from fencedlock._api.locks import BlockingLock
 from fencedlock._platform.clock import now_seconds
 
 if sys.platform == "win32":
@@ -302,7 +303,7 @@ async def _serve_orders(orders: Connection, served: _TaskOrders) -> None:
         orders.close()
 
 
-def visit(lock: fencedlock.RLock) -> fencedlock.FencingToken:
+def visit(lock: BlockingLock) -> fencedlock.FencingToken:
     """Acquire and release the lock. Return the token."""
     with lock as token:
         return token
