@@ -228,7 +228,7 @@ def test_the_default_client_is_that_of_the_call(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"busy": "ignore"}, "busy must be one of wait, skip, raise"),
+        ({"busy": "ignore"}, "busy must be one of wait, skip, retry"),
         ({"timeout": -3}, "timeout must be a number of seconds"),
         ({"timeout": "5"}, "timeout must be a number of seconds"),
         ({"at_least": -1}, "at_least"),
