@@ -74,9 +74,7 @@ def test_errors_survive_pickling(error: fencedlock.FencedLockError) -> None:
     [name for name in fencedlock.__all__ if name.endswith("Error") and name != "StaleTokenError"],
 )
 def test_what_the_library_raises_is_of_the_public_class_of_that_name(name: str) -> None:
-    raised, public = getattr(errors, name), getattr(fencedlock, name)
-    assert issubclass(raised, public)
-    assert raised is not public  # otherwise it would catch what a signal handler raises
+    assert getattr(errors, name) is getattr(fencedlock, name)
 
 
 IMPORT = """
