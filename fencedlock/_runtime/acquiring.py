@@ -462,7 +462,7 @@ def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:
 
 # Every acquisition runs this function, so it is not split into further calls.
 def enter(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
-    """Turn a grant into a hold. Return False if the grant is no longer valid.
+    """Turn a grant into a hold. Return False if the grant has expired or the client is closed.
 
     The owner gets the hold in the very last step. Until then, giving up the claim undoes all steps.
     """
@@ -471,7 +471,7 @@ def enter(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # noqa
     owner = claim.owner
     token, deadline, abandoned, is_brief = grant
     now = now_seconds()
-    if deadline <= now:
+    if deadline <= now or state.closed:
         return False
     claim.granted(grant)
     hold = Hold(claim, token, deadline, abandoned, settings.handle, entry.holds, now)
