@@ -88,10 +88,11 @@ class Caller(Owner):
         self.entering = statement
 
     def take_statement(self) -> Dropped | None:
-        """Return the statement that was last expected, and forget it."""
+        """Return the statement that was last expected, unless it has ended, and forget it."""
         statement = self.entering
         self.entering = None
-        return statement
+        # The heartbeat may be about to read an ended statement, and would release its hold.
+        return None if statement is None or statement() is None else statement
 
 
 class ThreadOwner(Caller):
