@@ -1,5 +1,7 @@
 """The acquire loop, driven step by step with a clock that stands still between the steps."""
 
+# ruff: noqa: ARG002 - the driver implements abstract methods
+
 from __future__ import annotations
 
 import math
@@ -77,12 +79,9 @@ class Driver(Acquisition):
     def step(self, now: float, outcome: Outcome = None) -> Step:
         """Return the next step, at this time, after this outcome of the last one."""
         self.now = now
-        step: Step
-        if isinstance(outcome, Exception):
-            step = self.steps.throw(outcome)
-        else:
-            step = self.steps.send(outcome)
-        return step
+        is_error = isinstance(outcome, Exception)
+        resume: Callable[[Any], Step] = self.steps.throw if is_error else self.steps.send
+        return resume(outcome)
 
     def end(self, now: float, outcome: Outcome = None) -> Grant | None:
         """Return the grant with which the acquisition ends, or None if it times out."""
