@@ -11,6 +11,6 @@ VARIABLE = "FENCEDLOCK_FAULTS_CROWDED"
 
 
 def lower_thresholds() -> None:
-    """Let one claim fill a window, and two clients make the third one watch a marker on etcd."""
+    """Let one claim fill a local queue, and two clients make a third watch a marker on etcd."""
     Backend.waiters_per_queue = EtcdBackend.waiters_per_queue = 1
     watcher.FAR_CLIENTS = 2

@@ -214,6 +214,11 @@ class History:
         """The number of holds of locks and of shared locks."""
         return len(self.holds) + sum(event.what == "share" for event in self.notes)
 
+    @property
+    def passed(self) -> int:
+        """The number of holds that one thread or task has handed to another."""
+        return len(self.holds) - len({hold.claim for hold in self.holds})
+
     def _note(
         self,
         event: Event,

@@ -16,10 +16,11 @@ from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._backends.redis.quorum.votes import Ballot
 from fencedlock._backends.redis.scripts import Script, scripts_of
+from fencedlock._core.claims import Hold
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import Renewed
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import cohort, lifecycle
+from fencedlock._runtime import acquiring, lifecycle, local_queues
 from fencedlock._runtime.client_state import ClientState
 from tests.faults.registers import PostgreSQLRegister
 
@@ -168,27 +169,49 @@ def child_keeps_holds() -> None:
 
 def token_twice() -> None:
     """A hold is passed on with the same token."""
-    right = cohort.inherited_grant
-    cohort.inherited_grant = lambda claim: (grant := right(claim)) and (grant[0] - 1, *grant[1:])
+    right = local_queues.inherited_grant
+    vars(acquiring)["inherited_grant"] = lambda passed: (
+        (grant := right(passed)) and (passed.token, *grant[1:])
+    )
 
 
 def batch_without_end() -> None:
-    """A hold is passed on for as long as anybody waits in the cohort."""
-    cohort.BATCH_SECONDS = vars(cohort)["BATCH_TOKENS"] = 10**6
+    """A hold is passed on for as long as anybody waits in the backlog."""
+    local_queues.BATCH_SECONDS = 10**6
+    vars(local_queues)["BATCH_TOKENS"] = 10**6
 
 
 def past_the_deadline() -> None:
     """A hold that is passed on has a new lease, also if its deadline has passed."""
-    right = cohort.inherited_grant
-    cohort.inherited_grant = lambda claim: (
-        (grant := right(claim)) and (grant[0], now_seconds() + claim.lease_seconds, *grant[2:])
+    right = local_queues.inherited_grant
+    vars(acquiring)["inherited_grant"] = lambda passed: (
+        (grant := right(passed)) and (grant[0], now_seconds() + passed.lease_seconds, *grant[2:])
     )
 
 
-def asks_from_the_cohort() -> None:
-    """A claim stays in the cohort while it asks the server."""
-    cohort.Cohorts.should_wait = lambda self, claim, now, deadline: False  # type: ignore[method-assign]
-    cohort.Cohorts.stop_following = lambda self, claim, now, deadline: None  # type: ignore[method-assign]
+def passed_to_a_member() -> None:
+    """A hold is passed to the member of its local queue, which waits for the server."""
+
+    def wrong(self: local_queues.LocalQueue, hold: Hold) -> bool:
+        self.heir = next(iter(self._members), None)
+        if self.heir is None:
+            return False
+        self.heir.inherited = hold
+        hold.settle()
+        return True
+
+    local_queues.LocalQueue.pass_on = wrong  # type: ignore[method-assign]
+
+
+def passed_and_released() -> None:
+    """A hold that was passed on is also released at the server."""
+    right = local_queues.LocalQueue.pass_on
+
+    def wrong(self: local_queues.LocalQueue, hold: Hold) -> bool:
+        right(self, hold)
+        return False
+
+    local_queues.LocalQueue.pass_on = wrong  # type: ignore[method-assign]
 
 
 def no_quarantine() -> None:
@@ -246,7 +269,8 @@ PLANTS: dict[str, Plant] = {
     "past the deadline": Plant(
         past_the_deadline, ("freeze-client",), ("deadlines", "exclusion"), threads=6
     ),
-    "asks from the cohort": Plant(asks_from_the_cohort, ("delay",), ("batches",), threads=6),
+    "passed to a member": Plant(passed_to_a_member, ("delay",), ("batches",), threads=6),
+    "passed and released": Plant(passed_and_released, ("delay",), ("exclusion",), threads=6),
     "no quarantine": Plant(no_quarantine, ("wipe-some",), ("exclusion",), "quorum"),
     "one server is enough": Plant(one_server_is_enough, ("cut",), ("exclusion",), "quorum"),
     "check after the read": Plant(

@@ -202,8 +202,12 @@ def batches(history: History, bounds: Bounds) -> Found:
     for batch in by_claim.values():
         if len(batch) > 16 or (len(batch) > 1 and batch[-2].over - batch[0].granted > 0.0051):
             yield f"{_said(batch[0])} was passed on until {_said(batch[-1])}"
+    # A contender's own look also lists the claims that wait inside its process.
+    looks = [look for look in _looks(history) if process_of(look.who) == "witness"]
+    seen_by_server = {claim for look in looks for claim in look.got["queue"]}
+    seen_by_server.update(by_claim)
     for operation in history.operations:
-        if operation.got.get("passed_to") in by_claim:
+        if operation.got.get("passed_to") in seen_by_server:
             yield f"{_did(operation)} passed the lock to a claim that has asked the server"
 
 

@@ -413,7 +413,7 @@ class Run:
             seed=self.seed,
             seconds=seconds,
             operations=len(history.operations),
-            passed=len(history.holds) - len({hold.claim for hold in history.holds}),
+            passed=history.passed,
             grants=history.grants,
             losses=sum(hold.lost_at < float("inf") for hold in history.holds),
             writes=done["write", OK],

@@ -603,12 +603,14 @@ class Contender:
             self.write(OK, what, lock, answered=False, depth=hold.depth, token=hold.token)
         else:
             answered = _local.answered and not hold.reason  # after a check, a loss is only logged
-            passed_to = hold.claim.cohort.passed_to if hold.claim.cohort else ""
+            # An heir that has already used the lock is not listed, and did not wait for the server.
+            heirs = self.worker.client._state.queues.heirs()
+            passed_to = next((heir.id for heir in heirs if heir.inherited is hold), "")
             self.write(
                 OK,
                 what,
                 lock,
-                answered=answered and not passed_to,
+                answered=answered and not hold.is_settled,
                 passed_to=passed_to,
                 depth=hold.depth,
                 token=hold.token,

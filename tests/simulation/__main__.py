@@ -52,6 +52,7 @@ def main() -> int:
     print(f"from seed {first} on", flush=True)
     begun, holds, failed = time.monotonic(), 0, 0
     runs = 0
+    passed = 0
     gc.freeze()
     gc.set_threshold(50_000, 50, 100)  # a run makes much garbage, of which little is in cycles
     with simulated(system):
@@ -59,6 +60,7 @@ def main() -> int:
             nemeses = drawn(system.nemeses, seed) if options.nemeses is None else options.nemeses
             report = simulate(system, seed, nemeses, seconds)
             runs, holds = runs + 1, holds + report.grants
+            passed += report.passed
             if options.digests:
                 print(seed, digest_of(report.events), flush=True)
             if options.history:
@@ -69,7 +71,10 @@ def main() -> int:
                 if options.first:
                     break
     took = time.monotonic() - begun
-    print(f"{runs} runs, {holds} holds, {failed} runs with violations, {took:.0f} s")
+    print(
+        f"{runs} runs, {holds} holds, {passed} passed on, {failed} runs with violations, "
+        f"{took:.0f} s"
+    )
     return int(failed > 0)
 
 

@@ -12,8 +12,9 @@ from types import SimpleNamespace
 from typing import Any, Self
 
 import fencedlock._platform.clock
+from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform import interrupts, threads
-from fencedlock._runtime import blocking, owners
+from fencedlock._runtime import blocking, deadlocks, owners
 from tests.simulation.world import Thread, World
 
 WALL_CLOCK_SECONDS = 1_700_000_000.0
@@ -162,7 +163,7 @@ class Queue:
 class Worker:
     """The same as :class:`fencedlock._platform.threads.Worker`."""
 
-    def __init__(self, run: Callable[[], object], name: str) -> None:
+    def __init__(self, run: Callable[[], object], name: str, *, is_service: bool = True) -> None:
         self._run = run
         self._name = name
         self._thread: Thread | None = None
@@ -234,12 +235,13 @@ class Local:
 class Owner(owners.Caller):
     """A simulated thread as the owner of locks."""
 
-    __slots__ = ("_thread",)
+    __slots__ = ("_thread", "in_progress")
     kind = "thread"
 
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
         self.entering = None
+        self.in_progress: dict[str, Claim | Hold] = {}
         self.id = here().number("owner")
         self.holder = f"simulation/{thread.process.name}/{thread.name}"
         self.thread = self
@@ -257,6 +259,14 @@ def current_owner() -> owners.Caller:
     if owner is None:
         owner = thread.own["owner"] = Owner(thread)
     return owner
+
+
+class ThisThread:
+    """The same as ``owners.this_thread``. All simulated threads run in one real thread."""
+
+    @property
+    def owner(self) -> owners.Caller:
+        return current_owner()
 
 
 def _random_hex() -> str:
@@ -346,6 +356,8 @@ def system_of(*modules: Any) -> Iterator[Patches]:
 
         patches.set(CallerOwned, "owner", staticmethod(current_owner))
         patches.set(blocking, "Wakeup", Wakeup)
+        patches.set(blocking, "this_thread", ThisThread())
+        patches.set(deadlocks, "this_thread", ThisThread())
         for module in library:
             if getattr(module, "Worker", None) is threads.Worker and module is not threads:
                 patches.set(module, "Worker", Worker)

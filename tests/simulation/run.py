@@ -52,6 +52,8 @@ class Report:
     nemeses: tuple[str, ...]
     operations: int
     grants: int
+    passed: int
+    """The number of grants that one thread has handed to another."""
     overlaps: int
     violations: list[Violation] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
@@ -423,6 +425,7 @@ class Run:
             self.nemeses,
             len(history.operations),
             history.grants,
+            history.passed,
             sum(excused for _, _, excused in overlaps(history)),
             violations(history, self.system.bounds)
             + [Violation("the model can't do this", text) for text in impossible],
