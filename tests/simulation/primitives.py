@@ -163,7 +163,7 @@ class Queue:
 class Worker:
     """The same as :class:`fencedlock._platform.threads.Worker`."""
 
-    def __init__(self, run: Callable[[], object], name: str, *, is_service: bool = True) -> None:
+    def __init__(self, run: Callable[[], object], name: str, **_options: bool) -> None:
         self._run = run
         self._name = name
         self._thread: Thread | None = None
