@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+import traceback
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -299,17 +300,15 @@ class Run:
         while not self._ending.wait(rng.uniform(0.3, 1.7) * pause):
             try:
                 self._inflict(nemesis, rng)
-            except Exception as error:  # the fault did not happen, so the run does not test it
-                self._recorder.write(
-                    "run", NOTE, "unexpected", text=f"{nemesis.name} failed: {error!r}"
-                )
-                raise
+            except Exception:  # the fault did not happen, so the run does not test it
+                self.note("unexpected", text=f"{nemesis.name} failed: {traceback.format_exc()}")
+                return
 
     def _inflict(self, nemesis: Nemesis, rng: random.Random) -> None:
         seconds = rng.uniform(*nemesis.leases) * self.target.lease_seconds
         deed = nemesis.deed(self, rng)
+        targets = list(next(deed))
         try:
-            targets = list(next(deed))
             self._note_fault(nemesis, "begin", targets)
             if nemesis.name == "kill-client":
                 self._recorder.write("run", NOTE, "killed", process=targets[0])
@@ -363,42 +362,30 @@ class Run:
         healed_at = now_seconds()
         with self._connect() as client:
             for name in self.names:
-                self._recover(client, name, healed_at)
+                try:
+                    wrong = self._why_unrecovered(client, name, healed_at)
+                except fencedlock.FencedLockError as error:  # A bug in the server affects probes.
+                    wrong = f"a probe has failed: {error!r}"
+                if wrong is not None:
+                    self._recorder.write("run", NOTE, "unrecovered", name, text=wrong)
 
-    def _recover(self, client: fencedlock.Client, name: str, healed_at: float) -> None:
+    def _why_unrecovered(
+        self, client: fencedlock.Client, name: str, healed_at: float
+    ) -> str | None:
+        """Probe a lock after all contenders have ended. Return what is wrong with it, or None."""
         bounds = self.target.bounds
         lock = probe(client, name)
         if not lock.acquire(timeout=max(0.0, healed_at + bounds.settle_seconds - now_seconds())):
-            self._recorder.write(
-                "run",
-                NOTE,
-                "unrecovered",
-                name,
-                text=f"a probe does not get the lock: {client.inspect(name)}",
-            )
-            return
+            return f"a probe does not get the lock: {client.inspect(name)}"
         lock.release()
-        time.sleep(
-            max(
-                0.0,
-                healed_at
-                + bounds.lease_seconds
-                + bounds.expiry_seconds
-                + bounds.clock_step_seconds
-                - now_seconds(),
-            )
-        )
+        lease_seconds = bounds.lease_seconds + bounds.expiry_seconds + bounds.clock_step_seconds
+        time.sleep(max(0.0, healed_at + lease_seconds - now_seconds()))
         # A replica that was told to take over may do so only now.
         if lock.acquire(timeout=bounds.settle_seconds):
             lock.release()
         if left := self.target.leftovers(name):
-            self._recorder.write(
-                "run",
-                NOTE,
-                "unrecovered",
-                name,
-                text=f"left behind: {left}, {client.inspect(name)}",
-            )
+            return f"left behind: {left}, {client.inspect(name)}"
+        return None
 
     def _impossible(self) -> list[Violation]:
         found = [] if self.replay is None else self.replay.impossible

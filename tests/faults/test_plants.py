@@ -6,6 +6,7 @@ The simulation plants the other ones (``tests/simulation/test_simulation.py``).
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -42,3 +43,24 @@ def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
         if found & set(plant.rules):
             return
     pytest.fail(f"{MAX_TRIES} runs have not shown it; they found {found or 'nothing'}")
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    "sql",
+    [
+        ("concat_ws(chr(9), 'released',", "concat_ws(chr(9), 'lost 0',"),
+        ("RETURN fencedlock.now_v1();", "RAISE 'planted';"),
+    ],
+    ids=["every hold is lost", "every request fails"],
+)
+def test_a_bug_that_breaks_the_locks_of_the_run_itself_is_reported(
+    sql: tuple[str, str], run: Callable[..., Report], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The probes and the bystanders use the same server as the contenders."""
+    name = "short first lease"  # The contenders must know the name.
+    monkeypatch.setitem(PLANTS, name, replace(PLANTS[name], sql=sql))
+    report = run("postgresql", ("crash-after-grant",), 1, SHORTER_SECONDS, plant=name)
+    assert "recovery" in {violation.rule for violation in report.violations}
