@@ -72,6 +72,7 @@ def test_everything_goes_wrong_on_postgresql(kind: str, run: Callable[..., Repor
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(240)
 def test_a_crash_of_postgresql_after_a_grant_breaks_no_promise(run: Callable[..., Report]) -> None:
     report = run("postgresql", ("crash-after-grant",), 1, SECONDS / 6)
