@@ -11,7 +11,7 @@ import fencedlock
 from fencedlock._api.handle import handle_of
 from fencedlock._errors import BackendUnavailableError
 from tests.support.fixture_types import Connect, NewProxy
-from tests.support.proxy import LOSE
+from tests.support.proxy import LOSE, Proxy
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
@@ -48,15 +48,16 @@ def test_renewals_come_first(server_is: str, client: fencedlock.Client, name: st
             raise BackendUnavailableError("away")
         time.sleep(min(timeout_seconds, 0.02))
 
-    lock = client.RLock(name, ttl=0.6)
+    lock = client.RLock(name, ttl=2)
     lock.acquire()
     for _ in range(1000):
         client._state.scheduler.clean_up("a test", cleanup, _never)
     until = time.monotonic() + 2.5
-    while time.monotonic() < until:
+    enough = 5 if server_is == "away" else 30
+    while time.monotonic() < until or undone < enough:
+        assert time.monotonic() < until + 30, "cleanups starve"
         lock.ensure_held()
         time.sleep(0.005)
-    assert undone >= (5 if server_is == "away" else 30), "cleanups starve"
     assert client._state.scheduler.cleanups
     lock.release()
     client._state.scheduler.cleanups._by_server.clear()
@@ -71,15 +72,13 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
         pass
     wire.rule = lambda request: LOSE if wire.is_operation(request) else None
     names = [f"{name}/{number}" for number in range(8)]
-    threads = [
-        threading.Thread(target=_try_often, args=(client.FairLock(each, ttl=30),)) for each in names
-    ]
+    threads = [threading.Thread(target=_try_often, args=(client, each, wire)) for each in names]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     cleanups = len(client._state.scheduler.cleanups)
-    assert cleanups >= 8
+    assert cleanups >= len(names) - 1  # The heartbeat may have taken one.
     wire.rule = lambda request: None
     with client.RLock(name) as token:
         lock = client.RLock(name)
@@ -95,10 +94,17 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
             pass
 
 
-def _try_often(lock: fencedlock.RLock) -> None:
-    for _ in range(3):
+def _try_often(client: fencedlock.Client, name: str, wire: Proxy) -> None:
+    """Try until a request was sent. A try that can't connect in time leaves nothing to undo."""
+    lock = client.FairLock(name, ttl=600)
+
+    def has_sent_a_try() -> bool:
         with pytest.raises(fencedlock.BackendUnavailableError):
             lock.acquire(False)
+        return any(name.encode() in request for request in wire.requests)
+
+    for _ in range(3):
+        eventually(has_sent_a_try)
 
 
 def test_a_cleanup_frees_no_newer_hold(

@@ -19,6 +19,7 @@ from fencedlock._platform.clock import now_seconds
 from tests.faults.clocks import WallClock, why_not
 from tests.support.any_server import make_server
 from tests.support.fixture_types import Connect, NewContender, NewProxy
+from tests.support.hand_offs import notified_hand_off
 from tests.support.proxy import LOSE, Proxy
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
@@ -192,19 +193,10 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
         # left it.
         eventually(lambda: new.pubsub_numsub(channel)[0][1] == 1, 8)
         wanted.release()
-        begun = time.monotonic()
         assert waiter.answer() is True
-        assert time.monotonic() - begun < 1
-        wanted_again = connect(pair.wire.url, ttl=6).FairLock("wanted")
         waiter.ask("release", "wanted")
-        assert wanted_again.acquire(timeout=2)
-        waiter.tell("acquire", "wanted", timeout=10)
-        eventually(lambda: wanted_again.info().waiters)
-        begun = time.monotonic()
-        wanted_again.release()
-        assert waiter.answer() is True
-        assert time.monotonic() - begun < 1, "notifications do not come again"
-        waiter.ask("release", "wanted")
+        with notified_hand_off(connect(pair.wire.url), "wanted", waiter):
+            pass
         eventually(lambda: held.remaining() > 5)  # a renewal has reached the new master
         assert new.exists("fencedlock:{held}")
     held.release()

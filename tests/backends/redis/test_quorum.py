@@ -118,17 +118,18 @@ def test_a_hold_survives_servers_that_fail_one_after_another(
     kind: str, nodes: list[RedisServer], connect: Connect
 ) -> None:
     """A server that has forgotten the hold, or could not be asked for long, grants it anew."""
-    client = connect(url_of(nodes), ttl=1, socket_timeout=0.3)
-    lock, competitor = getattr(client, kind)("x"), connect(url_of(nodes), ttl=1).RLock("x")
+    ttl = 3
+    client = connect(url_of(nodes), ttl=ttl, socket_timeout=1)
+    lock, competitor = getattr(client, kind)("x"), connect(url_of(nodes), ttl=ttl).RLock("x")
 
     with lock:
         for node in nodes:
             restart_empty(node)
             eventually(partial(has_all, lock, [node]))
             assert not competitor.acquire(False)
-        for node in nodes:
+        for node in nodes[:2]:  # While the second is frozen, the hold depends on the first.
             node.freeze()
-            time.sleep(1.2)  # until its lease ends there
+            time.sleep(ttl + 0.2)  # until its lease ends there
             assert not lock.lost.is_set()
             node.thaw()
             eventually(partial(has_all, lock, [node]))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -17,13 +16,12 @@ from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis import sentinels
 from fencedlock._cli import main
 from tests.support.fixture_types import Connect, NewContender, NewRedis
+from tests.support.hand_offs import notified_hand_off
 from tests.support.servers import RedisServer, SentinelService, wait_for_replicas
 from tests.support.waiting import eventually
 
 TTL_SECONDS = 20
 """More than one and a half times as long as a failover takes."""
-
-SOON_SECONDS = 1.0
 
 
 @pytest.fixture
@@ -85,16 +83,16 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock(
     after = service.wait_for_another(before)
     token = int(lock.token)
     with after.client() as raw:
-        eventually(lambda: b" " in (raw.hget("fencedlock:{x}", "beat") or b""), SOON_SECONDS * 5)
-        eventually(lambda: raw.zcard("fencedlock:{x}:queue") == 1, SOON_SECONDS * 5)
-        eventually(lambda: raw.pubsub_channels("fencedlock:inbox:*"), SOON_SECONDS * 5)
+        eventually(lambda: b" " in (raw.hget("fencedlock:{x}", "beat") or b""))
+        eventually(lambda: raw.zcard("fencedlock:{x}:queue") == 1)
+        eventually(lambda: raw.pubsub_channels("fencedlock:inbox:*"))
     lock.ensure_held()
-    begun = time.monotonic()
     lock.release()
     assert waiter.answer() is True
-    assert time.monotonic() - begun < SOON_SECONDS
     assert int(waiter.ask("token", "x")) > token
     waiter.ask("release", "x")
+    with notified_hand_off(holder, "x", waiter):
+        pass
 
 
 @pytest.mark.slow
