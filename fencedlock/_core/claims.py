@@ -101,17 +101,6 @@ class BoundLock(Protocol):
 
 
 @runtime_checkable
-class ExpiringLock(BoundLock, Protocol):
-    """A lock whose detached hold can be changed in place. etcd and quorums have no such locks."""
-
-    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
-        """Make the detached hold with this token end after ``seconds``, or at once if that is 0.
-
-        Return False if the hold had already ended.
-        """
-
-
-@runtime_checkable
 class BlockableLock(BoundLock, Protocol):
     """A lock that a transaction of another program can block. Only PostgreSQL has such locks."""
 
@@ -547,9 +536,9 @@ class Hold:
     - ``siblings``: the hold adds and removes its own entry with single dictionary operations. If
       the owner is a handle, the removal takes ``STATE_MUTEX``, because another thread may have
       replaced the entry.
-    - ``granted``, ``claim_id``, and the first values of ``deadline`` and ``unconfirmed``: by the
-      claimant, before any other thread knows the hold.
-    - ``renew_until``, ``acquirer``, ``release_deadline``, ``is_detached``, ``token``: by the thread
+    - ``token``, ``granted``, ``claim_id``, and the first values of ``deadline`` and
+      ``unconfirmed``: by the claimant, before any other thread knows the hold.
+    - ``renew_until``, ``acquirer``, ``release_deadline``, ``is_detached``: by the thread
       that is acting as the owner, without a mutex.
     - ``successor``, ``closed_until``: by the one thread that has ended the hold, without a mutex.
     """
@@ -734,11 +723,6 @@ class Hold:
             return FencingToken(self.claim.bound.name, self.token)
         tokens = self.fencing_tokens
         return tokens[0] if len(tokens) == 1 else cast("FencingToken", tokens)
-
-    def raise_token(self, token: int) -> None:
-        """Pass this token to the successor. It must not be less than the hold's own token."""
-        assert token >= self.token
-        self.token = token
 
     def note_accepted(self, token: FencingToken, transaction: CheckedTransaction | None) -> None:
         """Record that a fence has accepted this token, if the token belongs to this hold."""

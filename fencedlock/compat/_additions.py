@@ -1,4 +1,4 @@
-"""The features that a drop-in adds to its original: a fencing token, renewal, and a bridge.
+"""The features that a drop-in adds to its original: a fencing token and renewal.
 
 They live in a separate object, because programs subclass the originals and may use any private name
 in their subclasses.
@@ -6,26 +6,99 @@ in their subclasses.
 
 from __future__ import annotations
 
+import asyncio
+import copy
 import threading
+import weakref
 from collections.abc import Callable
-from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from redis.exceptions import RedisError
-
-from fencedlock._platform.clock import Deadline
 from fencedlock._token import FencingToken
-from fencedlock.compat._bridge import Bridge, Standing
-from fencedlock.compat._grants import Grant, Grants, grant_for
-from fencedlock.compat._keys import Key, text_of
+from fencedlock.compat._keys import Key, bytes_of, is_redis_error, text_of
 from fencedlock.compat._renewals import Job, TaskRenewal, ThreadRenewal
 from fencedlock.compat._steps import result_of, shielded
 
-_NATIVE_HALF_LOST = (
-    "the fencedlock lock of the same name, which a bridge lock also acquires, was lost"
-)
+
+@dataclass(slots=True, eq=False)
+class Grant:
+    """The result of one successful acquisition."""
+
+    holder: object
+    token: FencingToken | None
+    """None if the key had already expired when the token was requested, or after an error."""
+    error: Exception | None = None
+    is_released: bool = False
+
+    def is_of(self, holder: object) -> bool:
+        """Return True if this is an unreleased grant to this holder."""
+        return not self.is_released and bytes_of(self.holder) == bytes_of(holder)
+
+
+async def _grant_for(key: Key) -> Grant:
+    """Get a token for a key that was just acquired.
+
+    The original lock has already succeeded, so a server error is not raised here. It is stored, and
+    raised when the program reads the token.
+    """
+    try:
+        return Grant(key.holder, await key.issue_token())
+    except BaseException as error:
+        if isinstance(error, Exception) and is_redis_error(error):
+            # Store a copy, because the frames of the traceback would keep the lock alive.
+            return Grant(key.holder, None, copy.copy(error))
+        await key.give_up()
+        raise
+
+
+class Grants:
+    """The last grant of each thread or task that has used one lock object.
+
+    The original locks remember only the latest holder. Without this class, a task whose lock has
+    expired would read the token of the next task that shares the object, and that token passes
+    every fence.
+
+    Each thread or task adds and removes only its own entry, so there is no mutex.
+    """
+
+    def __init__(self) -> None:
+        self._by_caller: weakref.WeakKeyDictionary[object, Grant] = weakref.WeakKeyDictionary()
+
+    def add(self, grant: Grant) -> None:
+        """Remember a grant of the calling thread or task."""
+        self._by_caller[_caller()] = grant
+
+    def end(self, released: Grant | None) -> None:
+        """Record that the caller has released this grant, which may be another caller's."""
+        self._by_caller.pop(_caller(), None)
+        if released is not None:
+            released.is_released = True
+
+    def token(self, latest: Grant | None, not_owned: Callable[[str], Exception]) -> FencingToken:
+        """Return the caller's token, or the latest token if the caller has no grant of its own."""
+        own = self._by_caller.get(_caller())
+        grant = latest if own is None or own.is_released else own
+        if grant is None or grant.is_released:
+            raise not_owned(
+                "this lock object has no fencing token, because it did not acquire the lock or "
+                "has released it. Read fencing_token from the object that holds the lock"
+            )
+        if grant.error is not None:
+            error = copy.copy(grant.error)
+            error.add_note("The lock was acquired, but the request for its fencing token failed.")
+            raise error
+        if grant.token is None:
+            raise not_owned("it expired before its fencing token was issued")
+        return grant.token
+
+
+def _caller() -> object:
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:  # No event loop is running.
+        return threading.current_thread()
 
 
 class _Latest:
@@ -46,24 +119,15 @@ class Additions:
     Args:
         name: The name of the key.
         not_owned: The original's exception class for a lock that the caller does not hold.
-        bridge: The bridge to the native lock, if the drop-in has one.
         is_thread_local: Whether the original keeps its token in thread-local storage.
     """
 
-    def __init__(
-        self,
-        name: object,
-        not_owned: type[Exception],
-        bridge: Bridge | None,
-        *,
-        is_thread_local: bool,
-    ) -> None:
+    def __init__(self, name: object, not_owned: type[Exception], *, is_thread_local: bool) -> None:
         self._name = name
         # Like the original, look up threading.local now. A subclass of it would miss a patch by
         # gevent or eventlet that comes after the import, and all greenlets would share one record.
         self._storage = threading.local() if is_thread_local else SimpleNamespace()
         self._not_owned_class = not_owned
-        self._bridge = bridge
         self._grants = Grants()
 
     @property
@@ -75,32 +139,26 @@ class Additions:
         """Return the caller's fencing token."""
         return self._grants.token(self._latest.grant, self._not_owned)
 
-    async def complete(self, key: Key, deadline: Deadline, try_key: Callable[[], Any]) -> bool:
-        """Get a token for a key that was just acquired. See :meth:`Bridge.complete`."""
-        if self._bridge is None:
-            grant: Grant | None = await grant_for(key)
-        else:
-            grant = await self._bridge.complete(key, deadline, try_key)
-        if grant is not None:
-            self._grants.add(grant)
-            self._latest.grant = grant
-        return grant is not None
+    async def complete(self, key: Key) -> None:
+        """Get a token for a key that was just acquired."""
+        grant = await _grant_for(key)
+        self._grants.add(grant)
+        self._latest.grant = grant
 
     def start_renewal(self, key: Key, seconds: float) -> None:
         """Renew the key until it is released, or the lock object or its owning thread is gone."""
-        job = Job(text_of(key.name), seconds, partial(_renew, key, seconds, self._bridge))
+        job = Job(text_of(key.name), seconds, partial(key.renew, seconds))
         self._latest.renewal = TaskRenewal(job) if key.is_async else ThreadRenewal(job)
 
     async def release(self, key: Key, release_key: Callable[[], Any]) -> None:
-        """Stop the renewal, call the original's release, and end the native half and the grant."""
+        """Stop the renewal, call the original's release, and end the grant."""
         grant = self._grant_of(key)
         renewal = None if grant is None else self._latest.renewal
-        steps = self._release(key, release_key, grant, renewal)
-        # The original sends its request before it first suspends, so even a cancelled task releases
-        # the key. If our steps can suspend earlier, shielding preserves that behaviour.
-        suspends_first = key.is_async and (renewal or self._bridge)
+        steps = _release(release_key, renewal)
         try:
-            if suspends_first:
+            # The original sends its request before it first suspends, so even a cancelled task
+            # releases the key. Stopping a renewal suspends earlier, so that needs a shield.
+            if isinstance(renewal, TaskRenewal):
                 await shielded(steps)
             else:
                 await steps
@@ -108,46 +166,6 @@ class Additions:
             self._grants.end(grant)
             raise
         self._grants.end(grant)
-
-    async def _release(
-        self,
-        key: Key,
-        release_key: Callable[[], Any],
-        grant: Grant | None,
-        renewal: ThreadRenewal | TaskRenewal | None,
-    ) -> None:
-        if renewal is not None:
-            await renewal.stop()
-        if self._bridge is None:
-            await result_of(release_key())
-        elif not await self._bridge.release(key, release_key, is_acquirer=grant is not None):
-            raise self._not_owned(_NATIVE_HALF_LOST)
-
-    # --- only for bridges
-
-    @property
-    def bridge(self) -> Bridge:
-        """The bridge to the native lock."""
-        assert self._bridge is not None
-        return self._bridge
-
-    async def follow(self, key: Key) -> Standing:
-        """See :meth:`Bridge.follow`."""
-        return await self.bridge.follow(key, is_acquirer=self._grant_of(key) is not None)
-
-    async def extend(self, key: Key, extend_key: Callable[[], Any]) -> None:
-        """Call a method of the original that changes the expiry, and update the native half."""
-        try:
-            await result_of(extend_key())
-        except (RedisError, self._not_owned_class):
-            # The request may have succeeded and only its response been lost.
-            with suppress(RedisError):
-                await self.follow(key)
-            raise
-        # KEY_GONE is not an error: an expiry of 0 can delete the key, and the original reports
-        # success in that case.
-        if await self.follow(key) is Standing.NATIVE_HALF_LOST:
-            raise self._not_owned(_NATIVE_HALF_LOST)
 
     def _grant_of(self, key: Key) -> Grant | None:
         grant = self._latest.grant
@@ -160,8 +178,9 @@ class Additions:
         return error
 
 
-async def _renew(key: Key, seconds: float, bridge: Bridge | None) -> bool:
-    is_held = await key.seconds_left(renew_to=seconds) is not None
-    if bridge is None:
-        return is_held
-    return await bridge.follow(key, is_acquirer=True) is Standing.HELD
+async def _release(
+    release_key: Callable[[], Any], renewal: ThreadRenewal | TaskRenewal | None
+) -> None:
+    if renewal is not None:
+        await renewal.stop()
+    await result_of(release_key())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -29,9 +28,7 @@ This exceeds the time by which a clock that is set to the wrong time zone can be
 """
 
 _ISSUE_TOKEN = (resources.files(__package__) / "issue_token.lua").read_bytes()
-_TIME_LEFT = (resources.files(__package__) / "time_left.lua").read_bytes()
-_NO_EXPIRY = -1
-_NOT_OURS = -2
+_RENEW = (resources.files(__package__) / "renew.lua").read_bytes()
 
 _without_token_key: weakref.WeakSet[Any] = weakref.WeakSet()
 """The clients whose server never allows the token key and a lock's key in the same script.
@@ -55,10 +52,10 @@ class Key:
     """Releases the key as the original library does, and raises nothing if it is not held."""
     is_async: bool = False
 
-    async def issue_token(self, at_least: int = 0) -> FencingToken | None:
+    async def issue_token(self) -> FencingToken | None:
         """Return a token greater than those of all earlier holders, or None if the key is lost."""
         script = self.server.register_script(_ISSUE_TOKEN)
-        arguments = [self.holder, at_least, MEMORY_MS]
+        arguments = [self.holder, MEMORY_MS]
         value = None
         if self.server not in _without_token_key:
             try:
@@ -74,16 +71,10 @@ class Key:
             value = await result_of(script([self.name], arguments))
         return FencingToken(text_of(self.name), int(value)) if value else None
 
-    async def seconds_left(self, *, renew_to: float = 0.0) -> float | None:
-        """Return the seconds until the key expires, or None if the holder does not have the key.
-
-        If fewer than ``renew_to`` seconds are left, the key is first renewed to that time.
-        """
-        script = self.server.register_script(_TIME_LEFT)
-        left_ms: int = await result_of(script([self.name], [self.holder, int(renew_to * 1000)]))
-        if left_ms == _NOT_OURS:
-            return None
-        return math.inf if left_ms == _NO_EXPIRY else left_ms / 1000
+    async def renew(self, seconds: float) -> bool:
+        """Make the key last at least ``seconds``. Return False if the holder does not have it."""
+        script = self.server.register_script(_RENEW)
+        return bool(await result_of(script([self.name], [self.holder, int(seconds * 1000)])))
 
     async def give_up(self) -> None:
         """Release the key after a failed acquisition, if the server can be reached."""
@@ -116,7 +107,7 @@ def bytes_of(value: object) -> bytes:
 
 
 def text_of(name: object) -> str:
-    """Return a key's name as text, for use in its tokens and as the name of its native lock."""
+    """Return a key's name as text, for use in its tokens and in messages."""
     return bytes_of(name).decode(errors="backslashreplace")
 
 

@@ -11,10 +11,9 @@ class TimeoutTooLarge(RuntimeError): ...
 
 class Lock:
     blocking: bool
-    # The private names that _redis_lock_internals.py uses.
+    # The private names that redis_lock.py uses.
     _client: Any
     _name: str
-    def _stop_lock_renewer(self) -> None: ...
     def __init__(
         self,
         redis_client: Any,

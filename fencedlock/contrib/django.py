@@ -22,7 +22,7 @@ class LockMixin:
     """
 
     lock_class: type[redis_py.Lock] = redis_py.Lock
-    """The class of the locks, for example ``BridgeLock`` or a subclass that sets ``renews``."""
+    """The class of the locks, for example a subclass that sets ``renews``."""
 
     def lock(self, *args: Any, **kwargs: Any) -> redis_py.Lock:
         """Create a lock with the same key and server that django-redis would use.

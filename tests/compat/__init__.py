@@ -1,1 +1,1 @@
-"""The drop-ins for the locks of redis-py and python-redis-lock, and their bridges."""
+"""The drop-ins for the locks of redis-py and python-redis-lock."""

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from fencedlock.compat import _clients as clients
 from tests.support.drop_ins import (
     Locks,
 )
@@ -18,10 +17,3 @@ def locks(server: RedisServer, name: str) -> Iterator[Locks]:
     made = Locks(server.url, name)
     yield made
     made.close()
-
-
-@pytest.fixture(autouse=True)
-def _close_native_clients() -> Iterator[None]:
-    yield
-    while clients._clients:
-        clients._clients.popitem()[1].close()

@@ -21,19 +21,15 @@ import redis
 import redis.asyncio
 import redis_lock
 
-from fencedlock import Client, FencingToken
-from fencedlock._core.checks import MAX_TTL_SECONDS
-from fencedlock._core.claims import ExpiringLock
+from fencedlock import FencingToken
 from fencedlock.compat import redis_lock as our_redis_lock
 from fencedlock.compat import redis_py
-from fencedlock.compat._keys import _ISSUE_TOKEN, _TIME_LEFT
+from fencedlock.compat._keys import _ISSUE_TOKEN, _RENEW
 from fencedlock.compat._steps import result_of
-from tests.support.drop_ins import BRIDGES
 from tests.support.servers import RedisServer
 
 UNIT = 1000
 TIMES = (100 * UNIT, 300 * UNIT, 1000 * UNIT)
-"""The last one is longer than a native lock's ``token_memory``."""
 PASSING = 71 * UNIT
 OBJECTS = 3
 STEPS = 14
@@ -232,14 +228,10 @@ class RedisLock(RedisPy):
 
 LIBRARIES: dict[Any, RedisPy] = {
     redis_py.Lock: RedisPy(),
-    redis_py.BridgeLock: RedisPy(),
     redis_py.AsyncLock: AsyncRedisPy(),
-    redis_py.AsyncBridgeLock: AsyncRedisPy(),
     our_redis_lock.Lock: RedisLock(),
-    our_redis_lock.BridgeLock: RedisLock(),
 }
 ACQUISITIONS = ("acquire", "wait if free")
-EXTENSIONS = ("extend", "reacquire")
 
 
 def generate(library: RedisPy, seed: int) -> Sequence:
@@ -267,8 +259,6 @@ class Totals:
     steps: int = 0
     acquisitions: int = 0
     errors: int = 0
-    cut_short: int = 0
-    """The sequences that reached the documented difference of a bridge, and ended there."""
 
 
 class Run:
@@ -279,18 +269,6 @@ class Run:
         self._library = bench.library
         self._locks = locks
         self._token: FencingToken | None = None
-        self._has_native_half = False
-        self._acquired: dict[int, bytes | None] = {}
-        """The value that each bridge has last written to the key."""
-
-    def meets_known_difference(self, step: Step) -> bool:
-        """A bridge gives up a key that it has acquired if only that key, with its value, is left.
-
-        That takes a program without a bridge, or a failed acquisition, that uses the same value.
-        """
-        value = self._bench.admin.get(KEY)
-        is_its_own = value is not None and self._acquired.get(step.actor) == value
-        return is_its_own and not self._has_native_half
 
     async def take(self, step: Step) -> Observation:
         admin = self._bench.admin
@@ -298,7 +276,7 @@ class Run:
         value, left_ms = admin.pipeline().get(KEY).pttl(KEY).execute()
         holders = [self._library.holder_of(lock) for lock in self._locks]
         units_left = {-2: None, -1: math.inf}.get(left_ms, round(left_ms / 1000 / UNIT))
-        self._check_additions(step, outcome, value, units_left)
+        self._check_token(step, outcome)
         return Observation(outcome, [each and each == value for each in holders], units_left)
 
     async def _outcome_of(self, step: Step) -> object:
@@ -319,45 +297,26 @@ class Run:
         finally:
             bench.network.failure = None
 
-    def _check_additions(
-        self, step: Step, outcome: object, value: bytes | None, units_left: float | None
-    ) -> None:
-        """Check what the original does not have: rising tokens, and a bridge's native half."""
+    def _check_token(self, step: Step, outcome: object) -> None:
+        """Check that tokens rise. The original has none."""
         lock = self._locks[step.actor]
-        is_bridge = isinstance(lock, BRIDGES)
-        had_native_half = self._has_native_half
-        if step.action in ACQUISITIONS and outcome is True:
-            self._has_native_half = is_bridge
-            if is_bridge:
-                self._acquired[step.actor] = value
-            if type(lock) is not self._library.original:
-                assert self._token is None or lock.fencing_token > self._token
-                self._token = lock.fencing_token
-        elif value is None or (step.action in EXTENSIONS and not is_bridge):
-            self._has_native_half = False
-        if self._has_native_half:
-            left = self._bench.native.inspect(KEY).remaining
-            is_for_ever = left > MAX_TTL_SECONDS - STEPS * PASSING
-            found = math.inf if is_for_ever else round(left / UNIT)
-            assert found == units_left, f"the native half has {found} left, the key {units_left}"
-        elif had_native_half and is_bridge and step.action == "release":
-            assert not self._bench.native.inspect(KEY).locked, "the native half is left"
+        is_ours = type(lock) is not self._library.original
+        if is_ours and step.action in ACQUISITIONS and outcome is True:
+            assert self._token is None or lock.fencing_token > self._token
+            self._token = lock.fencing_token
 
 
 class Bench:
     """Compares one of our classes with its original. The server must be that of one test."""
 
-    def __init__(self, cls: Any, server: RedisServer, native: Client) -> None:
+    def __init__(self, cls: Any, server: RedisServer) -> None:
         self.library = next(LIBRARIES[each] for each in cls.__mro__ if each in LIBRARIES)
-        self.native = native
         self.admin: Any = server.client()
-        scripts = {self.admin.register_script(each).sha for each in (_ISSUE_TOKEN, _TIME_LEFT)}
+        scripts = {self.admin.register_script(each).sha for each in (_ISSUE_TOKEN, _RENEW)}
         self.network = Network(scripts)
         self.totals = Totals()
         self._port = server.port
-        self._cls = type(
-            cls.__name__, (cls,), {"client": native} if issubclass(cls, BRIDGES) else {}
-        )
+        self._cls = cls
 
     def compare(self, seeds: range) -> Totals:
         """Raise AssertionError at the first difference."""
@@ -369,11 +328,6 @@ class Bench:
         left_ms = self.admin.pttl(KEY)
         if left_ms > 0:
             self.admin.pexpire(KEY, left_ms - 1000 * PASSING)
-        info = self.native.inspect(KEY)
-        if info.token is not None:
-            bound = self.native._state.backend.bind_lock(KEY)
-            assert isinstance(bound, ExpiringLock)
-            bound.expire_detached(info.token, max(0, info.remaining - PASSING), 60)
 
     async def _compare(self, seeds: range) -> None:
         clients = [
@@ -398,7 +352,7 @@ class Bench:
         try:
             expected = await self._run(client, sequence, [original] * OBJECTS)
             found = await self._run(client, sequence, classes)
-            for number, (ours, theirs) in enumerate(zip(found, expected, strict=False)):
+            for number, (ours, theirs) in enumerate(zip(found, expected, strict=True)):
                 assert ours == theirs, f"step {number}: {ours}, but the original: {theirs}"
         except AssertionError as error:
             steps = [f"{number}: {step}" for number, step in enumerate(sequence.steps)]
@@ -406,8 +360,7 @@ class Bench:
             raise
         self.totals.sequences += 1
         self.totals.steps += len(found)
-        self.totals.cut_short += len(found) < len(expected)
-        for step, observation in zip(sequence.steps, found, strict=False):
+        for step, observation in zip(sequence.steps, found, strict=True):
             self.totals.acquisitions += step.action in ACQUISITIONS and observation.outcome is True
             self.totals.errors += isinstance(observation.outcome, type)
 
@@ -418,13 +371,8 @@ class Bench:
             for cls, options in zip(classes, sequence.options, strict=True)
         ]
         run = Run(self, locks)
-        observations = []
         try:
-            for step in sequence.steps:
-                if run.meets_known_difference(step):
-                    break
-                observations.append(await run.take(step))
+            return [await run.take(step) for step in sequence.steps]
         finally:
             for lock in locks:
                 self.library.close(lock)
-        return observations

@@ -7,23 +7,22 @@ from typing import Any
 
 import pytest
 
-from fencedlock.compat import redis_lock, redis_py
+from fencedlock.compat import redis_py
 from tests.compat.differential import LIBRARIES, Bench
 from tests.support.drop_ins import label
 from tests.support.everyday import examples
-from tests.support.fixture_types import Connect, NewRedis
+from tests.support.fixture_types import NewRedis
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("cls", LIBRARIES, ids=label)
-def test_results_and_errors_agree(cls: type, own_server: NewRedis, connect: Connect) -> None:
+def test_results_and_errors_agree(cls: type, own_server: NewRedis) -> None:
     server = own_server()
     count = int(os.environ.get("FENCEDLOCK_EXAMPLES", examples(300)))
-    totals = Bench(cls, server, connect(server.url)).compare(range(count))
+    totals = Bench(cls, server).compare(range(count))
     print(label(cls), totals)
     assert totals.acquisitions > count / 2
     assert totals.errors > count
-    assert totals.cut_short < count / 10
 
 
 class RestartsItsTimeout(redis_py.Lock):
@@ -38,29 +37,11 @@ class ForgetsItsTokenFirst(redis_py.AsyncLock):
         await super().do_release(expected_token)
 
 
-class ExtendsOnlyTheKey(redis_py.BridgeLock):
-    do_extend = redis_py.Lock.do_extend
-
-
-class ReleasesOnlyTheKey(redis_lock.BridgeLock):
-    release = redis_lock.OriginalLock.release  # type: ignore[attr-defined]
-
-
-@pytest.mark.parametrize(
-    ("cls", "words"),
-    [
-        (RestartsItsTimeout, "but the original"),
-        (ForgetsItsTokenFirst, "but the original"),
-        (ExtendsOnlyTheKey, "the native half has"),
-        (ReleasesOnlyTheKey, "the native half is left"),
-    ],
-)
+@pytest.mark.parametrize("cls", [RestartsItsTimeout, ForgetsItsTokenFirst])
 @pytest.mark.slow
-def test_a_planted_difference_is_found(
-    cls: type, words: str, own_server: NewRedis, connect: Connect
-) -> None:
+def test_a_planted_difference_is_found(cls: type, own_server: NewRedis) -> None:
     server = own_server()
-    bench = Bench(cls, server, connect(server.url))
-    with pytest.raises(AssertionError, match=words):
+    bench = Bench(cls, server)
+    with pytest.raises(AssertionError, match="but the original"):
         bench.compare(range(1000))
     print(cls.__name__, "was caught after", bench.totals.sequences, "sequences")

@@ -20,19 +20,18 @@ import valkey
 
 import fencedlock
 from fencedlock.compat import _steps as steps
-from fencedlock.compat import client_of, redis_lock, redis_py
+from fencedlock.compat import redis_lock, redis_py
 from fencedlock.compat._keys import _ISSUE_TOKEN, TOKEN_KEY
-from tests.support.drop_ins import BRIDGES, DROP_INS, NOT_OWNED, Locks, each_of, original_of
+from tests.support.drop_ins import DROP_INS, NOT_OWNED, Locks, each_of, original_of
 from tests.support.fixture_types import NewProxy, NewRedis
 from tests.support.proxy import HOLD, HOLD_AND_CUT
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
-ALL = (*DROP_INS, *BRIDGES)
 ISSUE_TOKEN = redis.Redis().register_script(_ISSUE_TOKEN).sha.encode()
 
 
-@each_of(*ALL)
+@each_of(*DROP_INS)
 def test_old_and_new_workers_exclude_each_other(cls: type, locks: Locks) -> None:
     old, new = locks(original_of(cls)), locks(cls)
     for holder, competitor in ((old, new), (new, old)):
@@ -43,7 +42,7 @@ def test_old_and_new_workers_exclude_each_other(cls: type, locks: Locks) -> None
         assert not holder.owned()
 
 
-@each_of(*ALL)
+@each_of(*DROP_INS)
 def test_a_hold_ends_at_its_timeout_while_the_holder_lives(cls: type, locks: Locks) -> None:
     first, second = locks(cls, 1), locks(cls, 600)
     assert first.acquire()
@@ -65,14 +64,10 @@ def test_a_hold_ends_at_its_timeout_while_the_holder_lives(cls: type, locks: Loc
     "lock",
     [
         "redis_py.Lock(r, 'lock:' + name, 600)",
-        "redis_py.BridgeLock(r, 'lock:' + name, None)",
         "redis_lock.Lock(r, name)",
-        "redis_lock.BridgeLock(r, name, 600)",
     ],
 )
-def test_a_hold_outlasts_its_process(
-    lock: str, end: str, server: RedisServer, client: fencedlock.Client, name: str
-) -> None:
+def test_a_hold_outlasts_its_process(lock: str, end: str, server: RedisServer, name: str) -> None:
     program = f"""if True:
         import os, sys, redis
         from fencedlock.compat import redis_lock, redis_py
@@ -85,11 +80,9 @@ def test_a_hold_outlasts_its_process(
     """
     said = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert said.split() == ["True", "False", "False"]
-    if "Bridge" in lock:
-        assert not client.Lock(f"lock:{name}").acquire(timeout=0.3)
 
 
-@each_of(*ALL)
+@each_of(*DROP_INS)
 def test_another_object_extends_and_releases(cls: type, locks: Locks, raw: Any) -> None:
     holder = locks(cls)
     assert holder.acquire()
@@ -100,7 +93,7 @@ def test_another_object_extends_and_releases(cls: type, locks: Locks, raw: Any) 
     assert not holder.locked()
 
 
-@each_of(*ALL)
+@each_of(*DROP_INS)
 def test_deleting_the_key_clears_a_stale_lock(cls: type, locks: Locks, raw: Any) -> None:
     stale, following = locks(cls, None), locks(cls)
     assert stale.acquire()
@@ -111,7 +104,7 @@ def test_deleting_the_key_clears_a_stale_lock(cls: type, locks: Locks, raw: Any)
     assert following.owned()
 
 
-@each_of(*ALL)
+@each_of(*DROP_INS)
 def test_unit_tests_on_fakeredis(cls: type, locks: Locks) -> None:
     pytest.importorskip("lupa")
     fake: Any = fakeredis.FakeAsyncRedis if "Async" in cls.__name__ else fakeredis.FakeRedis
@@ -123,10 +116,6 @@ def test_unit_tests_on_fakeredis(cls: type, locks: Locks) -> None:
     assert not second.acquire()
     first.set_expiry(60)
     token = first.token
-    if cls in BRIDGES:
-        native = client_of(fake(server=shared))
-        assert native.source.startswith("memory://")
-        assert 0 < native.inspect(locks.key).remaining < 61
     first.release()
     assert second.acquire()
     assert second.token > token
@@ -180,7 +169,7 @@ def test_a_lost_request_for_the_token_fails_only_the_token(
     lock.release()
 
 
-@each_of(*ALL)
+@each_of(*DROP_INS)
 def test_an_interrupted_acquisition_leaves_no_key(
     cls: type, locks: Locks, server: RedisServer, proxy: NewProxy
 ) -> None:
@@ -228,7 +217,7 @@ def test_an_interrupted_acquisition_leaves_no_key(
     assert not locks(cls).locked()
 
 
-@each_of(*ALL)
+@each_of(*DROP_INS)
 def test_tokens_rise_after_a_clock_step_and_an_empty_restart(
     cls: type, locks: Locks, own_server: NewRedis
 ) -> None:
@@ -266,9 +255,8 @@ def test_released_names_leave_one_key(cls: type, locks: Locks, own_server: NewRe
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["cluster", "sentinel"])
-def test_clusters_and_sentinel(topology: str, locks: Locks, own_server: Any, connect: Any) -> None:
+def test_clusters_and_sentinel(topology: str, locks: Locks, own_server: Any) -> None:
     server = own_server(topology)
-    native = connect(server.url)
     sentinel = None
     if topology == "sentinel":
         hosts = server.url.split("/")[2].split(",")
@@ -276,14 +264,12 @@ def test_clusters_and_sentinel(topology: str, locks: Locks, own_server: Any, con
     raw = sentinel.master_for(server.url.split("/")[3]) if sentinel else server.client()
     for locks.key in ("plain", "{user}:tagged", "odd}brace", "empty{}tag"):
         tokens = []
-        for cls in (redis_py.Lock, redis_py.BridgeLock, redis_py.Lock):
-            lock = locks(cls, server=raw)
+        for _ in range(3):
+            lock = locks(redis_py.Lock, server=raw)
             assert lock.acquire()
             lock.set_expiry(6000)
-            assert (native.inspect(locks.key).remaining > 5000) == (cls in BRIDGES)
             tokens.append(lock.token)
             lock.release()
-            assert not native.inspect(locks.key).locked
         assert tokens == sorted(set(tokens))
     assert len(list(raw.scan_iter(f"{TOKEN_KEY}*"))) == (1 if sentinel else 4)
     for each in sentinel.sentinels if sentinel else ():
@@ -311,11 +297,11 @@ def test_unit_tests_with_a_mock_for_redis(cls: type, locks: Locks) -> None:
     assert locks(cls, server=mock.MagicMock()).acquire()
 
 
-@each_of(*ALL)
+@each_of(*DROP_INS)
 def test_a_subclass_may_use_any_private_name(cls: type, locks: Locks) -> None:
     lock, original = locks(cls).lock, locks(original_of(cls)).lock
     added = {name for name in set(dir(lock)) - set(dir(original)) if not name.startswith("__")}
-    assert added <= {"_fencedlock", "client", "fencing_token", "renews", "token_key"}
+    assert added <= {"_fencedlock", "fencing_token", "renews", "token_key"}
 
 
 def test_a_task_whose_lock_has_expired_keeps_its_stale_token(
@@ -339,12 +325,11 @@ def test_a_task_whose_lock_has_expired_keeps_its_stale_token(
 def test_a_forked_child_releases(server: RedisServer, name: str) -> None:
     program = f"""if True:
         import os, redis, fencedlock.compat.redis_py as ours
-        from fencedlock.compat import client_of
-        lock = ours.BridgeLock(redis.Redis.from_url({server.url!r}), {name!r}, 60)
+        lock = ours.Lock(redis.Redis.from_url({server.url!r}), {name!r}, 60)
         lock.renews = True
         lock.acquire()
         os.wait() if os.fork() else lock.release()
-        os._exit(lock.locked() or client_of(lock.redis).inspect({name!r}).locked)
+        os._exit(lock.locked())
     """
     subprocess.run([sys.executable, "-c", program], check=True)
 
@@ -359,14 +344,6 @@ def test_the_original_works_after_our_class_was_used_first(server: RedisServer, 
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@each_of(*DROP_INS)
-def test_only_a_bridge_takes_a_native_client(
-    cls: type, locks: Locks, client: fencedlock.Client
-) -> None:
-    with pytest.raises(fencedlock.ConfigurationError, match="subclass of BridgeLock"):
-        locks(type("Mine", (cls,), {"client": client}))
-
-
 # --- renewal
 
 
@@ -374,7 +351,7 @@ def renewed(cls: type) -> type:
     return type("Renewed", (cls,), {"renews": True})
 
 
-RENEWABLE = each_of(*[cls for cls in ALL if not issubclass(cls, redis_lock.Lock)])
+RENEWABLE = each_of(*[cls for cls in DROP_INS if not issubclass(cls, redis_lock.Lock)])
 
 
 def wait_for_renewal(raw: Any, key: str) -> None:
@@ -394,20 +371,14 @@ def test_renewal_on_request(
     cls: type,
     locks: Locks,
     raw: Any,
-    client: fencedlock.Client,
     server: RedisServer,
     proxy: NewProxy,
 ) -> None:
     link = proxy(server)
     lock = locks(renewed(cls), 6, link.url)
     assert lock.acquire()
-    acquired_at = time.monotonic()
     link.cut()
     wait_for_renewal(raw, locks.key)
-    if cls in BRIDGES:
-        eventually(
-            lambda: time.monotonic() + client.inspect(locks.key).remaining > acquired_at + 6.5
-        )
     lock.set_expiry(600)
     sent = len(link.requests)
     eventually(lambda: len(link.requests) > sent + 1)
@@ -442,7 +413,7 @@ def test_renewal_reports_a_loss(
     assert raw.ttl(locks.key) == -1
 
 
-@each_of(redis_py.AsyncLock, redis_py.AsyncBridgeLock)
+@each_of(redis_py.AsyncLock)
 def test_a_cancelled_scope_releases(cls: type, server: RedisServer, name: str) -> None:
     """anyio, and so FastAPI, cancels every await in a cancelled scope."""
 

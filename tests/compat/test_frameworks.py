@@ -70,7 +70,7 @@ BEAT_TIMEOUT_MS = 5000
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lock", ["original", "Lock", "BridgeLock"])
+@pytest.mark.parametrize("lock", ["original", "Lock"])
 def test_the_standby_of_redbeat_takes_over_from_a_frozen_leader(
     lock: str, own_server: NewRedis, tmp_path: Path
 ) -> None:

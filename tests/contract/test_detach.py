@@ -20,7 +20,6 @@ from fencedlock import LockLostError, NotOwnedError
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.claims import ExpiringLock
 from fencedlock.testing import lose
 from tests.support.contenders import Contender
 from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY
@@ -722,25 +721,3 @@ def test_a_secret_that_is_passed_as_the_name_is_not_shown(
         client.attach(name, secret)
     assert secret not in str(caught.value)
     client.attach(secret, name).release()
-
-
-def test_the_expiry_of_a_detached_hold_is_changed_by_its_token(
-    client: fencedlock.Client, name: str, server_kind: str
-) -> None:
-    bound = client._state.backend.bind_lock(name)
-    if not isinstance(bound, ExpiringLock):
-        assert server_kind.startswith("etcd")
-        return
-    lock = client.Lock(name)
-    lock.acquire()
-    token = int(lock.token)
-    assert not bound.expire_detached(token, 0, 60)  # it is not detached yet
-    lock.detach(ttl=600)
-    assert not bound.expire_detached(token - 1, 0, 60)
-    for seconds in (30 * 86400, 300):
-        assert bound.expire_detached(token, seconds, 60)
-        assert seconds - 100 < client.inspect(name).remaining <= seconds
-    assert bound.expire_detached(token, 0, 60)
-    assert not bound.expire_detached(token, 600, 60)
-    with lock:
-        assert not lock.abandoned

@@ -16,7 +16,6 @@ from mysql.connector.connection import MySQLConnection
 from mysql.connector.pooling import MySQLConnectionPool, PooledMySQLConnection
 
 from fencedlock import ConfigurationError
-from fencedlock.compat import _redis_lock_internals as internals
 from fencedlock.compat import redis_lock
 from fencedlock.compat._python_redis_lock import Lock as OriginalLock
 from fencedlock.contrib.django import _primary_of
@@ -72,10 +71,9 @@ def test_the_internals_of_python_redis_lock_are_found(monkeypatch: pytest.Monkey
     monkeypatch.setattr(OriginalLock, "register_scripts", lambda _: None)
     server = mock.MagicMock()
     lock = redis_lock.Lock(server, "orders", strict=False)
-    assert internals.server_of(lock) is server
-    assert internals.key_name_of(lock) == "lock:orders"
-    assert internals.copy_without_auto_renewal(lock).id == lock.id
-    internals.stop_auto_renewal(lock)
+    key = redis_lock._key_of(lock)
+    assert key.server is server
+    assert key.name == "lock:orders"
 
 
 def test_an_incompatible_python_redis_lock_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,5 +81,5 @@ def test_an_incompatible_python_redis_lock_is_reported(monkeypatch: pytest.Monke
         self._client = None
 
     monkeypatch.setattr(OriginalLock, "__init__", init)
-    with pytest.raises(ConfigurationError, match="has no _name, _lock_renewal_thread"):
+    with pytest.raises(ConfigurationError, match="has no _name:"):
         redis_lock.Lock(None, "orders")

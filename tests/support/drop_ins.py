@@ -21,9 +21,6 @@ from fencedlock.compat._steps import result_of
 DROP_INS = (redis_py.Lock, redis_py.AsyncLock, redis_lock.Lock)
 
 
-BRIDGES = (redis_py.BridgeLock, redis_py.AsyncBridgeLock, redis_lock.BridgeLock)
-
-
 NOT_OWNED = (redis.exceptions.LockNotOwnedError, redis_lock.NotAcquired)
 
 

@@ -52,7 +52,7 @@ def _lock_delay_of(claim: Claim) -> float:
 
 
 class MemoryLock:
-    """Implements :class:`~fencedlock._core.claims.ExpiringLock`, a ``BoundLock``.
+    """Implements :class:`~fencedlock._core.claims.BoundLock`.
 
     Each call to the stored lock is atomic, and stands for a request to a server. Waiters and
     clients are notified afterwards, when the mutex of the store is no longer held.
@@ -103,13 +103,6 @@ class MemoryLock:
         for claim in ended:
             _session_of(claim).hold_ended()
         return bool(ended)
-
-    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
-        self._hand_off()
-        if not self._stored.expire_detached(token, seconds):
-            return False
-        self._hand_off()
-        return True
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         self._stored.raise_floor(token)

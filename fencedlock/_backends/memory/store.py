@@ -193,8 +193,6 @@ class StoredLock:
             self.grants[owner] = grant
             grant.until = hold.closed_until
             grant.depth = 1
-            grant.token = hold.token
-            self._issued = max(self._issued, hold.token)
             return True
 
     def withdraw(self, claim: Claim) -> None:
@@ -261,18 +259,6 @@ class StoredLock:
             for owner in found:
                 self._end(owner, abandoned=True)
         return list(found.values())
-
-    def expire_detached(self, token: int, seconds: float) -> bool:
-        """Make a detached hold end after ``seconds``. Return False if it had already ended."""
-        with _mutex:
-            detached = [owner for owner in self.grants if owner.startswith(DETACHED)]
-            if not detached or self.grants[detached[0]].token != token:
-                return False
-            if seconds:
-                self.grants[detached[0]].until = now_seconds() + seconds
-            else:
-                self._end(detached[0], abandoned=False)
-            return True
 
     def raise_floor(self, token: int) -> None:
         """Make every later token greater than this one."""

@@ -82,7 +82,7 @@ Pollers = weakref.WeakValueDictionary[str, ClaimState]
 
 
 class PostgreSQLLock:
-    """One lock. Implements ``ExpiringLock`` and ``BlockableLock``, and is immutable."""
+    """One lock. Implements ``BlockableLock``, and is immutable."""
 
     def __init__(self, server: Server, name: str, pollers: Pollers) -> None:
         self.name: str = name
@@ -222,7 +222,7 @@ class PostgreSQLLock:
         return (
             f"SELECT fencedlock.release_v1({self._key_and_name}, '{hold.claim_id}', "
             f"{hold.granted}, {hold.claim.backend_state.deadline_us}, {_text(hold.successor)}, "
-            f"{succession_us}, {hold.token}, {self._is_durable}, {deadline_us})"
+            f"{succession_us}, {self._is_durable}, {deadline_us})"
         )
 
     def read_release_response(self, value: str, reply: Reply) -> ReleaseResponse:
@@ -279,10 +279,6 @@ class PostgreSQLLock:
             has_signalled = True
             time.sleep(TERMINATION_POLL_SECONDS)
         return has_signalled
-
-    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
-        arguments = f"'{self.key}', {token:d}, {_us(seconds)}, {self._is_durable}"
-        return self._call("expire_v1", arguments, timeout_seconds, attempts=2).values == ["done"]
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         arguments = f"{self._key_and_name}, {token:d}"

@@ -809,13 +809,12 @@ BEGIN
 END $$;
 
 -- Ends a hold and offers the lock to the next waiter. With a successor, the lock instead stays
--- closed for p_succession_us, and belongs to that successor with the token p_successor_token.
+-- closed for p_succession_us, and belongs to that successor with the same token.
 -- p_tombstone_us: until when an unanswered request of the claim may still arrive, or 0.
 -- Returns: released | lost <the highest token that is known to have been released, or 0>
 CREATE OR REPLACE FUNCTION fencedlock.release_v1(
     p_key text, p_long_name text, p_claim text, p_token bigint, p_tombstone_us bigint,
-    p_successor text, p_succession_us bigint, p_successor_token bigint, p_is_durable boolean,
-    p_deadline_us bigint
+    p_successor text, p_succession_us bigint, p_is_durable boolean, p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
@@ -839,7 +838,7 @@ BEGIN
     END IF;
     l := fencedlock.load_v1(p_key, now_us);
     -- An earlier copy of this request may have done the work, without becoming durable.
-    IF l.claim = p_successor AND l.token = p_successor_token THEN
+    IF l.claim = p_successor AND l.token = p_token THEN
         PERFORM fencedlock.confirm_v1() WHERE p_is_durable;
         RETURN 'released';
     END IF;
@@ -865,7 +864,6 @@ BEGIN
         RETURN concat_ws(chr(9), 'released', fencedlock.free_v1(l, false, p_is_durable));
     END IF;
     l.claim := p_successor;
-    l.token := p_successor_token;
     l.depth := 1;
     l.operation := 0;
     RETURN concat_ws(chr(9), 'released', fencedlock.set_lease_v1(l, p_succession_us, p_is_durable));
@@ -940,25 +938,6 @@ BEGIN
         reply := 'signalled';
     END LOOP;
     RETURN reply;
-END $$;
-
--- Makes the detached hold with this token end after p_lease_us. Returns 'done' or 'lost'.
-CREATE OR REPLACE FUNCTION fencedlock.expire_v1(
-    p_key text, p_token bigint, p_lease_us bigint, p_is_durable boolean, p_deadline_us bigint
-) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
-DECLARE
-    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
-    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
-    is_held boolean := l.token = p_token AND l.until_us > fencedlock.now_v1();
-BEGIN
-    IF (is_held AND starts_with(l.claim, 'detached:')) IS NOT TRUE THEN
-        PERFORM fencedlock.confirm_v1()  -- as in force_release_v1
-        WHERE p_is_durable AND l.claim IS NULL AND l.token = p_token;
-        RETURN 'lost';
-    ELSIF p_lease_us = 0 THEN
-        RETURN concat_ws(chr(9), 'done', fencedlock.free_v1(l, false, p_is_durable));
-    END IF;
-    RETURN concat_ws(chr(9), 'done', fencedlock.set_lease_v1(l, p_lease_us, p_is_durable));
 END $$;
 
 -- Makes every later token greater than this one. The tokens still follow the clock, at a distance,

@@ -252,12 +252,6 @@ class RedisLock:
             reply, sent = self._server.call(packed, timeout_seconds)
         return reply == b"+forced\r\n" or sent > 1
 
-    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
-        lease_ms = str(whole_ms(seconds))
-        packed = self._scripts.expire.pack(self._keys, str(token), lease_ms, self._server.channels)
-        reply, _ = self._server.call(packed, timeout_seconds, attempts=2)
-        return reply in (b"+done\r\n", b"+released\r\n")
-
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         packed = self._scripts.raise_floor.pack(self._keys, str(token))
         self._server.call(packed, timeout_seconds, attempts=2)

@@ -140,7 +140,6 @@ class Scripts:
         self.lift: Script = Script("lift", 3, constants, keys=1)
         self.withdraw: Script = Script("withdraw", 4, constants, keys)
         self.force_release: Script = Script("force_release", 2, constants, keys)
-        self.expire: Script = Script("expire", 3, constants, keys)
         self.inspect: Script = Script("inspect", 0, constants, keys)
         self.inspect_holder: Script = Script("inspect", 1, constants, keys)
         self.raise_floor: Script = Script("raise_floor", 1, constants, keys)

@@ -55,7 +55,7 @@ def acquire(
 
 
 def release(connection: Any, key: str, claim: str, token: str) -> list[str]:
-    arguments = f"'{key}', NULL, '{claim}', {token}, 0, NULL, 0, {token}, false, {NEVER_US}"
+    arguments = f"'{key}', NULL, '{claim}', {token}, 0, NULL, 0, false, {NEVER_US}"
     return call(connection, f"release_v1({arguments})")
 
 

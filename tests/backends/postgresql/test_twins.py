@@ -29,7 +29,7 @@ CALLS = [
         f"{NOW_US})"
         for mode, floor, is_durable in [("try", 0, True), ("join", NOW_US + 3, False)]
     ),
-    f"release_v1('k', NULL, 'a', 5, 0, NULL, 0, 5, true, {NOW_US})",
+    f"release_v1('k', NULL, 'a', 5, 0, NULL, 0, true, {NOW_US})",
 ]
 
 

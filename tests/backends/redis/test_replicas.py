@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
 
 import pytest
 
@@ -99,11 +98,6 @@ def _prepare(operation: str, client: fencedlock.Client, name: str) -> Callable[[
     assert lock.acquire(timeout=60)
     if operation == "attach":
         return partial(lock.attach, lock.detach())
-    if operation == "expire":
-        token = int(lock.token)
-        lock.detach()
-        bound: Any = client._state.backend.bind_lock(name)
-        return partial(bound.expire_detached, token, 60, 4)
     if operation == "keep":
         return partial(lock.release, keep=60)
     return lock.detach if operation == "detach" else lock.renew
@@ -111,7 +105,7 @@ def _prepare(operation: str, client: fencedlock.Client, name: str) -> Callable[[
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "operation", ["detach", "keep", "raise_floor", "expire", "attach", "renew", "acquire", "permit"]
+    "operation", ["detach", "keep", "raise_floor", "attach", "renew", "acquire", "permit"]
 )
 def test_a_repeated_request_that_finds_its_work_done_has_to_be_confirmed_too(
     operation: str,

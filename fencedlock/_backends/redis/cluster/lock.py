@@ -219,10 +219,5 @@ class ClusterLock:
     def force_release(self, token: int, timeout_seconds: float) -> bool:
         return self._ask(lambda lock, left: lock.force_release(token, left), timeout_seconds)
 
-    def expire_detached(self, token: int, seconds: float, timeout_seconds: float) -> bool:
-        return self._ask(
-            lambda lock, left: lock.expire_detached(token, seconds, left), timeout_seconds
-        )
-
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         self._ask(lambda lock, left: lock.raise_floor(token, left), timeout_seconds)

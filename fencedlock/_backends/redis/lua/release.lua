@@ -6,7 +6,7 @@
 -- KEYS: see keys.lua
 -- ARGV: 1 claim, 2 token, 3 tombstone_until_us (0 if no request of this claim is outstanding),
 --       4 channels (see queue.lua). With a successor, argument 3 is not 0 and these follow:
---       5 successor, 6 lease_ms, 7 the successor's token, which comes from the batch or from a bridge
+--       5 successor, 6 lease_ms, 7 the successor's token, which comes from the batch
 -- Replies: released | lost ended
 -- Both the claim and the token must match. HDEL or ZPOPMIN is the first write, so that the script
 -- also works at maxmemory.
