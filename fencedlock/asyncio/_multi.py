@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -139,23 +140,33 @@ class MultiLock(BaseMultiLock[TaskLock]):
         Raises:
             FencedLockError: Any error that :meth:`RLock.release` raises.
         """
-        await self._end([lock.release for lock in self._group.in_order])
+        await self._end_all(lambda lock: lock.release())
 
-    @staticmethod
-    async def _end(ends: list[Callable[[], Release]]) -> None:
-        """Begin to end all holds, the last one first, and then wait for the responses."""
-        releases: list[Release] = []
+    async def _end_all(self, end: Callable[[TaskLock], Release]) -> None:
+        """End the holds one at a time, the last one first, whatever is raised.
+
+        A hold is not renewed once its release has begun. If thousands of releases began together,
+        leases could expire while their requests are queued, and would be reported as lost.
+        """
+        pending = list(self._group.in_order)
         errors: list[FencedLockError] = []
-        for end in reversed(ends):
-            try:
-                releases.append(end())
-            except FencedLockError as error:
-                errors.append(error)
-        for begun in releases:
-            try:
-                await begun
-            except FencedLockError as error:
-                errors.append(error)
+        is_responding = True
+        try:
+            while pending:
+                lock = pending.pop()
+                try:
+                    begun = end(lock)
+                    seconds = handle_of(lock).settings.request_seconds if is_responding else 0
+                    async with asyncio.timeout(seconds):
+                        await begun
+                except FencedLockError as error:
+                    errors.append(error)
+                except TimeoutError:  # the release continues in the background
+                    is_responding = False
+        finally:
+            for lock in reversed(pending):  # after a cancellation
+                with suppress(FencedLockError):
+                    end(lock)
         raise_first(errors)
 
     async def __aenter__(self) -> tuple[FencingToken, ...]:
@@ -175,7 +186,7 @@ class MultiLock(BaseMultiLock[TaskLock]):
     ) -> None:
         entered = [handle_of(lock).hold() for lock in self._group.in_order]
         try:
-            await self._end([partial(leave, lock) for lock in self._group.in_order])
+            await self._end_all(leave)
         except FencedLockError as ours:
             if error is None:
                 raise

@@ -376,18 +376,48 @@ def test_a_multilock_keeps_its_timeout_on_a_frozen_server(
     eventually(lambda: not list(client.locks()))
 
 
-@pytest.mark.parametrize("server", ["redis"], indirect=True)
+@pytest.mark.parametrize("caller", ["thread", "task"])
 def test_the_releases_of_a_multilock_share_one_timeout(
-    server: RedisServer, proxy: Callable[[LockServer], Any], connect: Connect, name: str
+    caller: str, server: RedisServer, proxy: Callable[[LockServer], Any], connect: Connect
 ) -> None:
     link = proxy(server)
-    client = connect(link.url, ttl=600, socket_timeout=1)
-    multi = MultiLock([client.RLock(f"{name}/{number}") for number in range(100)])
-    with multi:
+    client = connect(link.url, ttl=600, socket_timeout=1, namespace=f"silent-{caller}")
+    names = [str(number) for number in range(100)]
+
+    def silence() -> Deadline:
         link.rule = lambda _: HOLD
-        hundred_timeouts = Deadline(100)
-    assert hundred_timeouts.left()
+        return Deadline(len(names))
+
+    async def in_task() -> Deadline:
+        locks = [fencedlock.asyncio.RLock(each, client=client) for each in names]
+        async with fencedlock.asyncio.MultiLock(locks):
+            return silence()
+
+    if caller == "task":
+        one_timeout_each = asyncio.run(in_task())
+    else:
+        with MultiLock([client.RLock(each) for each in names]):
+            one_timeout_each = silence()
+    assert one_timeout_each.left()
     link.rule = lambda _: None
+    eventually(lambda: not names_in(client, ""))
+
+
+def test_a_task_holds_the_locks_whose_release_has_to_wait(client: Client, name: str) -> None:
+    """So they are still renewed. A cancellation releases them."""
+
+    async def main() -> None:
+        locks = [fencedlock.asyncio.Lock(f"{name}/{each}", client=client) for each in "abc"]
+        multi = fencedlock.asyncio.MultiLock(locks)
+        await multi.acquire()
+        releasing = asyncio.create_task(multi.release())
+        await asyncio.sleep(0)
+        assert releasing.done() or locks[0].owned()
+        releasing.cancel()
+        await asyncio.wait([releasing])
+        assert not any(lock.owned() for lock in locks)
+
+    asyncio.run(main())
     eventually(lambda: not names_in(client, name))
 
 
