@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -28,6 +27,7 @@ from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.waits import sleep
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import (
     Cancellation,
@@ -366,13 +366,13 @@ class Election(BaseElection[Term]):
             try:
                 leader = self.leader()
             except BackendError as error:
-                time.sleep(max(seconds, retries.failed(error)))
+                sleep(max(seconds, retries.failed(error)))
                 continue
             retries.succeeded()
             if leader != known:
                 known = leader
                 yield leader
-            time.sleep(seconds)
+            sleep(seconds)
 
 
 def _finished(result: _R) -> _R:

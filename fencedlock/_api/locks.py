@@ -26,6 +26,7 @@ from fencedlock._api.statement import (
 )
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.info import LockInfo
+from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.detaching import detach
@@ -127,7 +128,7 @@ class BlockingLock(WithStatement, BaseLock):
         acquisition. A supervisor thread can therefore wait for a worker thread to lose the lock.
         """
         hold = self._handle.hold_around() or self._handle.settings.latest
-        return threading.Event() if hold is None else hold.lost_event()
+        return Event() if hold is None else hold.lost_event()
 
     def renew(self, ttl: float | timedelta | None = None) -> None:
         """Renew the lease now, and optionally change its length.

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fencedlock._api.connecting import connect
+from fencedlock._platform.waits import wait_in_slices
 from fencedlock._token import FencingToken
 from fencedlock.errors import FencedLockError, LockLostError, StaleTokenError
 from fencedlock.fencing.sqlite import SQLiteFence
@@ -177,7 +178,7 @@ class _Workers:
 
     def _next_report(self) -> Report:
         """Wait for the next report of any worker. Raises FencedLockError if a worker has failed."""
-        connection = wait(list(self.processes))[0]
+        connection = wait_in_slices(lambda seconds: wait(list(self.processes), seconds))[0]
         assert isinstance(connection, Connection)
         try:
             report = connection.recv()

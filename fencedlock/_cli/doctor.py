@@ -17,6 +17,7 @@ from fencedlock._api.client import Client, recipe_of
 from fencedlock._api.connecting import connect, default_client
 from fencedlock._api.locks import FairLock
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.threads import call_interruptibly
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 LOCK_NAME = "fencedlock-doctor"
@@ -122,7 +123,7 @@ def _check_hand_offs(client: Client, round_trip_seconds: float) -> Iterator[Find
                         break
                     time.sleep(POLL_SECONDS)
                 released_at = now_seconds()
-            taken = taking.result()
+            taken = call_interruptibly(taking.result)
             seconds.append(taken.at - released_at)
             tokens += [int(token), taken.token]
     if tokens != sorted(set(tokens)):

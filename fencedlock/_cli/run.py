@@ -14,7 +14,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -39,6 +38,8 @@ from fencedlock._core.leases import NOT_OURS_REASON
 from fencedlock._core.wording import blocked_by, who
 from fencedlock._platform import liveness
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.threads import call_interruptibly
+from fencedlock._platform.waits import sleep
 from fencedlock.errors import (
     AcquireTimeoutError,
     ConfigurationError,
@@ -117,7 +118,7 @@ def _run_with_watchdog(options: argparse.Namespace) -> int:
         liveness.dismiss_deputy()
         ours.close()
         with suppress(ChildProcessError):
-            os.waitpid(watchdog_pid, 0)
+            call_interruptibly(partial(os.waitpid, watchdog_pid, 0))
 
 
 def _lock(client: Client, name: str, ttl: float, options: argparse.Namespace) -> Any:
@@ -260,7 +261,7 @@ def _stand_by(acquire: Callable[[], None], name: str) -> None:
         except FencedLockError as error:
             if not (can_pass(error) or isinstance(error, LockLostError)):
                 raise
-            time.sleep(retries.failed(error))
+            sleep(retries.failed(error))
 
 
 def _deadline(locks: list[Any]) -> float:

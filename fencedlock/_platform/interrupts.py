@@ -12,6 +12,7 @@ recognize it and let it propagate unchanged.
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import threading
@@ -20,6 +21,8 @@ from collections.abc import Callable
 from operator import attrgetter, call, methodcaller
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Protocol, TypeVar
+
+from fencedlock._platform.waits import acquire_within
 
 _T = TypeVar("_T")
 
@@ -322,13 +325,9 @@ class Event(threading.Event):
             self._sleepers.add(sleeper)
             if self._flag:
                 return True
-            if timeout is None:
-                return sleeper.acquire()
             # A waiter that was woken returns True even if the event has been cleared since, as with
             # threading.Event.
-            return (
-                sleeper.acquire(timeout=min(max(timeout, 0), threading.TIMEOUT_MAX)) or self._flag
-            )
+            return acquire_within(sleeper, math.inf if timeout is None else timeout) or self._flag
         finally:
             self._sleepers.discard(sleeper)
 

@@ -24,6 +24,7 @@ from typing import Protocol
 
 from fencedlock._platform.interrupts import Mutex, make_mutex, raise_if_handlers, reinit_after_fork
 from fencedlock._platform.threads import forget_starting_threads
+from fencedlock._platform.waits import acquire_within
 
 ctypes: ModuleType | None = None
 # Python 3.13 and newer need ctypes after a fork from C. It is imported here, because the library
@@ -132,7 +133,7 @@ def reset_if_forked() -> None:
     if initialized[0]:
         return
     try:
-        _resetting.acquire(timeout=RESET_TIMEOUT_SECONDS)
+        acquire_within(_resetting, RESET_TIMEOUT_SECONDS)
         if not initialized[0]:  # Python's fork hook was not called, so this was a fork from C.
             _keep_threads()
             _run_child_actions()

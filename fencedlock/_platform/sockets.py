@@ -8,7 +8,18 @@ import select
 import socket
 import struct
 import sys
-from typing import Protocol
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol, TypeVar
+
+from fencedlock._platform.clock import Deadline
+from fencedlock._platform.interrupts import raise_if_handlers
+from fencedlock._platform.waits import wait_in_slices
+
+_MIN_TIMEOUT_SECONDS = 0.001
+"""A timeout of 0 would make a socket non-blocking."""
+
+_T = TypeVar("_T")
 
 
 def is_plain(sock: socket.socket) -> bool:
@@ -45,6 +56,39 @@ def limit_waiting(sock: socket.socket, timeout_seconds: float) -> None:
             raise
 
 
+def call_within(sock: socket.socket, call: Callable[[], _T], timeout_seconds: float) -> _T:
+    """Make one ``recv`` or ``send`` call on a socket, under Python's own timeout and in slices.
+
+    This changes the timeout of the socket. Raises TimeoutError if the timeout expires.
+    """
+
+    def attempt(seconds: float) -> list[_T]:
+        seconds = max(seconds, _MIN_TIMEOUT_SECONDS)
+        if sock.gettimeout() != seconds:  # Setting it costs a system call.
+            sock.settimeout(seconds)
+        try:
+            return [call()]
+        except TimeoutError as error:
+            raise_if_handlers(error)
+            if error.errno == errno.ETIMEDOUT:  # The kernel has given up on the connection.
+                raise
+            return []
+
+    results = wait_in_slices(attempt, timeout_seconds)
+    if not results:
+        raise TimeoutError("timed out")
+    return results[0]
+
+
+def send_within(sock: socket.socket, packed: bytes, timeout_seconds: float) -> None:
+    """Send all bytes with :func:`call_within`. ``sendall`` can't be resumed after a timeout."""
+    deadline = Deadline(timeout_seconds)
+    rest = memoryview(packed)
+    while rest:
+        sent = call_within(sock, partial(sock.send, rest), deadline.left())
+        rest = rest[sent:]
+
+
 class Poll(Protocol):
     """The part of ``select.poll`` that the library uses."""
 
@@ -58,6 +102,11 @@ def make_poll(*sockets: int | socket.socket) -> Poll:
     for sock in sockets:
         poll.register(sock, getattr(select, "POLLIN", 0))
     return poll
+
+
+def poll_within(poll: Poll, timeout_seconds: float) -> list[tuple[int, int]]:
+    """Wait in slices until a socket is readable. Return the descriptor and the events of each."""
+    return wait_in_slices(lambda seconds: poll.poll(1000 * seconds), timeout_seconds)
 
 
 class _Select:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TextIO, TypeAlias
 
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.waits import sleep, wait_in_slices
 
 ReadKeys: TypeAlias = Callable[[float], bytes | None]
 """Waits up to so many seconds, and returns the keys that were pressed, if any.
@@ -19,7 +19,7 @@ The result is None if the terminal has been closed.
 
 
 def _no_keys(seconds: float) -> bytes:
-    time.sleep(seconds)
+    sleep(seconds)
     return b""
 
 
@@ -53,7 +53,7 @@ if sys.platform == "win32":
         while not msvcrt.kbhit():
             if not deadline.left():
                 return b""
-            time.sleep(min(_KEY_POLL_SECONDS, deadline.left()))
+            sleep(min(_KEY_POLL_SECONDS, deadline.left()))
         return msvcrt.getch()
 
 else:
@@ -83,7 +83,7 @@ else:
         if not _is_in_foreground():
             return _no_keys(seconds)
         tty.setcbreak(0, termios.TCSANOW)  # A shell undoes that while this job is suspended.
-        if not select.select([0], [], [], seconds)[0]:
+        if not wait_in_slices(lambda part: select.select([0], [], [], part)[0], seconds):
             return b""
         return os.read(0, 100) or None
 

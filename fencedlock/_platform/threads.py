@@ -7,13 +7,13 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import Event, raise_if_handlers
+from fencedlock._platform.waits import acquire_within, is_main_thread
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -57,7 +57,7 @@ def wait_for_starting_threads() -> None:
     _ending = True
     deadline = Deadline(START_SECONDS)
     for started in list(_starting):
-        started.acquire(timeout=deadline.left())
+        acquire_within(started, deadline.left())
 
 
 def forget_starting_threads() -> None:
@@ -181,6 +181,65 @@ def run_in_background(run: Callable[[], object], name: str) -> Worker:
     return worker
 
 
+class _Outcome(Generic[_T]):
+    """The result or the exception of a call that one thread makes for another thread.
+
+    There is no mutex. Whichever thread pops the result from its list owns it.
+    """
+
+    def __init__(self, call: Callable[[], _T]) -> None:
+        self._call = call
+        self._results: list[_T] = []
+        self._errors: list[BaseException] = []
+        self._ended = Event()
+        self._discard: Callable[[_T], object] | None = None
+
+    def produce(self) -> None:
+        """Make the call, and keep its outcome."""
+        try:
+            self._results.append(self._call())
+        except BaseException as error:
+            self._errors.append(error)
+        self._ended.set()
+        self._discard_if_abandoned()
+
+    def take(self) -> _T:
+        """Wait until the call has ended, and return its result or raise its exception."""
+        self._ended.wait()
+        if self._errors:
+            raise self._errors.pop()
+        return self._results.pop()
+
+    def abandon(self, discard: Callable[[_T], object]) -> None:
+        """Pass the result to ``discard``, now or when the call ends, because nobody takes it."""
+        self._discard = discard
+        self._discard_if_abandoned()
+
+    def _discard_if_abandoned(self) -> None:
+        if self._discard is not None:
+            with suppress(IndexError):
+                self._discard(self._results.pop())
+
+
+def call_interruptibly(
+    call: Callable[[], _T], discard: Callable[[_T], object] = lambda _result: None
+) -> _T:
+    """Make a blocking call that can't be divided into slices. See ``waits.py``.
+
+    The main thread leaves the call to a new thread, and runs signal handlers while it waits. If a
+    handler raises an exception, the call continues, and its result is passed to ``discard``.
+    """
+    if not is_main_thread():
+        return call()
+    outcome = _Outcome(call)
+    try:
+        run_in_background(outcome.produce, "fencedlock-call")
+        return outcome.take()
+    except BaseException:
+        outcome.abandon(discard)
+        raise
+
+
 class ThreadPool:
     """A fixed number of threads that run calls in FIFO order. They all start with the first call.
 
@@ -215,19 +274,11 @@ class ThreadPool:
     def submit(self, call: Callable[[], _T]) -> Callable[[], _T]:
         """Run a call in one of the threads, and return a function that waits for its outcome.
 
-        This raises the same errors as :meth:`begin`. It is not safe against exceptions from signal
-        handlers.
+        This raises the same errors as :meth:`begin`.
         """
-        future: Future[_T] = Future()
-
-        def make() -> None:
-            try:
-                future.set_result(call())
-            except BaseException as error:
-                future.set_exception(error)
-
-        self.begin(make)
-        return future.result
+        outcome = _Outcome(call)
+        self.begin(outcome.produce)
+        return outcome.take
 
     def close(self) -> None:
         """Let the threads exit once all calls have been made, without waiting for them."""

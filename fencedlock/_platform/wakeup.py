@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from fencedlock._platform.waits import acquire_within
+
 
 class Wakeup:
     """Wakes one sleeping thread.
@@ -45,7 +47,7 @@ class Wakeup:
     def sleep(self, timeout_seconds: float) -> None:
         """Sleep until a wake-up or a nudge, or until the timeout."""
         if timeout_seconds > 0:
-            self._lock.acquire(timeout=min(timeout_seconds, threading.TIMEOUT_MAX))
+            acquire_within(self._lock, timeout_seconds)
 
     def wait(self, timeout_seconds: float) -> None:
         """Sleep like :meth:`sleep`, and clear :attr:`woken` afterwards."""

@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+from fencedlock._platform.waits import wait_in_slices
 from fencedlock.compat._keys import is_redis_error
 from fencedlock.compat._steps import finish, start_task
 
@@ -60,7 +61,11 @@ class ThreadRenewal:
         if self._thread.is_alive():
             self._stopped.set()
             if self._thread is not threading.current_thread():
-                self._thread.join()
+                wait_in_slices(self._join)
+
+    def _join(self, timeout_seconds: float) -> bool:
+        self._thread.join(timeout_seconds)
+        return not self._thread.is_alive()
 
 
 def _renew_in_thread(job: Job, stopped: threading.Event, owner: Callable[[], object]) -> None:

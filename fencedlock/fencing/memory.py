@@ -9,7 +9,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 
 from fencedlock._core.owners import Owner
-from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.interrupts import is_owned, make_mutex, raise_if_handlers
+from fencedlock._platform.waits import acquire_within
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import WouldDeadlockError
@@ -117,7 +118,10 @@ class MonotonicFence:
                 guard = self._guards[name] = _Guard()
         caller = current_owner()
         entered = _entered.get()
-        with guard.mutex:
+        is_nested = is_owned(guard.mutex)
+        try:
+            if not is_nested:
+                acquire_within(guard.mutex)
             inside = guard.inside
             if inside is not None and (inside.owner is not caller or inside not in entered):
                 who = "other work" if inside.owner is caller else inside.owner.name()
@@ -136,6 +140,13 @@ class MonotonicFence:
             finally:
                 guard.inside = inside
                 _entered.set(entered)
+        finally:
+            # An interrupt just after the acquisition would lose its result, so try to release.
+            try:
+                if not is_nested:
+                    guard.mutex.release()
+            except RuntimeError as error:
+                raise_if_handlers(error)  # Otherwise the wait for the mutex was interrupted.
 
 
 class _Guard:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-import time
 import uuid
 from collections.abc import Callable
 from datetime import timedelta
@@ -16,6 +15,7 @@ from botocore import exceptions
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.waiting import pause_seconds
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.waits import sleep
 from fencedlock._token import FencingToken
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 from fencedlock.fencing._checks import (
@@ -202,7 +202,7 @@ class S3Fence:
                     raise
                 if is_final:
                     raise _unknown(token, name, str(error)) from error
-                time.sleep(pause_seconds(min(failures, 10)))
+                sleep(pause_seconds(min(failures, 10)))
                 failures += 1
                 is_unsure = bool(unconfirmed)
             else:

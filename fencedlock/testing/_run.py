@@ -39,6 +39,7 @@ from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.info import LockInfo
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.threads import call_interruptibly
 from fencedlock._runtime.takeover import take_over
 from fencedlock.errors import ConfigurationError, FencedLockError
 from fencedlock.testing._needs import (
@@ -433,7 +434,8 @@ def _fixture(function: Callable[..., Any], arguments: dict[str, Any]) -> Generat
         with ThreadPoolExecutor(1) as thread:
             served = thread.submit(asyncio.run, serve())
             try:
-                yield next(as_completed((value, served))).result()
+                yield call_interruptibly(lambda: next(as_completed((value, served)))).result()
             finally:
                 done.set_result(None)
+                call_interruptibly(served.exception)  # waits for the teardown
             served.result()

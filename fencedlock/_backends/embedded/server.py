@@ -7,6 +7,7 @@ until its last user has left.
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 import shutil
@@ -27,6 +28,7 @@ from fencedlock._backends.redis.redis_py import socket_of
 from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
+from fencedlock._platform.sockets import make_poll, poll_within
 from fencedlock._platform.threads import Worker
 from fencedlock.errors import BackendUnavailableError, ConfigurationError
 
@@ -135,7 +137,8 @@ class EmbeddedServer:
         except ConfigurationError:
             os.close(opened)
             raise
-        fcntl.flock(opened, fcntl.LOCK_SH)  # This blocks while a guardian is stopping the server.
+        while not _try_lock(opened, fcntl.LOCK_SH):  # A guardian is stopping the server.
+            time.sleep(POLL_SECONDS)
         return opened
 
     def _ensure_private(self, found: os.stat_result) -> None:
@@ -176,7 +179,7 @@ class EmbeddedServer:
             raise self._refusal(f"{error.strerror}: {guardian.NAME_WRITABLE_FOLDER}") from error
         try:
             deadline = Deadline(timeout_seconds)
-            while not _try_lock(lock):
+            while not _try_lock(lock, fcntl.LOCK_EX):
                 if not deadline.left():
                     raise BackendUnavailableError(
                         f"the embedded server in {self.folder} is still starting"
@@ -196,15 +199,16 @@ class EmbeddedServer:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             cwd="/",
-            text=True,
+            bufsize=0,  # A buffer would hide lines from the poll.
             start_new_session=True,
         )
         output_line = "its supervisor process died"
         try:
             with starter:
                 assert starter.stdout is not None
-                for line in starter.stdout:  # In a traceback, the last line has the error.
-                    output_line = line.strip()
+                poll = make_poll(starter.stdout.fileno())
+                while poll_within(poll, math.inf) and (line := starter.stdout.readline()):
+                    output_line = os.fsdecode(line).strip()  # A traceback ends with the error.
                     if output_line == "ready":
                         return
         finally:
@@ -245,9 +249,9 @@ def _reap(group: int) -> bool:
     return True
 
 
-def _try_lock(descriptor: int) -> bool:
+def _try_lock(descriptor: int, kind: int) -> bool:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True

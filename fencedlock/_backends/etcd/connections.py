@@ -38,8 +38,15 @@ from fencedlock._core.failures import as_final, is_final, record_attempt
 from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
-from fencedlock._platform.interrupts import Mutex, make_mutex, raise_if_handlers, raised_by_handler
+from fencedlock._platform.interrupts import (
+    Mutex,
+    is_owned,
+    make_mutex,
+    raise_if_handlers,
+    raised_by_handler,
+)
 from fencedlock._platform.process import reset_if_forked
+from fencedlock._platform.waits import acquire_within
 from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 
 _CHANNEL_OPTIONS: Final = (
@@ -189,11 +196,10 @@ def call_under(
     This function is not a context manager, because an interrupt at the start of ``__exit__`` would
     leave the mutex locked.
     """
-    # This is outside the try block. In a nested call, an interrupt after max() would otherwise
-    # release the mutex of the outer call.
-    timeout_seconds = max(0.0, timeout_seconds)
+    if is_owned(mutex):  # An interrupt in a nested call must not release the outer call's mutex.
+        return action()
     try:
-        if not mutex.acquire(timeout=timeout_seconds):
+        if not acquire_within(mutex, timeout_seconds):
             raise BackendUnavailableError(f"timed out waiting for {other}: etcd did not respond")
         return action()
     finally:

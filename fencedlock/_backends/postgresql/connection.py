@@ -26,7 +26,8 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import call_without_blocking_eventlet
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.process import initialized
-from fencedlock._platform.sockets import make_poll
+from fencedlock._platform.sockets import make_poll, poll_within
+from fencedlock._platform.waits import wait_in_slices
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 _TUPLES_OK = pq.ExecStatus.TUPLES_OK
@@ -223,7 +224,7 @@ class Connection:
 
     def _receive(self, until: float) -> bool:
         """Wait for data, and let libpq read it. Return False if there is none by this time."""
-        if not self._poll.poll(max(0.0, until - now_seconds()) * 1000):
+        if not poll_within(self._poll, until - now_seconds()):
             return False
         self._pgconn.consume_input()
         return True
@@ -232,7 +233,7 @@ class Connection:
         with selectors.DefaultSelector() as selector:
             selector.register(self._socket, selectors.EVENT_READ | selectors.EVENT_WRITE)
             while self._pgconn.flush():
-                if not selector.select(until - now_seconds()):
+                if not wait_in_slices(selector.select, until - now_seconds()):
                     raise refusals.no_response(self.target)
                 self._receive(0.0)  # The server may be unable to read until we do.
 
@@ -351,7 +352,7 @@ def _send_cancellation(cancellation: pq.abc.PGcancelConn, until: float) -> None:
         while event is not None:
             with selectors.DefaultSelector() as selector:
                 selector.register(cancellation.socket, event)
-                if not selector.select(until - now_seconds()):
+                if not wait_in_slices(selector.select, until - now_seconds()):
                     return
             event = events.get(pq.PollingStatus(cancellation.poll()))
     finally:

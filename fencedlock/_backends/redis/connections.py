@@ -243,11 +243,8 @@ class Connections:
                 if wire.timeout_seconds != seconds:
                     wire.limit(seconds)
                 sent += 1
-                if talk is None:  # This is Wire.ask_lines(), inlined for speed.
-                    sock = wire.sock
-                    sock.sendall(packed)
-                    wire.wait_for_reply()
-                    reply = sock.recv(_LINE_BYTES)
+                if talk is None:  # This is the fast path of Wire.ask_lines() for one line.
+                    reply = wire.exchange(packed, _LINE_BYTES)
                     if not (
                         reply[:1] in SIGNS
                         and reply[-2:] == b"\r\n"

@@ -11,6 +11,7 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
+from operator import methodcaller
 from types import ModuleType
 from typing import Any
 
@@ -41,6 +42,7 @@ from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler
+from fencedlock._platform.threads import call_interruptibly
 from fencedlock.errors import (
     BackendError,
     BackendMisconfiguredError,
@@ -340,7 +342,7 @@ def _rest(deadline: Deadline) -> float:
 def _open_bounded(connect: Callable[[], socket.socket], timeout_seconds: float) -> BoundedSocket:
     """Open a socket, and leave the rest of the timeout for the handshake of the client package."""
     give_up_at = now_seconds() + timeout_seconds
-    sock = connect()
+    sock = call_interruptibly(connect, discard=methodcaller("close"))
     sock.settimeout(max(1e-3, give_up_at - now_seconds()))
     return BoundedSocket(sock, give_up_at)
 

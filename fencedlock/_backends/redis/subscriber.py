@@ -30,7 +30,7 @@ from fencedlock._platform.interrupts import (
     raised_by_handler,
 )
 from fencedlock._platform.readiness import Readiness
-from fencedlock._platform.sockets import Poll, limit_waiting, make_poll
+from fencedlock._platform.sockets import Poll, call_within, limit_waiting, make_poll, poll_within
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError, BackendUnavailableError
@@ -441,7 +441,7 @@ class _Stream:
                 # A nested call can't use a poll object that is already in use.
                 poll = self._poll or make_poll(self.descriptor, self._wake_reader)
                 self._poll = None
-                ready = poll.poll(1000 * max(0.0, seconds))
+                ready = poll_within(poll, seconds)
                 self._poll = poll
                 wakeup.end_poll()
                 for descriptor, _ in ready:
@@ -521,8 +521,11 @@ class _Stream:
 
     def _receive(self) -> None:
         try:
-            received = self._sock.recv(_CHUNK_BYTES)
-            if self._pending is not None:
+            if self._pending is None:
+                received = self._sock.recv(_CHUNK_BYTES)
+            else:  # TLS blocks until the rest of a record has arrived.
+                read = partial(self._sock.recv, _CHUNK_BYTES)
+                received = call_within(self._sock, read, SILENCE_SECONDS)
                 while self._pending():  # TLS may have buffered data that poll() can't see.
                     received += self._sock.recv(_CHUNK_BYTES)
             if not received:

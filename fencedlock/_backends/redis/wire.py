@@ -11,18 +11,32 @@ import re
 import socket
 import ssl
 import threading
-from typing import Any, TypeAlias
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.redis_py import ClientConnection, error_parser_of, socket_of
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
-from fencedlock._platform.sockets import Poll, is_plain, limit_waiting, make_poll
+from fencedlock._platform.sockets import (
+    Poll,
+    call_within,
+    is_plain,
+    limit_waiting,
+    make_poll,
+    poll_within,
+    send_within,
+)
+from fencedlock._platform.waits import SLICE_SECONDS
 from fencedlock.errors import BackendMisconfiguredError
 
 LineReply: TypeAlias = bytes | Exception
 """The reply of a script: one line including its type byte and line end, or the server's error."""
 
 _CHUNK_BYTES = 4096
+"""The size of one read. A request of this size also fits into any socket's empty send buffer."""
+
+_T = TypeVar("_T")
 
 SIGNS = frozenset((b"+", b":"))
 """The type bytes with which the reply of a script begins: words or a number."""
@@ -62,23 +76,23 @@ class BoundedSocket:
         self._bytes_left = max_bytes
 
     def recv(self, size: int) -> bytes:
-        self._wait()
-        received = self.sock.recv(size)
+        received = self._read(partial(self.sock.recv, size))
         self._count(len(received))
         return received
 
     def recv_into(self, buffer: bytearray | memoryview, *arguments: int) -> int:
-        self._wait()
-        size = self.sock.recv_into(buffer, *arguments)
+        size = self._read(partial(self.sock.recv_into, buffer, *arguments))
         self._count(size)
         return size
 
-    def _wait(self) -> None:
+    def _read(self, read: Callable[[], _T]) -> _T:
+        left_seconds = self._give_up_at - now_seconds()
+        if self.sock.gettimeout() is not None:
+            return call_within(self.sock, read, left_seconds)
         # Signals would extend the kernel's timeout; see limit_waiting().
-        if self.sock.gettimeout() is None and self.sock.fileno() >= 0:
-            left_seconds = max(0.0, self._give_up_at - now_seconds())
-            if not make_poll(self.sock).poll(1000 * left_seconds):
-                raise TimeoutError("timed out")
+        if self.sock.fileno() >= 0 and not poll_within(make_poll(self.sock), left_seconds):
+            raise TimeoutError("timed out")
+        return read()
 
     def _count(self, size: int) -> None:
         self._bytes_left -= size
@@ -108,8 +122,9 @@ class Wire:
     __slots__ = (
         "__weakref__",
         "_connection",
+        "_first_poll_ms",
+        "_main_thread",
         "_poll",
-        "_polling_thread",
         "connect_seconds",
         "generation",
         "has_replied",
@@ -125,7 +140,8 @@ class Wire:
         self.sock: Any = None
         """The socket, which may be one of TLS, gevent or eventlet. None until :meth:`open`."""
         self._poll: Poll | None = None
-        self._polling_thread: int | None = None
+        self._first_poll_ms = 0.0
+        self._main_thread = threading.main_thread().ident
         self.timeout_seconds: float = -1.0
         """How long a request may wait for its reply. :meth:`limit` sets it."""
         self.connect_seconds: float = 0.0
@@ -163,13 +179,13 @@ class Wire:
         self.sock = sock.sock
         if is_plain(self.sock):
             self._poll = make_poll(self.sock)
-            self._polling_thread = threading.main_thread().ident
         self.used_at = now_seconds()
         self.connect_seconds = self.used_at - began_at
 
     def limit(self, timeout_seconds: float) -> None:
         """Set how long each request may wait for its reply from now on."""
         limit_waiting(self.sock, timeout_seconds)
+        self._first_poll_ms = 1000 * min(timeout_seconds, SLICE_SECONDS)
         self.timeout_seconds = timeout_seconds
 
     def replied(self, asked_at: float) -> None:
@@ -177,17 +193,31 @@ class Wire:
         self.used_at = asked_at
         self.has_replied = True
 
-    def wait_for_reply(self) -> None:
-        """In the main thread, wait until a reply can be read, or raise TimeoutError.
+    def exchange(self, packed: bytes, size: int) -> bytes:
+        """Send packed commands, and return up to ``size`` bytes from the beginning of the reply.
 
-        Frequent signals, such as those of a profiler, would keep ``recv`` waiting for ever. Signals
-        go to the main thread, so other threads can skip this system call.
+        The main thread polls before it reads, because it must wait in slices, and because frequent
+        signals, such as those of a profiler, would keep ``recv`` waiting for ever. Other threads
+        can skip that system call.
         """
+        sock: socket.socket = self.sock
+        if len(packed) <= _CHUNK_BYTES:
+            sock.sendall(packed)
+        else:
+            self._send_large(packed)
         poll = self._poll
-        if poll is None or threading.get_ident() != self._polling_thread:
-            return
-        if not poll.poll(1000 * self.timeout_seconds):
+        if poll is None:
+            return call_within(sock, partial(sock.recv, size), self.timeout_seconds)
+        if threading.get_ident() == self._main_thread and not (
+            poll.poll(self._first_poll_ms)
+            or poll_within(poll, self.timeout_seconds - SLICE_SECONDS)
+        ):
             raise TimeoutError("timed out")
+        return sock.recv(size)
+
+    def _send_large(self, packed: bytes) -> None:
+        send_within(self.sock, packed, self.timeout_seconds)
+        limit_waiting(self.sock, self.timeout_seconds)
 
     def is_readable(self) -> bool:
         """Return True if data has arrived or the connection has ended. This does not block."""
@@ -210,9 +240,7 @@ class Wire:
         An error reply is returned as an exception object. This method bypasses redis-py's parser,
         which costs as much as the rest of the round trip.
         """
-        self.sock.sendall(packed)
-        self.wait_for_reply()
-        return self.lines(self.sock.recv(_CHUNK_BYTES), count)
+        return self.lines(self.exchange(packed, _CHUNK_BYTES), count)
 
     def lines(self, received: bytes, count: int) -> list[LineReply]:
         """Read ``count`` one-line replies, whose beginning has already been ``received``."""

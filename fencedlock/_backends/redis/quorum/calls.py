@@ -15,7 +15,7 @@ from fencedlock._backends.redis.quorum.nodes import Node, RequestPendingError, S
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.failures import as_final, is_final, record_attempt, was_sent
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.sockets import make_poll
+from fencedlock._platform.sockets import make_poll, poll_within
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
@@ -98,7 +98,7 @@ class _Calls:
             self._wakeup.wait(timeout_seconds)
             return
         # Creating the poll object costs no time here, because the requests are in flight.
-        while self._sent and (responded := make_poll(*self._sent).poll(1000 * timeout_seconds)):
+        while self._sent and (responded := poll_within(make_poll(*self._sent), timeout_seconds)):
             for descriptor, _ in responded:
                 index, steps, wire, asked_at = self._sent.pop(descriptor)
                 reply = self._nodes[index].connections.take_line(wire, asked_at)

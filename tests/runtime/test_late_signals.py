@@ -1,0 +1,211 @@
+"""The main thread runs a signal handler in every kind of wait, although nothing interrupts it.
+
+A signal that arrives just before a blocking call does not interrupt that call. These tests get the
+same effect every time, by delivering the signal to another thread.
+"""
+
+from __future__ import annotations
+
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any, TypeAlias
+
+import pytest
+
+import fencedlock
+from fencedlock._backends.etcd.connections import call_under
+from fencedlock._backends.redis import wire
+from fencedlock._platform import waits
+from fencedlock._platform.interrupts import Event, make_mutex
+from fencedlock._platform.sockets import call_within, send_within
+from fencedlock._platform.threads import ThreadPool, call_interruptibly
+from fencedlock._platform.wakeup import Wakeup
+from fencedlock.fencing.memory import MonotonicFence
+from tests.support.fixture_types import Connect, ServerOf
+from tests.support.interrupts import TimeLimit
+from tests.support.proxy import LOSE
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no pthread_kill()")
+
+FOR_EVER = 3600
+PATIENCE_SECONDS = 4
+SETTINGS = {"ttl": FOR_EVER, "socket_timeout": FOR_EVER, "outage_timeout": FOR_EVER}
+
+Check: TypeAlias = Callable[..., None]
+
+
+def wait_until_main_thread_blocks() -> None:
+    def position() -> list[tuple[str, int]]:
+        top = sys._current_frames()[threading.main_thread().ident or 0]
+        return [(frame.f_code.co_name, line) for frame, line in traceback.walk_stack(top)]
+
+    def stands_still() -> bool:
+        before = position()
+        time.sleep(0.02)
+        return position() == before
+
+    eventually(stands_still)
+
+
+@pytest.fixture
+def assert_runs_handler(monkeypatch: pytest.MonkeyPatch) -> Iterator[Check]:
+    """Checks that a handler ends a call that blocks for ever, once the condition is true."""
+
+    def check(block: Callable[[], object], is_ready: Callable[[], object] = lambda: True) -> None:
+        handled = threading.Event()
+
+        def handler(*_: object) -> None:
+            if not handled.is_set():
+                handled.set()
+                raise TimeLimit
+
+        def send() -> bool:
+            try:
+                eventually(lambda: has_begun and is_ready())
+                wait_until_main_thread_blocks()
+                signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+                return handled.wait(PATIENCE_SECONDS)
+            finally:
+                if not handled.is_set():
+                    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+        signal.signal(signal.SIGUSR1, handler)
+        has_begun = False
+        with ThreadPoolExecutor(1) as thread:
+            was_in_time = thread.submit(send)
+            with pytest.raises(TimeLimit):
+                has_begun = True
+                block()
+        assert was_in_time.result()
+
+    for module in (waits, wire):
+        monkeypatch.setattr(module, "SLICE_SECONDS", 0.05)  # only to save time
+    before = signal.getsignal(signal.SIGUSR1)
+    yield check
+    signal.signal(signal.SIGUSR1, before)
+
+
+def test_only_the_main_thread_wakes_up_during_a_wait() -> None:
+    def first_slice() -> float:
+        return waits.wait_in_slices(lambda seconds: seconds, FOR_EVER)
+
+    assert first_slice() < 1
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(first_slice).result() == FOR_EVER
+
+
+def test_the_primitives(assert_runs_handler: Check) -> None:
+    done = Event()
+    with ExitStack() as stack:
+        pool = stack.enter_context(closing(ThreadPool(1, "test")))
+        stack.callback(done.set)
+        assert_runs_handler(done.wait)
+        assert_runs_handler(partial(done.wait, FOR_EVER))
+        assert_runs_handler(partial(Wakeup().wait, FOR_EVER))
+        assert_runs_handler(partial(waits.sleep, FOR_EVER))
+        assert_runs_handler(pool.submit(done.wait))
+
+
+def test_the_result_of_an_interrupted_call_is_discarded(assert_runs_handler: Check) -> None:
+    begun = Event()
+    done = Event()
+    discarded: list[bool] = []
+
+    def call() -> bool:
+        begun.set()
+        return done.wait()
+
+    assert_runs_handler(partial(call_interruptibly, call, discarded.append), begun.is_set)
+    done.set()
+    eventually(lambda: discarded)
+
+
+def test_a_socket_with_a_timeout_of_python(assert_runs_handler: Check) -> None:
+    """TLS sockets wait in this way, and so do all sockets on Windows."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        assert_runs_handler(partial(call_within, ours, partial(ours.recv, 1), FOR_EVER))
+        assert_runs_handler(partial(send_within, ours, bytes(1 << 24), FOR_EVER))
+
+
+def test_mutexes_that_are_held_for_long(assert_runs_handler: Check) -> None:
+    mutex = make_mutex()
+    fence = MonotonicFence()
+    token = fencedlock.FencingToken("x", 1)
+    with ThreadPoolExecutor(1) as thread:
+        held = ExitStack()
+        thread.submit(mutex.acquire).result()
+        thread.submit(held.enter_context, fence.guard(token)).result()
+        try:
+            assert_runs_handler(partial(call_under, mutex, FOR_EVER, "a thread", list))
+            assert_runs_handler(fence.guard(token).__enter__)
+        finally:
+            thread.submit(held.close).result()
+    with fence.guard(token):
+        pass
+
+
+def test_a_leader_and_an_observer(assert_runs_handler: Check, connect: Connect, name: str) -> None:
+    election = connect("memory://").Election(name)
+    assert_runs_handler(lambda: election.run(lambda term: term.lost.wait()), election.leader)
+    assert_runs_handler(lambda: list(election.observe(interval=60)))
+
+
+def test_a_busy_lock(
+    family: str, assert_runs_handler: Check, server_of: ServerOf, connect: Connect, name: str
+) -> None:
+    url = server_of(family).url
+    holder = connect(url, **SETTINGS)
+    waiter = connect(url, **SETTINGS).FairLock(name)
+    with holder.RLock(name):
+        wait = partial(waiter.acquire, timeout=FOR_EVER)
+        assert_runs_handler(wait, lambda: holder.inspect(name).waiters)
+
+
+def test_a_server_that_stops_responding(
+    family: str,
+    assert_runs_handler: Check,
+    server_of: ServerOf,
+    proxy: Callable[..., Any],
+    connect: Connect,
+) -> None:
+    link = proxy(server_of(family))
+    client = connect(link.url, **SETTINGS)
+    client.ping()
+    link.rule = lambda _request: LOSE
+    assert_runs_handler(client.ping)
+    link.rule = lambda _request: None
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://{}",
+        "rediss://{}",
+        "etcd://{}",
+        "postgresql://{}/locks?connect_timeout=3600",
+    ],
+)
+def test_a_server_that_never_responds(
+    url: str, assert_runs_handler: Check, connect: Connect
+) -> None:
+    accepted: list[socket.socket] = []
+
+    def is_connected() -> bool:
+        accepted.append(listener.accept()[0])
+        return bool(accepted[0].recv(1))
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(60)
+        client = connect(url.format(f"127.0.0.1:{listener.getsockname()[1]}"), **SETTINGS)
+        assert_runs_handler(client.ping, is_connected)
+        accepted[0].close()
