@@ -78,6 +78,12 @@ def nowhere(kind: str) -> str:
     return URLS[kind].format(*(f"127.0.0.1:{free_port()}" for _ in range(3)))
 
 
+def with_tls(kind: str, server: RedisServer) -> str:
+    """Return a URL with TLS for a server that has none. A quorum needs different ports."""
+    ports = (server.port, free_port() if kind == "quorum" else server.port, free_port())
+    return URLS[kind].format(*(f"127.0.0.1:{port}" for port in ports)).replace("redis", "rediss")
+
+
 @pytest.mark.parametrize("kind", URLS)
 def test_a_closed_port(kind: str, assert_told: Callable[[str, str], None]) -> None:
     assert_told(nowhere(kind), r"can't connect to .*127\.0\.0\.1.*check the address")
@@ -147,12 +153,17 @@ def test_a_server_of_another_kind(
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster"])
 def test_tls_to_a_server_without_it(kind: str, server: RedisServer, connect: Connect) -> None:
-    address = f"127.0.0.1:{server.port}"
-    url = URLS[kind].format(address, address).replace("redis", "rediss")
-    client = connect(url, outage_timeout=FOR_EVER, socket_timeout=FOR_EVER, ttl=FOR_EVER)
-    for call in (CALLS[0], in_task):
-        with pytest.raises(fencedlock.BackendMisconfiguredError, match="does not use TLS"):
-            call(client)
+    client = connect(with_tls(kind, server), outage_timeout=FOR_EVER, socket_timeout=2)
+    with pytest.raises(fencedlock.BackendUnavailableError, match="fencedlock doctor"):
+        client.RLock("x").acquire()
+
+
+@pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster", "quorum"])
+def test_the_doctor_finds_out_that_a_server_lacks_tls(
+    kind: str, server: RedisServer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["doctor", "--url", f"{with_tls(kind, server)}?socket_timeout=0.1"]) == 2
+    assert "this port does not use TLS: use redis://" in capsys.readouterr().err
 
 
 def test_a_node_of_a_cluster_that_has_every_slot(

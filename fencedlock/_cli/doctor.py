@@ -52,7 +52,11 @@ class _Acquisition(NamedTuple):
 def main(options: argparse.Namespace) -> int:
     """Examine the server, print the findings, and return the exit status."""
     with connect(options.url) if options.url else default_client() as client:
-        client.ping()  # Fail early, with an error that says why the server is unreachable.
+        try:
+            client.ping()  # Fail early, with an error that says why the server is unreachable.
+        except BackendUnavailableError:
+            state_of(client).backend.probe_address()
+            raise
         findings = list(examine(client))
         if options.json:
             found = [finding._asdict() for finding in findings]

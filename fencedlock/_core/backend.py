@@ -276,6 +276,14 @@ class Backend(ABC):
     def diagnose(self, timeout_seconds: float) -> Diagnosis:
         """Return the checks that ``fencedlock doctor`` runs on this server, without I/O."""
 
+    def probe_address(self) -> None:
+        """Use extra connections to find out why the server is unreachable, for ``doctor``.
+
+        Raises:
+            BackendMisconfiguredError: The cause was found.
+        """
+        return
+
     def prepare_to_close(self) -> None:
         """Learn that the next requests are the withdrawals and releases of a closing client.
 

@@ -119,6 +119,9 @@ class RedisBackend(RedisServer, Backend):
     def diagnose(self, timeout_seconds: float) -> ServerDiagnosis:
         return ServerDiagnosis(self, timeout_seconds)
 
+    def probe_address(self) -> None:
+        self.connector.probe_address()
+
     def check_settings(self, timeout_seconds: float) -> list[str]:
         found = self._clock_warnings(timeout_seconds / 4)
         with suppress(BackendUnavailableError):

@@ -18,9 +18,9 @@ from typing import Any
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis.clients import REDIS_PORT, Endpoint
 from fencedlock._backends.redis.first_connection import (
-    HANDSHAKE_SECONDS,
+    NO_HANDSHAKE,
+    NO_REPLY,
     explain_failure,
-    explain_timeout,
     is_hang_up,
     is_silent_handshake,
     raise_unless_standalone,
@@ -86,8 +86,7 @@ class Connector:
     """Creates connections with the settings of an existing redis-py or valkey-py client.
 
     Any thread that opens a connection may add to the cache ``_classes``. There is no mutex, because
-    a race only creates an equivalent class twice. Such a thread also sets ``_lacked_tls``, which is
-    only a hint. The other fields never change.
+    a race only creates an equivalent class twice. The other fields never change.
 
     Args:
         client: The client of redis-py or valkey-py.
@@ -101,7 +100,6 @@ class Connector:
         self._client = client
         self._password = password
         self._contact = contact or Contact(is_made=True)
-        self._lacked_tls = False
         connection_class = getattr(self._pool, "connection_class", None)
         if connection_class is None or "asyncio" in connection_class.__module__:
             raise ConfigurationError(
@@ -165,41 +163,16 @@ class Connector:
             password = self._password.get(timeout_seconds, was_reached=self._contact.is_made)
             wire.use_password(password)
             timeout_seconds = _rest(deadline)
-        if self._contact.is_made:
-            wire.open(timeout_seconds)
-            return
-        if self._uses_tls:
-            self._open_first_with_tls(wire, deadline)
-        else:
-            wire.open(timeout_seconds)
-        self._check_kind(wire, deadline)
-        self._contact.made()
+        wire.open(timeout_seconds)
+        if not self._contact.is_made:
+            self._check_kind(wire, deadline)
+            self._contact.made()
 
-    def _open_first_with_tls(self, wire: Wire, deadline: Deadline) -> None:
-        """Open a connection, without waiting out the timeout if the server does not use TLS."""
-        if self._lacked_tls:  # Each waiter of a crowd would wait for its own handshake.
-            self.raise_if_without_tls()
-        has_time_for_two = deadline.left() > 3 * HANDSHAKE_SECONDS
-        try:
-            wire.open(HANDSHAKE_SECONDS if has_time_for_two else _rest(deadline))
-        except Exception as error:
-            if not (self.is_from_connection(error) and self.is_timeout(error)):
-                raise
-            if is_silent_handshake(error):
-                self.raise_if_without_tls()
-            if not has_time_for_two:
-                raise
-            wire.close()
-            wire.open(_rest(deadline))
-
-    def raise_if_without_tls(self) -> None:
+    def probe_address(self) -> None:
         """Raise BackendMisconfiguredError if the client uses TLS, and the server does not."""
-        self._lacked_tls = self._uses_tls and replies_without_tls(self._endpoint)
-        if self._lacked_tls:
-            raise as_final(
-                BackendMisconfiguredError(
-                    f"can't connect to the lock server at {self.where}: {NO_TLS_ADVICE}"
-                )
+        if self._uses_tls and replies_without_tls(self._endpoint):
+            raise BackendMisconfiguredError(
+                f"can't connect to the lock server at {self.where}: {NO_TLS_ADVICE}"
             )
 
     def _check_kind(self, wire: Wire, deadline: Deadline) -> None:
@@ -299,8 +272,10 @@ class Connector:
             return as_final(ours)
         if ours is error or meaning_of(error).meaning is not Meaning.REFUSED:
             return ours  # For example, the server has replied that it is loading its data.
+        if is_silent_handshake(error):
+            return as_final(self._cannot_connect(NO_HANDSHAKE))
         if self.is_timeout(error):
-            return self._cannot_connect(explain_timeout(error))
+            return self._cannot_connect(NO_REPLY)
         if is_hang_up(error) and self._may_be_redis():
             return ours
         return as_final(self._cannot_connect(explain_failure(error, uses_tls=self._uses_tls)))

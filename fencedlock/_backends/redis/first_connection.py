@@ -15,13 +15,15 @@ from fencedlock._backends.redis.refusals import (
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock.errors import BackendMisconfiguredError
 
-HANDSHAKE_SECONDS = 1.0
-"""How long the first TLS handshake may take before :func:`replies_without_tls` is tried."""
-
 PROBE_SECONDS = 0.25
 """The timeout of each step of :func:`replies_without_tls`."""
 
 NO_REPLY = "timed out; check the address, and that no firewall blocks it"
+
+NO_HANDSHAKE = (
+    "the TLS handshake timed out. If this port does not use TLS, use redis://; run "
+    "'fencedlock doctor' to find out"
+)
 
 _OTHER_SERVER = "otherwise check that Redis or Valkey listens on this port"
 
@@ -44,13 +46,6 @@ def explain_failure(error: Exception, *, uses_tls: bool) -> str:
     if [cause for cause in causes_of(error) if isinstance(cause, socket.gaierror)]:
         return f"{words}; check the host name"
     return f"{words}; check the address, and that the server is running"
-
-
-def explain_timeout(error: Exception) -> str:
-    """Say what to check after a connection has timed out."""
-    if is_silent_handshake(error):
-        return "the TLS handshake timed out; if this port does not use TLS, use redis://"
-    return NO_REPLY
 
 
 def is_silent_handshake(error: BaseException) -> bool:

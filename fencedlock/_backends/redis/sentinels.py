@@ -20,6 +20,7 @@ from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.threads import Worker
+from fencedlock._platform.waits import wait_in_slices
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -108,7 +109,9 @@ class Sentinels:
             BackendMisconfiguredError: No sentinel knows the service.
         """
         self._monitor.start()
-        host, port = self._ask_all(min(timeout_seconds, REQUEST_SECONDS)).address
+        if self._contact.is_made:  # Otherwise wait for the errors, which say what is wrong.
+            timeout_seconds = min(timeout_seconds, REQUEST_SECONDS)
+        host, port = self._ask_all(timeout_seconds).address
         return self._forced_host or host, port
 
     def report_switches_to(self, on_switch: Callable[[], object]) -> None:
@@ -133,9 +136,10 @@ class Sentinels:
         errors: list[Exception] = []
         give_up_at = now_seconds() + timeout_seconds
         while len(found) + len(errors) < len(self._clients):
-            try:
-                response = responses.get(timeout=max(0.0, give_up_at - now_seconds()))
-            except Empty:
+            response = wait_in_slices(
+                partial(_next_response, responses), give_up_at - now_seconds()
+            )
+            if response is None:
                 break
             if isinstance(response, _Master):
                 found.append(response)
@@ -205,8 +209,6 @@ class Sentinels:
         """Return the error for a client to which no sentinel has ever named a master."""
         failure = f"no sentinel of {self.where} can be used"
         lasting = [error for error in errors if is_final(error)]
-        if self._clients and not lasting:
-            Connector(self._clients[0]).raise_if_without_tls()
         if not lasting or len(lasting) < len(self._clients):  # A silent one may only be slow.
             return BackendUnavailableError(f"{failure}: {errors[0] if errors else NO_REPLY}")
         if isinstance(lasting[0], BackendUnavailableError):
@@ -258,6 +260,10 @@ class SentinelConnector(Connector):
         bounded = super()._class_of(connection_class)
         return _master_only(bounded, self.sentinels, self.exceptions.ConnectionError)
 
+    def probe_address(self) -> None:
+        for client in self.sentinels.clients():
+            Connector(client).probe_address()
+
     def watch(self, on_switch: Callable[[], object]) -> None:
         self.sentinels.report_switches_to(on_switch)
 
@@ -267,6 +273,15 @@ class SentinelConnector(Connector):
     @property
     def where(self) -> str:
         return self.sentinels.where
+
+
+def _next_response(
+    responses: SimpleQueue[_Master | Exception], timeout_seconds: float
+) -> _Master | Exception | None:
+    try:
+        return responses.get(timeout=timeout_seconds)
+    except Empty:
+        return None
 
 
 def _master_only(

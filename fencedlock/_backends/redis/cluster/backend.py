@@ -48,6 +48,7 @@ class ClusterBackend(Backend):
     capabilities: Capabilities = Capabilities(server="Redis Cluster", features=frozenset(Feature))
 
     def __init__(self, nodes: ClusterNodes, settings: BackendSettings, client_id: str) -> None:
+        self._seeds = nodes
         self._settings = settings
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = settings.lock_delay_seconds
@@ -204,6 +205,10 @@ class ClusterBackend(Backend):
 
     def diagnose(self, timeout_seconds: float) -> ClusterDiagnosis:
         return ClusterDiagnosis(self._topology.masters, timeout_seconds)
+
+    def probe_address(self) -> None:
+        for endpoint in self._seeds.first:
+            self._seeds.connector_of(endpoint).probe_address()
 
     def check_settings(self, timeout_seconds: float) -> list[str]:
         return [

@@ -363,6 +363,10 @@ class QuorumBackend(Backend):
     def diagnose(self, timeout_seconds: float) -> QuorumDiagnosis:
         return QuorumDiagnosis(self._nodes, timeout_seconds)
 
+    def probe_address(self) -> None:
+        for node in self._nodes:
+            node.probe_address()
+
     def check_settings(self, timeout_seconds: float) -> list[str]:
         return [
             warning for node in self._nodes for warning in node.check_settings(timeout_seconds / 4)
