@@ -51,9 +51,8 @@ KEPT = "kept"
 LOST = "lost"
 """The owner on the server while the lock delay keeps a lock closed after a lost hold."""
 
-# Looking up a member of an enum is slow, and every release needs these.
+# Looking up a member of an enum is slow, and every release needs this one.
 _LOST = LeaseState.LOST
-_RELEASED = LeaseState.RELEASED
 
 
 class BoundLock(Protocol):
@@ -522,9 +521,7 @@ class Hold:
     - ``deadline``, ``lease_seconds``, ``lasts_until``, ``unconfirmed``, ``depth``, ``operation``,
       ``reason``, ``reported_at_risk``, ``has_notice`` and the private fields: by any
       thread, under ``STATE_MUTEX``.
-    - ``state``: likewise, except that :meth:`take_from_owner` sets RELEASED without the mutex, for
-      speed. If that races with :meth:`happened`, the state may be overwritten, but the hold is out
-      of ``siblings`` by then, and that alone decides who releases it.
+    - ``state``: likewise, and only in :meth:`happened`.
     - ``siblings``: the hold adds and removes its own entry with single dictionary operations. If
       the owner is a handle, the removal takes ``STATE_MUTEX``, because another thread may have
       replaced the entry.
@@ -910,8 +907,7 @@ class Hold:
                 taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is self else None
         if taken is not self:
             return False
-        if self.state is not _LOST:  # a fast twin of happened(RELEASED)
-            self.state = _RELEASED
+        self.happened(LeaseEvent.RELEASED)
         return True
 
     def drop_with_owner(self) -> None:

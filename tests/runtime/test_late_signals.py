@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, TypeAlias
 
 import pytest
@@ -60,32 +61,40 @@ def wait_until_main_thread_blocks() -> None:
 def assert_runs_handler(monkeypatch: pytest.MonkeyPatch) -> Iterator[Check]:
     """Checks that a handler ends a call that blocks for ever, once the condition is true."""
 
-    def check(block: Callable[[], object], is_ready: Callable[[], object] = lambda: True) -> None:
-        handled = threading.Event()
+    def check(
+        block: Callable[[], object], is_ready: Callable[[], object] = lambda: True, signals: int = 1
+    ) -> None:
+        handled: SimpleQueue[None] = SimpleQueue()
+        left = signals
 
         def handler(*_: object) -> None:
-            if not handled.is_set():
-                handled.set()
+            nonlocal left
+            left -= 1
+            handled.put(None)
+            if left == 0:
                 raise TimeLimit
 
-        def send() -> bool:
+        def send() -> None:
+            nonlocal left
             try:
                 eventually(lambda: has_begun and is_ready())
-                wait_until_main_thread_blocks()
-                signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
-                return handled.wait(PATIENCE_SECONDS)
-            finally:
-                if not handled.is_set():
-                    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+                for _ in range(signals):
+                    wait_until_main_thread_blocks()
+                    signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+                    handled.get(timeout=PATIENCE_SECONDS)
+            except BaseException:
+                left = 1
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+                raise
 
         signal.signal(signal.SIGUSR1, handler)
         has_begun = False
         with ThreadPoolExecutor(1) as thread:
-            was_in_time = thread.submit(send)
+            sending = thread.submit(send)
             with pytest.raises(TimeLimit):
                 has_begun = True
                 block()
-        assert was_in_time.result()
+        sending.result()
 
     for module in (waits, wire):
         monkeypatch.setattr(module, "SLICE_SECONDS", 0.05)  # only to save time
@@ -168,7 +177,8 @@ def test_a_busy_lock(
     waiter = connect(url, **SETTINGS).FairLock(name)
     with holder.RLock(name):
         wait = partial(waiter.acquire, timeout=FOR_EVER)
-        assert_runs_handler(wait, lambda: holder.inspect(name).waiters)
+        # Several signals, because the first sleeps of a waiter are short anyway.
+        assert_runs_handler(wait, lambda: holder.inspect(name).waiters, signals=4)
 
 
 def test_a_server_that_stops_responding(

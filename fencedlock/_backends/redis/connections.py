@@ -244,7 +244,7 @@ class Connections:
                     wire.limit(seconds)
                 sent += 1
                 if talk is None:  # This is the fast path of Wire.ask_lines() for one line.
-                    reply = wire.exchange(packed, _LINE_BYTES)
+                    reply: Any = wire.exchange(packed, _LINE_BYTES)
                     if not (
                         reply[:1] in SIGNS
                         and reply[-2:] == b"\r\n"
