@@ -50,9 +50,8 @@ KEPT = "kept"
 LOST = "lost"
 """The owner on the server while the lock delay keeps a lock closed after a lost hold."""
 
-# Looking up a member of an enum is slow, and every release needs these.
+# Looking up a member of an enum is slow, and every release needs this one.
 _LOST = LeaseState.LOST
-_RELEASED = LeaseState.RELEASED
 
 
 class BoundLock(Protocol):
@@ -911,8 +910,7 @@ class Hold:
                 taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is self else None
         if taken is not self:
             return False
-        if self.state is not _LOST:  # a fast twin of happened(RELEASED)
-            self.state = _RELEASED
+        self.happened(LeaseEvent.RELEASED)
         return True
 
     def pass_to(self, heir: Claim) -> bool:
