@@ -50,8 +50,9 @@ KEPT = "kept"
 LOST = "lost"
 """The owner on the server while the lock delay keeps a lock closed after a lost hold."""
 
-# Looking up a member of an enum is slow, and every release needs this one.
+# Looking up a member of an enum is slow, and every release needs these.
 _LOST = LeaseState.LOST
+_RELEASED = LeaseState.RELEASED
 
 
 class BoundLock(Protocol):
@@ -910,7 +911,8 @@ class Hold:
                 taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is self else None
         if taken is not self:
             return False
-        self.happened(LeaseEvent.RELEASED)
+        if self.state is not _LOST:
+            self.state = _RELEASED
         return True
 
     def pass_to(self, heir: Claim) -> bool:

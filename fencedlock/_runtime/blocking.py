@@ -54,6 +54,13 @@ from fencedlock.errors import (
 FIRST_SLEEP_SECONDS = 0.1
 """The longest first sleep of a thread. Most waits end in it, so it skips a slow precaution."""
 
+HANDLER_POLL_SECONDS = 0.1
+"""The interval at which a waiting signal handler or finalizer polls the server.
+
+Notifications may not reach it, because the call that it has interrupted may hold a mutex inside a
+library such as gRPC.
+"""
+
 # Looking up a member of an enum is slow, and every release needs these.
 _HELD = LeaseState.HELD
 _RELEASED = LeaseState.RELEASED
@@ -86,6 +93,7 @@ def acquire(
         _end_interrupted(state, interrupted)
     acquisition = ThreadAcquisition(settings, owner, timeout_seconds, detached)
     acquisition.cancel = cancel
+    acquisition.must_poll = len(in_progress) > 0
     try:
         acquisition.run().send(None)
     except StopIteration as end:
@@ -103,6 +111,8 @@ class ThreadAcquisition(Acquisition):
     """The driver for threads. Its coroutines block, and never suspend."""
 
     cancel: Cancellation | None = None
+    must_poll: bool = False
+    """True if the caller has interrupted another acquisition or release of its thread."""
     _has_slept = False
 
     def new_claim(self) -> Claim:
@@ -144,6 +154,9 @@ class ThreadAcquisition(Acquisition):
     async def sleep(self, claim: Claim, seconds: float, *, is_queued: bool) -> None:
         wakeup = self._wakeup
         wait = partial(self.state.backend.wait, claim, wakeup) if is_queued else wakeup.wait
+        if self.must_poll and is_queued:
+            seconds = min(seconds, HANDLER_POLL_SECONDS)
+            claim.request_poll()
         try:
             if self.cancel is not None:
                 subscribe(self.cancel, wakeup)

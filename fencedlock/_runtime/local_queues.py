@@ -180,13 +180,19 @@ class LocalQueue:
         with STATE_MUTEX:
             return list(self._backlog)
 
+    def _first_in_backlog(self) -> Claim | None:
+        # With next(iter()), a signal handler could change the backlog between the two calls.
+        for claim in self._backlog:
+            return claim
+        return None
+
     # --- leaving the backlog
 
     def fill(self) -> None:
         """Turn claims from the backlog into members while there is room."""
         with STATE_MUTEX:
             while len(self._members) < self._room():
-                claim = next(iter(self._backlog), None)
+                claim = self._first_in_backlog()
                 if claim is None:
                     return
                 if claim.fair and claim.loop is None:
@@ -219,7 +225,7 @@ class LocalQueue:
     def pass_on(self, hold: Hold) -> bool:
         """Pass a released hold to the first claim in the backlog. Return False if there is none."""
         with STATE_MUTEX:
-            heir = next(iter(self._backlog), None)
+            heir = self._first_in_backlog()
             if heir is None or heir.lease_seconds != hold.lease_seconds:
                 return False
             self.heir = heir

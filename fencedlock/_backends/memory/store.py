@@ -117,6 +117,9 @@ class StoredLock:
     Only the methods of this class change the fields, in any thread, under the module's mutex. Each
     public method takes the mutex, and the private ones expect it. Other code may read ``grants``
     and ``queue`` without the mutex, to skip a call that would have nothing to do.
+
+    A signal handler or a finalizer may use the same lock in the middle of a method. The methods
+    therefore iterate over copies, and :meth:`_grant` checks its decision again as it stores it.
     """
 
     __slots__ = (
@@ -150,23 +153,20 @@ class StoredLock:
         shared = claim.shared
         kind = claim.kind
         with _mutex:
-            is_in_use = self.grants or self.queue
-            if kind != self._kind and is_in_use:
+            if kind != self._kind and (self.grants or self.queue):
                 raise refusal(self._name, kind, self._kind)
             self._kind = kind
             if shared is not None and self.grants:
-                newest = next(reversed(self.grants.values()))
-                shared.saw_limit(newest.allocation.limit)
+                for newest in list(self.grants.values())[-1:]:
+                    shared.saw_limit(newest.allocation.limit)
             if claim.closed or (claim.detached and claim.detached not in self.grants):
                 return Gone()
             if claim.detached:
                 self._attach(claim)
-            elif claim.id not in self.grants:  # A repeated request gets the same grant.
-                if (is_in_use or shared) and not self._may_enter(claim):
-                    return self._enqueue(claim) if join else Busy()
-                self._grant(claim)
-            grant = self.grants[claim.id]
-        return grant.token, math.inf, grant.abandoned, False
+            elif not self._grant(claim):
+                return self._enqueue(claim) if join else Busy()
+            grant = self.grants.get(claim.id)
+        return Gone() if grant is None else (grant.token, math.inf, grant.abandoned, False)
 
     def update(self, hold: Hold, update: HoldUpdate) -> None:
         """Store the depth and the lease length of a hold."""
@@ -186,7 +186,8 @@ class StoredLock:
                 self._end(hold.claim_id, abandoned=False)
                 return True
             owner = hold.claim_id if hold.claim.shared else hold.successor
-            grant = self.grants.pop(hold.claim_id)
+            grant = self.grants[hold.claim_id]
+            del self.grants[hold.claim_id]
             self.grants[owner] = grant
             grant.until = hold.closed_until
             grant.depth = 1
@@ -219,16 +220,15 @@ class StoredLock:
                     if grant.until == now:
                         self._end(owner, abandoned=True)
             for entry in list(self.queue.values()):
-                if not self._may_enter(entry.claim):
+                if not self._grant(entry.claim):
                     break  # A waiter that may overtake this one finds out at its next poll.
-                self._grant(entry.claim)
                 changes.granted.append(entry.claim)
         return changes
 
     def info(self) -> LockInfo:
         """Return the holders and the queue."""
         with _mutex:
-            waiters = [entry.waiter() for entry in self.queue.values()]
+            waiters = [entry.waiter() for entry in list(self.queue.values())]
             info = info_of(self._name, self._holders(), waiters)
             info = replace(info, issued=self._issued or None)
             if self._kind != "lock":
@@ -264,18 +264,18 @@ class StoredLock:
             self._floor = max(self._floor, token)
 
     def _holders(self) -> list[Holder]:
-        return [grant.holder(owner) for owner, grant in self.grants.items()]
+        return [grant.holder(owner) for owner, grant in self.grants.copy().items()]
 
     def _may_enter(self, claim: Claim) -> bool:
         """Return True if the claim fits beside the holders, and no waiter has priority over it."""
         request = _request_of(claim)
         if request.sponsor and is_sponsored(request, self._holders()):
             return True
-        grants = self.grants.values()
+        grants = list(self.grants.values())
         if not fits(request.permits, [grant.permits for grant in grants], request.limit.value):
             return False
         long_ago = time.time() - LONG_HOLD_SECONDS
-        for entry in self.queue.values():
+        for entry in list(self.queue.values()):
             if entry.claim is claim:
                 break
             older = [
@@ -293,17 +293,33 @@ class StoredLock:
         return Waiting(asked_at=now, issued=self._issued, recheck_at=now + POLL_SECONDS)
 
     def _attach(self, claim: Claim) -> None:
-        grant = self.grants.pop(claim.detached)
+        grant = self.grants.pop(claim.detached, None)
+        if grant is None:
+            return
         self.grants[claim.id] = grant
         grant.claim = claim
         grant.until = math.inf
         grant.lease_seconds = claim.lease_seconds
 
-    def _grant(self, claim: Claim) -> None:
+    def _grant(self, claim: Claim) -> bool:
+        """Grant the lock if the claim may enter. A repeated request gets the same grant."""
+        while claim.id not in self.grants:
+            issued = self._issued
+            must_check = self.grants or self.queue or claim.shared
+            if claim.closed or claim.has_entered or (must_check and not self._may_enter(claim)):
+                return False
+            grant = self._new_grant(claim)
+            if self._issued == issued and not claim.closed:  # No signal handler has come between.
+                self._issued = grant.token
+                self.grants[claim.id] = grant
+                self.queue.pop(claim.id, None)
+                break
+        return True
+
+    def _new_grant(self, claim: Claim) -> _Grant:
         # Tokens follow the clock, so a fence that outlives this process accepts those of the next.
         # A test that freezes time.time() must not move them.
         token = max(self._issued + 1, int(steady_unix_seconds() * 1e6))
-        self._issued = token
         shared = claim.shared
         if shared is None:
             permits = WRITE
@@ -316,8 +332,7 @@ class StoredLock:
             abandoned = not self._abandoned_slots.isdisjoint(allocation.slots)
         else:
             abandoned = self._abandoned
-        self.queue.pop(claim.id, None)
-        self.grants[claim.id] = _Grant(
+        return _Grant(
             claim, allocation, token, time.time(), abandoned, permits, claim.lease_seconds
         )
 
@@ -331,7 +346,9 @@ class StoredLock:
         )
 
     def _end(self, owner: str, *, abandoned: bool) -> None:
-        grant = self.grants.pop(owner)
+        grant = self.grants.pop(owner, None)
+        if grant is None:
+            return
         if grant.permits == WRITE:
             self._abandoned = abandoned
         elif abandoned:

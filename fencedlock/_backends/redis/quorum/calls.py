@@ -15,6 +15,7 @@ from fencedlock._backends.redis.quorum.nodes import Node, RequestPendingError, S
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.failures import as_final, is_final, record_attempt, was_sent
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.sockets import make_poll, poll_within
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
@@ -95,7 +96,7 @@ class _Calls:
             # Hand over all calls, because we cannot wait for sockets and threads together.
             self.use_threads()
         if not self._sent:
-            self._wakeup.wait(timeout_seconds)
+            wait_without_mutexes(partial(self._wakeup.wait, timeout_seconds))
             return
         # Creating the poll object costs no time here, because the requests are in flight.
         while self._sent and (responded := poll_within(make_poll(*self._sent), timeout_seconds)):
