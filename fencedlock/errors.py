@@ -203,6 +203,7 @@ class WouldDeadlockError(FencedLockError, RuntimeError):
     - A reader of an :class:`~fencedlock.RWLock` tries to acquire the write lock.
     - The leader of an :class:`~fencedlock.Election` campaigns in the same election.
     - A fence would wait for a guard or a transaction that the calling thread has left open.
+    - A finalizer would wait in one of the library's background threads.
 
     The library does not detect the following deadlocks. Pass a timeout if one of them can occur.
 

@@ -104,7 +104,7 @@ class Acquisition(ABC):
             claim = self.new_claim()
             try:
                 grant = await self._get_grant(claim)
-                if grant is not None and enter(self.settings, claim, grant):
+                if grant is not None and make_hold(self.settings, claim, grant):
                     return True
                 starts_over = grant is not None or claim.closed or self._has_time()
                 await self.withdraw(claim)
@@ -461,7 +461,7 @@ def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:
 
 
 # Every acquisition runs this function, so it is not split into further calls.
-def enter(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
+def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
     """Turn a grant into a hold. Return False if the grant is no longer valid.
 
     The owner gets the hold in the very last step. Until then, giving up the claim undoes all steps.

@@ -547,7 +547,7 @@ def handler_after_the_grant(url: str, name: str, how: str) -> None:
     pids: list[int] = []
 
     def fork_before_enter(frame: FrameType, event: str, _argument: object) -> None:
-        if event == "call" and frame.f_code is acquiring.enter.__code__:
+        if event == "call" and frame.f_code is acquiring.make_hold.__code__:
             sys.setprofile(None)
             pids.append(FORKS[how]())
 
