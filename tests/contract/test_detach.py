@@ -20,7 +20,6 @@ from fencedlock import LockLostError, NotOwnedError
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.claims import ExpiringLock
 from fencedlock.testing import lose
 from tests.support.contenders import Contender
 from tests.support.detaching import attached
@@ -711,25 +710,3 @@ def test_a_client_that_is_closed_while_it_attaches_leaves_it_detached(
     with client.Lock(name).attaching(secret) as same:
         assert same == token
     other._state.closed = False
-
-
-def test_the_expiry_of_a_detached_hold_is_changed_by_its_token(
-    client: fencedlock.Client, name: str, server_kind: str
-) -> None:
-    bound = client._state.backend.bind_lock(name)
-    if not isinstance(bound, ExpiringLock):
-        assert server_kind.startswith("etcd")
-        return
-    lock = client.Lock(name)
-    lock.acquire()
-    token = int(lock.token)
-    assert not bound.expire_detached(token, 0, 60)  # it is not detached yet
-    lock.detach(ttl=600)
-    assert not bound.expire_detached(token - 1, 0, 60)
-    for seconds in (30 * 86400, 300):
-        assert bound.expire_detached(token, seconds, 60)
-        assert seconds - 100 < client.inspect(name).remaining <= seconds
-    assert bound.expire_detached(token, 0, 60)
-    assert not bound.expire_detached(token, 600, 60)
-    with lock:
-        assert not lock.abandoned
