@@ -27,6 +27,7 @@ from fencedlock._api.candidacy import (
 from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
+from fencedlock._api.statement import ACTIVE_STATES, RELEASED_STATE, acquire_and_finish
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import (
@@ -89,19 +90,34 @@ class Term(BaseTerm, ObjectOwnedLock):
             FencedLockError: Any error that :meth:`Lock.acquire` raises.
         """
         deadline = Deadline(seconds_to_wait(blocking, timeout))
-        while super().acquire(timeout=lock_timeout(deadline.left()), cancel=cancel):
-            try:
-                if self._handle.has_short_lease():
-                    self._handle.fill_lease(deadline.at)
-                self._handle.start_timer()
+        has_begun = False
+
+        def acquire() -> bool:
+            return ObjectOwnedLock.acquire(self, True, lock_timeout(deadline.left()), cancel=cancel)
+
+        def begin() -> None:
+            nonlocal has_begun
+            has_begun = self._begin(deadline)
+
+        while acquire_and_finish(self._handle, acquire, begin):
+            if has_begun:
                 return True
-            except BaseException as error:
-                hurry_releases([self], deadline.at)
-                with suppress(LockLostError):
-                    self.release()
-                if not may_campaign_again(error, deadline):
-                    raise
         return False
+
+    def _begin(self, deadline: Deadline) -> bool:
+        """Prepare a new hold for leading. Return False if it was given up, to campaign again."""
+        try:
+            if self._handle.has_short_lease():
+                self._handle.fill_lease(deadline.at)
+        except FencedLockError as error:
+            hurry_releases([self], deadline.at)
+            with suppress(LockLostError):
+                self.release()
+            if not may_campaign_again(error, deadline):
+                raise
+            return False
+        self._handle.start_timer()
+        return True
 
     def release(self) -> None:
         """Give up the leadership. Releasing a term a second time does nothing.
@@ -118,7 +134,10 @@ class Term(BaseTerm, ObjectOwnedLock):
             self._handle.enter_thread(self._handle.own_hold(), current_owner().take_statement())
             self._handle.begin_statement()
         except BaseException:  # an interrupt, after which Python does not call __exit__
-            self.release()
+            hold = self._handle.settings.latest
+            if hold is not None and hold.state in ACTIVE_STATES:
+                hold.state = RELEASED_STATE
+                self._handle.settings.state.scheduler.dropped(hold)
             raise
         return self
 
@@ -220,9 +239,13 @@ class Election(BaseElection[Term]):
         holds = self._candidacy.callers_holds()
         if holds and timeout == -1:
             self._candidacy.raise_if_leading(holds, term.info())
-        if not term.acquire(timeout=timeout, cancel=cancel):
+        has_won = acquire_and_finish(
+            handle_of(term),
+            lambda: term.acquire(timeout=timeout, cancel=cancel),
+            lambda: self._candidacy.won(term),
+        )
+        if not has_won:
             raise handle_of(term).timeout_error(timeout)
-        self._candidacy.won(term)
 
     def run(
         self, function: Callable[[Term], _R], *, cancel: Cancellation | None = None
@@ -267,6 +290,7 @@ class Election(BaseElection[Term]):
         """
         cancel = cancel or Cancellation()
         refusals = Retries(self.name)
+        term = None
         with self._candidacy.running() as run:
             try:
                 subscribe(cancel, run)
@@ -285,6 +309,12 @@ class Election(BaseElection[Term]):
                             run.stopped.wait(refusals.failed(error))
                         elif not handle_of(term).explains(error):
                             raise
+            except BaseException:  # an interrupt may have come before the with statement began
+                hold = None if term is None else term._handle.settings.latest  # noqa: SLF001
+                if term is not None and hold is not None and hold.state in ACTIVE_STATES:
+                    hold.state = RELEASED_STATE
+                    term._handle.settings.state.scheduler.dropped(hold)  # noqa: SLF001 - no call
+                raise
             finally:
                 unsubscribe(cancel, run)
         raise_if_cancelled(cancel, self.name)

@@ -448,20 +448,23 @@ class Handle:
         hold = self.usable_hold()
         renew(self.settings.state, hold, hold.lease_seconds, deadline)
 
-    def release_all_levels(self) -> int:
-        """Release the caller's hold for ``Condition.wait``, and return the depth that it had."""
+    def release_all_levels(self) -> Hold:
+        """Release the caller's hold for ``Condition.wait``, and return it."""
         hold = self.own_hold("cannot release un-acquired lock")
-        depth = hold.depth
         release(self.settings_of(hold), hold)
-        return depth
+        return hold
 
-    def restore_levels(self, depth: int) -> None:
+    def restore_levels(self, released: Hold) -> None:
         """Acquire the lock again after ``Condition.wait``, with its earlier depth."""
-        self._acquire_pinned(self.owner(), FOR_EVER, None)
+        owner = self.owner()
+        self._acquire_pinned(owner, FOR_EVER, None)
+        # No call may come before the enclosing with statements can find and release their levels.
         settings = self.settings
-        hold = self.own_hold()
-        settings.entry.entered.set((hold.claim.id, depth))
-        hold.restore_depth(depth)
+        holds = settings.entry.holds
+        hold = holds[owner.id] if owner.id in holds else self.own_hold()
+        hold.replaces = released.replaces or released
+        hold.depth = released.depth
+        settings.entry.entered.set((hold.claim.id, hold.depth))
         depth_changed(settings.state, hold)
 
 

@@ -23,23 +23,16 @@ from fencedlock._runtime.owners import current_owner
 _Permit = TypeVar("_Permit", bound=BasePermit)
 
 
+@dataclass(frozen=True, slots=True)
 class Statement:
-    """A ``with`` statement of a semaphore. Only the thread or task that enters it changes it."""
+    """A ``with`` statement of a semaphore."""
 
-    _exit: weakref.ref[Callable[..., None]] | None = None
-    _was_interrupted = False
-
-    def ends_with(self, exit_: Callable[..., None]) -> None:
-        """Record the ``__exit__`` that will end the statement."""
-        self._exit = weakref.ref(exit_)
-
-    def interrupted(self) -> None:
-        """Record that ``__enter__`` has failed, so that no ``__exit__`` will follow."""
-        self._was_interrupted = True
+    exit: weakref.ref[Callable[..., None]] | None = None
+    """The ``__exit__`` that will end the statement, if it is known."""
 
     def has_no_end(self) -> bool:
         """Return True if it is certain that no ``__exit__`` will end the statement."""
-        return self._was_interrupted or (self._exit is not None and self._exit() is None)
+        return self.exit is not None and self.exit() is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +54,8 @@ class _Entry(Generic[_Permit]):
 class Ledger(Generic[_Permit]):
     """The permits that a semaphore object has acquired, in that order.
 
-    Any thread or task changes the ledger, through :meth:`add` and :meth:`take`, which hold
-    ``STATE_MUTEX``. A destructor may do so in the middle of a search, so searches use a copy.
+    Any thread or task changes the ledger, by adding an entry in a single operation, or by removing
+    entries under ``STATE_MUTEX``. That may happen during a search, so searches use a copy.
     """
 
     def __init__(self) -> None:
@@ -76,10 +69,11 @@ class Ledger(Generic[_Permit]):
     def add(self, caller: Owner, permit: _Permit, statement: Statement | None) -> None:
         """Record that a caller has acquired a permit."""
         hold = handle_of(permit).latest_hold()
-        with STATE_MUTEX:
-            if len(self._entries) > 2 * self._swept_length:
+        if len(self._entries) > 2 * self._swept_length:
+            with STATE_MUTEX:
                 self._drop_interrupted()
-            self._entries[hold] = _Entry(caller, permit, hold, statement)
+        # No call may follow, because an interrupted acquisition must not leave an entry behind.
+        self._entries[hold] = _Entry(caller, permit, hold, statement)
 
     def take(
         self, count: int, *, allow_fewer: bool, entered: Hold | None = None

@@ -25,6 +25,7 @@ from fencedlock._api.statement import (
     leave_condition,
 )
 from fencedlock._core.checks import in_seconds
+from fencedlock._core.claims import Hold
 from fencedlock._core.info import LockInfo
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
@@ -147,16 +148,16 @@ class BlockingLock(WithStatement, BaseLock):
 
     # --- private methods of threading.RLock that the standard library calls
 
-    def _release_save(self) -> int:
+    def _release_save(self) -> Hold:
         try:
             return self._handle.release_all_levels()
         except BaseException:
             leave_condition()
             raise
 
-    def _acquire_restore(self, depth: int) -> None:
+    def _acquire_restore(self, released: Hold) -> None:
         try:
-            self._handle.restore_levels(depth)
+            self._handle.restore_levels(released)
         except BaseException:
             leave_condition()
             raise

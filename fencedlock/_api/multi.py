@@ -2,34 +2,31 @@
 
 from __future__ import annotations
 
-import threading
-import weakref
+import operator
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar, cast
+from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
 from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.lock_group import (
     AttemptResult,
-    HeldBefore,
     LockGroup,
-    is_callers,
     raise_first,
     timeout_until,
 )
 from fencedlock._api.locks import BlockingLock
-from fencedlock._api.statement import leave
-from fencedlock._core.claims import Hold
+from fencedlock._api.statement import ExitWatch, WithStatement, acquire_watched, leave
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
-from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
-from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
+from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError, NotOwnedError
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
 _T = TypeVar("_T")
@@ -111,87 +108,37 @@ def group_of(multi: BaseMultiLock[_Lock]) -> LockGroup[_Lock]:
     return multi._group  # noqa: SLF001 - this module defines the field
 
 
-class _Entered(NamedTuple):
-    """One lock of a ``with`` statement."""
+class _Level(NamedTuple):
+    """One lock of a MultiLock, and the watch for the level that the caller acquires of it."""
 
     lock: BlockingLock
-    hold: Hold | None
-    leave: Callable[..., None]
+    watch: Dropped
 
     def is_unchanged(self) -> bool:
-        """Return True if the caller still has the hold that the statement has entered."""
-        return handle_of(self.lock).hold() is self.hold
+        """Return True if the caller has acquired the level, and still has the same hold."""
+        return self.watch.hold is not None and handle_of(self.lock).hold() is self.watch.hold
+
+    def enter(self) -> FencingToken:
+        """Record that a ``with`` statement has entered the level, and return its token."""
+        assert self.watch.hold is not None
+        return handle_of(self.lock).enter_thread(self.watch.hold, None)
+
+    def leave(self, error: BaseException | None) -> None:
+        """Release the level, as the end of a ``with`` statement does."""
+        handle_of(self.lock).take_over(self.watch.hold)
+        leave(self.lock, [self.watch], None, error, None)
 
 
-class _NextStatement(threading.local):
-    """Passes the ``__exit__`` of a thread's next statement from its lookup to ``__enter__``."""
-
-    _exit: weakref.ref[partial[None]] | None = None
-
-    def expect(self, exit_: partial[None]) -> None:
-        self._exit = weakref.ref(exit_)
-
-    def take_exits(self) -> list[_Entered] | None:
-        """Return the list in which the statement keeps its locks, or None if there is none.
-
-        ``contextlib.ExitStack`` does not look ``__exit__`` up in the instance, so it has no list.
-        """
-        reference = self._exit
-        self._exit = None
-        exit_ = None if reference is None else reference()
-        return None if exit_ is None else cast("list[_Entered]", exit_.args[1])
-
-
-class _ExitOfAll:
-    """Creates an ``__exit__`` for each ``with`` statement, which keeps those of its locks.
-
-    If it is dropped without having run, the ``__exit__`` of each lock is dropped too, and the
-    heartbeats release the locks. See ``statement.py``.
-    """
-
-    def __get__(self, multi: MultiLock | None, _cls: type) -> Callable[..., None]:
-        if multi is None:
-            return _exit_of_class  # contextlib.ExitStack looks it up in the class
-        exits: list[_Entered] = []
-        exit_ = partial(_exit, multi, exits)
-        multi._next_statement.expect(exit_)  # noqa: SLF001 - a class of this module
-        return exit_
-
-
-def _exit_of_class(
-    multi: MultiLock, kind: object, error: BaseException | None, trace: object
-) -> None:
-    locks = group_of(multi).in_order
-    handles = [handle_of(lock) for lock in locks]
-    if [each for each in handles if each.hold() is None and each.was_detached(None)]:
-        _end_all(list(locks), lambda lock: leave(lock, [], kind, error, trace))
-        return
-    holds = [each.hold() for each in handles]
-    try:
-        multi.release()
-    except FencedLockError as ours:
-        if error is None:
-            raise
-        error.add_note(f"the release also failed: {ours}")
-    raise_if_rolled_back(in_doubt(holds, error), error)
-
-
-def _exit(
-    multi: MultiLock,
-    exits: list[_Entered],
-    kind: object,
-    error: BaseException | None,
-    trace: object,
-) -> None:
-    if not exits:  # the MultiLock was entered by a direct call of __enter__()
-        _exit_of_class(multi, kind, error, trace)
-        return
-    try:
-        holds = [each.hold for each in exits]
-        _share_one_timeout([each.lock for each in exits if each.is_unchanged()])
-    finally:
-        _end_all(exits, lambda each: each.leave(kind, error, trace))
-    raise_if_rolled_back(in_doubt(holds, error), error)
+def _roll_back(levels: list[_Level], deadline: float) -> None:
+    """Release what a failed attempt has acquired, and nothing that was held before."""
+    acquired = [each for each in levels if each.watch.hold is not None]
+    unchanged = [each.lock for each in acquired if each.is_unchanged()]
+    hurry_releases([lock for lock in unchanged if handle_of(lock).depth() == 1], deadline)
+    for level in reversed(acquired):
+        # A loss may be the reason for the rollback, and any thread may have released a Lock.
+        with suppress(LockLostError, NotOwnedError):
+            level.leave(None)
+        level.watch.take_hold()
 
 
 def _end_all(pending: list[_T], end: Callable[[_T], object]) -> None:
@@ -215,7 +162,7 @@ def _share_one_timeout(locks: list[BlockingLock]) -> None:
     hurry_releases(ending, FOR_EVER)
 
 
-class MultiLock(BaseMultiLock[BlockingLock]):
+class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
     """A group of locks that are acquired together, either all of them or none.
 
     ``with multi as tokens:`` acquires every lock and provides a tuple of their fencing tokens. The
@@ -250,10 +197,6 @@ class MultiLock(BaseMultiLock[BlockingLock]):
     _package = "fencedlock"
     _lock_class = BlockingLock
 
-    def __init__(self, locks: Iterable[BlockingLock]) -> None:
-        super().__init__(locks)
-        self._next_statement = _NextStatement()
-
     def acquire(
         self,
         blocking: bool = True,
@@ -280,52 +223,66 @@ class MultiLock(BaseMultiLock[BlockingLock]):
         Raises:
             FencedLockError: Any error that :meth:`RLock.acquire` raises.
         """
-        deadline = now_seconds() + seconds_to_wait(blocking, timeout)
-        pin = object()
-        while True:
-            before = self._group.held_before()
-            try:
-                self._group.pin(pin)
-                result = self._attempt_all(deadline, cancel)
-                self._group.unpin(pin)
-                if result is AttemptResult.ACQUIRED:
-                    return True
-                self._roll_back_to(before, deadline)
-            except BaseException:  # perhaps an interrupt of the lines above
-                self._group.unpin(pin)
-                self._roll_back_to(before, deadline)
-                raise
-            if result is AttemptResult.TIMED_OUT:
-                return False
+        return self._acquire_all(seconds_to_wait(blocking, timeout), cancel, None) is not None
 
-    def _attempt_all(self, deadline: float, cancel: Cancellation | None) -> AttemptResult:
-        """Acquire the locks in order. After a failure, the caller releases those acquired."""
+    def _acquire_all(
+        self, timeout_seconds: float, cancel: Cancellation | None, statement: Dropped | None
+    ) -> tuple[FencingToken, ...] | None:
+        """Acquire all the locks and return their tokens, or None if the time runs out."""
+        deadline = now_seconds() + timeout_seconds
+        pin = object()
+        posts: list[Callable[[], None]] = []
+        post_all = map(operator.call, posts)
         try:
-            for lock in self._group.in_order:
-                if not lock.acquire(timeout=timeout_until(deadline), cancel=cancel):
+            self._group.pin(pin)
+            levels = [self._watch(lock, statement, posts) for lock in self._group.in_order]
+            result = AttemptResult.RETRY
+            while result is AttemptResult.RETRY:
+                self._group.held_before()  # raises an error if one of the locks is lost
+                result = self._attempt_all(levels, deadline, cancel)
+            tokens = None
+            if result is AttemptResult.ACQUIRED:
+                tokens = self.tokens if statement is None else tuple(map(_Level.enter, levels))
+            self._group.unpin(pin)
+        except BaseException:
+            list(post_all)  # one call of C code hands all remaining levels to their heartbeats
+            self._group.unpin(pin)
+            raise
+        return tokens
+
+    def _watch(
+        self, lock: BlockingLock, statement: Dropped | None, posts: list[Callable[[], None]]
+    ) -> _Level:
+        """Prepare the release of a lock by its heartbeat, for the statement and in ``posts``."""
+        dropped = handle_of(lock).settings.state.scheduler.dropped
+        # A watch without a callback does nothing unless it is posted.
+        watch = ExitWatch(self) if statement is None else ExitWatch(statement(), dropped)  # type: ignore[arg-type]
+        watch.hold = None
+        if statement is not None:
+            statement.all_watches().append(watch)
+        posts.append(partial(dropped, watch))
+        return _Level(lock, watch)
+
+    def _attempt_all(
+        self, levels: list[_Level], deadline: float, cancel: Cancellation | None
+    ) -> AttemptResult:
+        """Acquire the locks in order. After a failure, release those acquired."""
+        result = AttemptResult.TIMED_OUT
+        try:
+            for lock, watch in levels:
+                if not acquire_watched(lock, watch, timeout_until(deadline), cancel):
                     self._group.found_busy(lock)
-                    return AttemptResult.TIMED_OUT
+                    return result
             for lock in self._group.in_order:
                 lock.ensure_held()
+            result = AttemptResult.ACQUIRED
         except LockLostError:
-            return AttemptResult.RETRY if now_seconds() < deadline else AttemptResult.TIMED_OUT
-        return AttemptResult.ACQUIRED
-
-    def _roll_back_to(self, before: list[HeldBefore], deadline: float) -> None:
-        """Release what this call has acquired, and nothing that was held before."""
-        new = [
-            lock
-            for lock, (earlier, _) in zip(self._group.in_order, before, strict=True)
-            if (hold := handle_of(lock).hold()) is not None
-            and hold is not earlier
-            and is_callers(hold)
-        ]
-        hurry_releases(new, deadline)
-        for lock in self._group.acquired_since(before):
-            try:
-                lock.release()
-            except LockLostError:
-                pass  # the loss is the reason why the locks are given back
+            if now_seconds() < deadline:
+                result = AttemptResult.RETRY
+        finally:
+            if result is not AttemptResult.ACQUIRED:
+                _roll_back(levels, deadline)
+        return result
 
     def release(self) -> None:
         """Release all the locks.
@@ -340,29 +297,42 @@ class MultiLock(BaseMultiLock[BlockingLock]):
         _end_all(list(self._group.in_order), lambda lock: lock.release())
 
     def __enter__(self) -> tuple[FencingToken, ...]:
-        exits = self._next_statement.take_exits()
-        if not self.acquire(timeout=-1 if self._timeout == FOR_EVER else self._timeout):
+        tokens = self._acquire_all(self._timeout, None, current_owner().take_statement())
+        if tokens is None:
             raise self._group.timeout_error(self._timeout)
+        return tokens
+
+    def _client_state(self) -> ClientState:
+        return handle_of(self._group.in_order[0]).settings.state
+
+    def _leave(
+        self, watches: list[Dropped], _kind: object, error: BaseException | None, _trace: object
+    ) -> None:
+        """End a statement. Its own watch has no hold, and is followed by one for each lock."""
+        if len(watches) <= 1:
+            self._leave_unwatched(error)
+            return
+        levels = list(map(_Level, self._group.in_order, watches[1:]))
         try:
-            if exits is not None:
-                for lock in self._group.in_order:
-                    exit_ = lock.__exit__
-                    hold = handle_of(lock).own_hold()
-                    handle_of(lock).enter_thread(hold, current_owner().take_statement())
-                    exits.append(_Entered(lock, hold, exit_))
-            return self.tokens
-        except BaseException:  # an interrupt, after which Python does not call __exit__
+            holds = [each.watch.hold for each in levels]
+            _share_one_timeout([each.lock for each in levels if each.is_unchanged()])
+        finally:
+            _end_all(levels, lambda each: each.leave(error))
+        watches.clear()
+        raise_if_rolled_back(in_doubt(holds, error), error)
+
+    def _leave_unwatched(self, error: BaseException | None) -> None:
+        """End what ``contextlib.ExitStack`` or a direct call of ``__enter__`` has begun."""
+        locks = self._group.in_order
+        handles = [handle_of(lock) for lock in locks]
+        if [each for each in handles if each.hold() is None and each.was_detached(None)]:
+            _end_all(list(locks), lambda lock: leave(lock, [], None, error, None))
+            return
+        holds = [each.hold() for each in handles]
+        try:
             self.release()
-            raise
-
-    if TYPE_CHECKING:
-
-        def __exit__(
-            self,
-            kind: type[BaseException] | None,
-            error: BaseException | None,
-            trace: TracebackType | None,
-        ) -> None: ...
-
-    else:
-        __exit__ = _ExitOfAll()
+        except FencedLockError as ours:
+            if error is None:
+                raise
+            error.add_note(f"the release also failed: {ours}")
+        raise_if_rolled_back(in_doubt(holds, error), error)

@@ -5,7 +5,6 @@ Each side of a read-write lock is a fair, reentrant lock whose claims request it
 
 from __future__ import annotations
 
-import weakref
 from datetime import timedelta
 from functools import partial
 from typing import Any, Unpack
@@ -28,12 +27,6 @@ WRITE_REQUEST = PermitRequest(WRITE)
 
 READER = LockKind(mode="read", permit_request=READ_REQUEST)
 WRITER = LockKind(mode="write", permit_request=WRITE_REQUEST)
-
-_downgraded: weakref.WeakSet[Hold] = weakref.WeakSet()
-"""The read holds that came from a downgrade, and that a release of the write lock may end.
-
-Only the owner of a hold adds or removes it, so the set needs no mutex.
-"""
 
 
 class Sides:
@@ -61,23 +54,16 @@ class Sides:
                 "once: release the nested acquisitions first"
             )
 
-    def pass_lost_event(self) -> None:
-        """Make the caller's read hold set the ``lost`` event of its write hold."""
-        self._read.own_hold().inherit_lost_event(self._write.own_hold())
+    def holds(self) -> tuple[Hold, Hold]:
+        """Return the caller's read hold and write hold, during a downgrade."""
+        return self._read.own_hold(), self._write.own_hold()
 
-    def downgraded(self) -> FencingToken:
-        """Record that the caller has downgraded, and return a token that fences its old token."""
-        hold = self._read.own_hold()
-        _downgraded.add(hold)
-        return hold.fencing_token
-
-    def end_downgrade(self) -> bool:
-        """Return True, once, if a release of the write lock has to release the read lock."""
+    def downgraded_hold(self) -> Hold | None:
+        """Return the read hold that a release of the write lock has to release, if there is one."""
         hold = self._read_hold()
-        if hold is None or hold not in _downgraded:
-            return False
-        _downgraded.discard(hold)
-        return True
+        if hold is None or hold.replaces is None or hold.replaces.permits != WRITE:
+            return None
+        return hold
 
     def _read_hold(self) -> Hold | None:
         """Return the caller's read hold, unless the caller also writes."""
@@ -185,10 +171,16 @@ class WriteLock(CallerOwnedLock):
             NotOwnedError: The caller does not hold the lock.
             LockLostError: The lease was lost before the release.
         """
-        if self._sides.end_downgrade():
-            self._read.release()
-        else:
+        hold = self._sides.downgraded_hold()
+        if hold is None:
             super().release()
+            return
+        removed = hold.removed_levels
+        try:
+            self._read.release()
+        finally:
+            if hold.removed_levels != removed:  # the other levels are the caller's own
+                hold.replaces = None
 
 
 class BaseRWLock(Primitive):
@@ -290,7 +282,9 @@ class RWLock(BaseRWLock):
         sides.raise_if_not_downgradable()
         with self.read:
             self.write.renew()  # proves that the write lock was still held at the reader's grant
-            sides.pass_lost_event()
+            reading, writing = sides.holds()
+            reading.inherit_lost_event(writing)
             self.write.release()
             self.read.acquire()
-        return sides.downgraded()
+            reading.replaces = writing.replaces or writing  # no call may come before this
+        return reading.fencing_token

@@ -6,7 +6,7 @@ semaphore has a ``Counter`` for its limit, and a ``Ledger`` of the permits that 
 
 from __future__ import annotations
 
-from contextlib import suppress
+import weakref
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Generic, Self, TypeVar
@@ -25,13 +25,12 @@ from fencedlock._api.permits import (
     timeout_of,
 )
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
-from fencedlock._api.statement import Within, WithStatement, enter
+from fencedlock._api.statement import Within, WithStatement, acquire_and_finish, enter
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import FencedLockError, NotOwnedError
@@ -279,11 +278,11 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
             ValueError: ``timeout`` is combined with ``blocking=False``.
         """
         permit = self._permit_for_acquire(blocking, timeout)
-        seconds = timeout_of(permit)
-        if not ObjectOwnedLock.acquire(permit, True, seconds, cancel=cancel):
-            return False
-        self._ledger.add(current_owner(), permit, None)
-        return True
+        return acquire_and_finish(
+            handle_of(permit),
+            lambda: ObjectOwnedLock.acquire(permit, True, timeout_of(permit), cancel=cancel),
+            lambda: self._ledger.add(current_owner(), permit, None),
+        )
 
     def release(self, n: int = 1) -> None:
         """Release permits that were acquired through this semaphore object.
@@ -307,24 +306,19 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         _release_all(self._take_back(n))
 
     def __enter__(self) -> FencingToken:
+        caller = current_owner()
+        watch = caller.take_statement()
         permit = self.permit()
-        statement = Statement()
-        try:
-            ObjectOwnedLock.acquire(permit)
-            caller = current_owner()
+        handle = handle_of(permit)
+        token: FencingToken
+
+        def begin() -> None:
+            nonlocal token
+            token = handle.enter_thread(handle.latest_hold(), watch)
             self._ledger.add(caller, permit, statement)
-            hold = handle_of(permit).latest_hold()
-            enclose(hold)
-            token = hold.fencing_token
-            watch = caller.take_statement()
-            if watch is not None and (exit_ := watch()) is not None:
-                statement.ends_with(exit_)
-                watch.entered(hold, handle_of(permit).settings.state.scheduler.dropped)
-        except BaseException:  # an interrupt, after which Python does not call __exit__
-            statement.interrupted()
-            with suppress(NotOwnedError):
-                permit.release()
-            raise
+
+        statement = Statement(None if watch is None else weakref.ref(watch()))  # type: ignore[arg-type]
+        acquire_and_finish(handle, lambda: ObjectOwnedLock.acquire(permit), begin)
         return token
 
     def _client_state(self) -> ClientState:

@@ -22,6 +22,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
 from fencedlock._core.claims import Hold
+from fencedlock._core.leases import LeaseState
+from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import raise_unless_none, unless_checked
 from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
@@ -29,11 +31,15 @@ from fencedlock._runtime.owners import Caller, Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import FencedLockError, NotOwnedError
 
+# For cleanups that must not run Python code. Looking up a member of an enum can do that.
+ACTIVE_STATES = (LeaseState.HELD, LeaseState.UNKNOWN)
+RELEASED_STATE = LeaseState.RELEASED
+
 
 class _BlockingLock(HasHandle[Handle], Protocol):
     """The methods that a statement calls on the lock itself, because users may override them."""
 
-    def acquire(self, *, timeout: float) -> bool: ...
+    def acquire(self, *, timeout: float, cancel: Cancellation | None = None) -> bool: ...
 
     def release(self) -> None: ...
 
@@ -52,16 +58,19 @@ class ExitWatch(Dropped):
     __slots__ = ("hold",)
 
     def entered(self, hold: Hold, dropped: Callable[[Dropped], None]) -> None:
-        exit_ = self()
-        if exit_ is None:
-            return  # this belongs to an earlier statement
         if self.__callback__ is dropped:
             self.hold = hold
         else:  # the lock has moved to another client since its __exit__ was looked up
-            watch = ExitWatch(exit_, dropped)
+            watches = self.all_watches()
+            watch = ExitWatch(self(), dropped)  # type: ignore[arg-type]
             watch.hold = hold
-            exit_.args[0][:] = [watch]
+            watches[:] = [watch]
             self.hold = None
+
+    def all_watches(self) -> list[Dropped]:
+        # No variable may refer to the __exit__, because a traceback would keep it alive.
+        watches: list[Dropped] = self().args[0]  # type: ignore[union-attr]
+        return watches
 
     def take_hold(self) -> Hold | None:
         hold = self.hold
@@ -145,6 +154,40 @@ def enter(lock: _BlockingLock, acquire: Callable[[], object]) -> FencingToken:
         raise
 
 
+def acquire_watched(
+    lock: _BlockingLock, watch: Dropped, timeout: float, cancel: Cancellation | None
+) -> bool:
+    """Acquire a lock, and give its hold to the watch. Return False if the time runs out."""
+    handle = handle_of(lock)
+    owner = handle.owner()
+    if not lock.acquire(timeout=timeout, cancel=cancel):
+        return False
+    holds = handle.settings.entry.holds  # no call may come before the watch knows the hold
+    watch.hold = holds[owner.id] if owner.id in holds else handle.own_hold()
+    return True
+
+
+def acquire_and_finish(
+    handle: Handle, acquire: Callable[[], bool], finish: Callable[[], object]
+) -> bool:
+    """Acquire a permit or a term, and call ``finish``. If that raises, the hold is released.
+
+    Both callables must be written in Python, as in :func:`enter`.
+    """
+    if not acquire():
+        return False
+    hold = handle.settings.latest
+    assert hold is not None
+    try:
+        finish()
+    except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
+        if hold.state in ACTIVE_STATES:
+            hold.state = RELEASED_STATE
+            handle.settings.state.scheduler.dropped(hold)
+        raise
+    return True
+
+
 def leave(
     lock: _BlockingLock,
     watches: list[Dropped],
@@ -162,13 +205,13 @@ def leave(
     has now. They differ if the body has detached or lost its hold.
     """
     handle = lock._handle  # noqa: SLF001 - a call of handle_of() could be interrupted
+    entered = watches[0].hold if watches else None
     hold = None
-    depth = None  # the depth before the release, once it is known
+    removed = None  # the number of levels that were removed before this release, once it is known
     is_done = False
     try:
-        entered = watches[0].hold if watches else None
         hold = handle.settings.entry.holds.get(handle.owner().id)
-        depth = 0 if hold is None else hold.depth
+        removed = 0 if hold is None else hold.removed_levels
         if hold is not None and hold is entered:
             lock.release()
         elif _has_detached(handle, entered, hold):
@@ -182,14 +225,15 @@ def leave(
             lock.release()
         is_done = True
     except BaseException as ours:
-        if depth is None or (hold is not None and handle.hold() is hold and hold.depth == depth):
+        is_unchanged = hold is not None and hold.removed_levels == removed
+        if (is_unchanged and handle.hold() is hold) or (removed is None and entered is None):
             lock.release()  # an interrupt came before the release began
             is_done = True
         if error is None or not isinstance(ours, FencedLockError):
             raise
         error.add_note(f"the release also failed: {ours}")
     finally:
-        if watches and (is_done or (hold is not None and depth and hold.depth < depth)):
+        if watches and (is_done or (hold is not None and hold.removed_levels != removed)):
             watches[0].hold = None
             del watches[0]
     if hold is not None and hold.transaction is not None:

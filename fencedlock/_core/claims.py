@@ -489,6 +489,7 @@ class Hold:
     - ``deadline``, ``lease_seconds``, ``lasts_until``, ``unconfirmed``, ``operation``,
       ``reason``, ``reported_at_risk``, ``has_notice`` and the private fields: by any
       thread, under ``STATE_MUTEX``.
+    - ``removed_levels``, ``replaces``: by the owner, without a mutex.
     - ``depth``: by the owner, and by the heartbeat for a ``with`` statement that was cut short.
       Each change is one step without a call, so neither an interrupt nor a thread can split it.
     - ``state``: under ``STATE_MUTEX``, except that a release sets RELEASED without the mutex. If
@@ -504,7 +505,8 @@ class Hold:
     - ``successor``, ``closed_until``, ``is_settled``: by the thread that ends the hold.
 
     Code that has caught an interrupt assigns to ``state`` or ``depth`` itself, because a second
-    interrupt could keep a method from running.
+    interrupt could keep a method from running. For the same reason, ``replaces`` is assigned
+    directly, and so is the depth after ``Condition.wait``.
     """
 
     # The defaults are class attributes, for the same reason as in Claim.
@@ -521,9 +523,15 @@ class Hold:
     """The previous hold of the batch, until the server confirms that their grant is still valid."""
     first_of_batch: Hold | None = None
     """The hold that got the server's grant, if this hold was inherited."""
+    replaces: Hold | None = None
+    """The first hold whose place this one has taken, in ``Condition.wait`` or in a downgrade."""
 
     # --- what the server must learn
     depth: int = 1
+    removed_levels: int = 0
+    """Counts the owner's nested releases. The depth can't tell whether one of them has happened,
+    because the heartbeat may remove a level at any time.
+    """
     operation: int = 0
     """Counts the changes of the depth and the lease length, so that the server can ignore a request
     that arrives after a newer one.
@@ -814,6 +822,7 @@ class Hold:
         if self.depth == 1:
             return False
         self.depth -= 1
+        self.removed_levels += 1
         return True
 
     def drop_level(self) -> None:
@@ -822,10 +831,6 @@ class Hold:
             self.state = _RELEASED
         else:
             self.depth -= 1
-
-    def restore_depth(self, depth: int) -> None:
-        """Give a new hold the depth that its owner had before ``Condition.wait``."""
-        self.depth = depth
 
     def number_change(self) -> bool:
         """Give the current depth its :attr:`operation`. Return True if the server must be updated.
@@ -919,14 +924,20 @@ class Hold:
         """
         siblings = self.siblings
         owner = self.claim.owner
+        # The entry may already belong to the owner's next hold. No call may come between the check
+        # and the removal, because Python could switch threads there.
         if owner.thread is not None:
-            taken = siblings.pop(owner.id, None)
+            try:
+                if siblings[owner.id] is not self:
+                    return False
+                del siblings[owner.id]
+            except KeyError:
+                return False
         else:
-            # Any thread may use a handle, so the entry may already belong to its next hold.
-            with STATE_MUTEX:
+            with STATE_MUTEX:  # any thread may use a handle
                 taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is self else None
-        if taken is not self:
-            return False
+            if taken is not self:
+                return False
         if self.state is not _LOST:  # a fast twin of happened(RELEASED)
             self.state = _RELEASED
         return True

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import partial
 
 from fencedlock._core.claims import Hold
 from fencedlock._core.info import DETACHED
@@ -14,7 +11,6 @@ from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import (
-    clean_up,
     end_here,
     error_of_response,
     forget,
@@ -25,44 +21,51 @@ from fencedlock.errors import LockLostError, NotOwnedError
 
 _SECRET_BYTES = 32
 
+# Looking up a member of an enum can run Python code, which a second interrupt could cut short.
+_LOST = LeaseState.LOST
+_RELEASED = LeaseState.RELEASED
+
 
 def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
-    """Detach a hold, which the server then keeps for ``lease_seconds``. Return its secret."""
-    with detaching(state, hold, lease_seconds) as secret:
-        response = hold.bound.release(hold, state.request_seconds(hold.lease_seconds), 2)
-        raise_unless_none(error_of_response(state, hold, response))
-    return secret
-
-
-@contextmanager
-def detaching(state: ClientState, hold: Hold, lease_seconds: float) -> Iterator[str]:
-    """End a hold in this process and yield its secret. The ``with`` body sends the request.
+    """Detach a hold, which the server then keeps for ``lease_seconds``. Return its secret.
 
     After any exception the heartbeat releases the lock, because nobody has received the secret.
     """
+    raise_if_not_detachable(state, hold)
+    try:
+        secret = begin_detaching(state, hold, lease_seconds)
+        response = hold.bound.release(hold, state.request_seconds(hold.lease_seconds), 2)
+        raise_unless_none(error_of_response(state, hold, response))
+    except NotOwnedError:
+        raise
+    except BaseException:  # perhaps an interrupt: see "Signal handlers" in docs/architecture.rst
+        if hold.state is not _LOST:
+            hold.state = _RELEASED
+        state.scheduler.dropped(hold)
+        raise
+    return secret
+
+
+def raise_if_not_detachable(state: ClientState, hold: Hold) -> None:
+    """Raise LockLostError or NotOwnedError if the hold has ended."""
     if hold.state is not LeaseState.HELD or now_seconds() >= hold.deadline:
         try:
             raise_unless_none(release_lost(state, hold))
         except LockLostError:
             hold.detaching()
             raise
-    try:
-        if not end_here(state, hold):
-            name = hold.bound.name
-            raise NotOwnedError(f"can't detach lock {name!r}: it is being released", lock=name)
-        secret = secrets.token_urlsafe(_SECRET_BYTES)
-        hold.detaching()
-        hold.leave_to(detached_by(secret), lease_seconds, now_seconds())
-        forget(state, hold)
-        yield secret
-    except NotOwnedError:
-        raise
-    except BaseException:
-        forget(state, hold)
-        # In a batch, the server knows the hold by the first token until it has been detached.
-        for token in sorted({hold.granted, hold.token}):
-            clean_up(state, hold, partial(hold.bound.force_release, token))
-        raise
+
+
+def begin_detaching(state: ClientState, hold: Hold, lease_seconds: float) -> str:
+    """End a hold in this process, and return its secret. The caller sends the request."""
+    if not end_here(state, hold):
+        name = hold.bound.name
+        raise NotOwnedError(f"can't detach lock {name!r}: it is being released", lock=name)
+    secret = secrets.token_urlsafe(_SECRET_BYTES)
+    hold.detaching()
+    hold.leave_to(detached_by(secret), lease_seconds, now_seconds())
+    forget(state, hold)
+    return secret
 
 
 def detached_by(secret: str) -> str:

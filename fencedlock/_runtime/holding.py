@@ -38,6 +38,8 @@ from fencedlock.errors import (
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
+_RELEASED = LeaseState.RELEASED  # looking up a member of an enum can run Python code
+
 
 def begin_release(state: ClientState, hold: Hold) -> bool:
     """End a hold in this process. Return True if the caller has to send the release."""
@@ -165,9 +167,13 @@ def raise_unless_none(error: LockLostError | None) -> None:
 
 
 def release_in_background(state: ClientState, hold: Hold) -> None:
-    """Have the heartbeat complete a release that was cut short."""
+    """Have the heartbeat complete a release, or undo a detachment, that was cut short."""
     forget(state, hold)
-    if not hold.is_settled:
+    if hold.is_detached:
+        # In a batch, the server knows the hold by the first token until it has been detached.
+        for token in sorted({hold.granted, hold.token}):
+            clean_up(state, hold, partial(hold.bound.force_release, token))
+    elif not hold.is_settled:
         release_later(state, hold)
 
 
@@ -199,13 +205,19 @@ def clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) 
 
 def release_dropped(state: ClientState, hold: Hold) -> None:
     """Release one level on behalf of a ``with`` statement whose ``__exit__`` never ran."""
-    if not (hold.is_active() and hold.is_with_owner()):
+    if not hold.is_with_owner():
+        first = hold.replaces or hold
+        hold = next((each for each in state.scheduler.holds() if each.replaces is first), hold)
+    if hold.state is _RELEASED or not hold.is_with_owner():
+        return
+    if hold.state is LeaseState.LOST and hold.depth == 1:
+        release_lost(state, hold)  # or else the owner could never acquire the lock again
         return
     hold.drop_level()
-    if hold.is_active():
-        depth_changed(state, hold)
-    else:
+    if hold.state is _RELEASED:
         release_in_background(state, hold)
+    elif hold.is_active():
+        depth_changed(state, hold)
 
 
 def release_collected(state: ClientState, hold: Hold) -> None:
@@ -245,7 +257,11 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
         if hold.renew_until != math.inf and hold.show_progress(now_seconds()):
             state.scheduler.add(hold, 0.0)
     except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
-        hold.depth -= 1
+        if hold.depth > 1:
+            hold.depth -= 1
+        else:  # the heartbeat has just removed the outer level
+            hold.state = _RELEASED
+            state.scheduler.dropped(hold)
         raise
     return True
 

@@ -61,6 +61,10 @@ class Dropped(weakref.ref[partial[None]]):
     hold: Hold | None
     """The hold that the statement has entered and not yet left. The runtime only reads it."""
 
+    def all_watches(self) -> list[Dropped]:
+        """Return the list that keeps this reference alive. The statement must not have ended."""
+        raise NotImplementedError
+
     def entered(self, hold: Hold, dropped: Callable[[Dropped], None]) -> None:
         """Record the hold that the statement has entered, and the way to the hold's heartbeat."""
         raise NotImplementedError
@@ -88,10 +92,11 @@ class Caller(Owner):
         self.entering = statement
 
     def take_statement(self) -> Dropped | None:
-        """Return the statement that was last expected, and forget it."""
+        """Return the statement that was last expected, unless it has ended, and forget it."""
         statement = self.entering
         self.entering = None
-        return statement
+        # The heartbeat may be about to read an ended statement, and would release its hold.
+        return None if statement is None or statement() is None else statement
 
 
 class ThreadOwner(Caller):

@@ -16,7 +16,7 @@ from fencedlock._runtime import holding
 from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
-from fencedlock._runtime.detaching import detaching
+from fencedlock._runtime.detaching import begin_detaching, raise_if_not_detachable
 from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.holding import (
     begin_release,
@@ -36,7 +36,7 @@ from fencedlock._runtime.withdrawing import (
     withdraw_seconds,
 )
 from fencedlock.asyncio._session import Session, TaskWakeup, retrieve_exception, session_of
-from fencedlock.errors import LockLostError
+from fencedlock.errors import LockLostError, NotOwnedError
 
 # Looking up a member of an enum is slow, and every release needs these.
 _HELD = LeaseState.HELD
@@ -238,7 +238,14 @@ async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     """Detach a hold, which the server then keeps for ``lease_seconds``. Return its secret."""
     session = session_of(state)
     seconds = state.request_seconds(hold.lease_seconds)
-    with detaching(state, hold, lease_seconds) as secret:
+    raise_if_not_detachable(state, hold)
+    try:
+        secret = begin_detaching(state, hold, lease_seconds)
         response = await session.in_thread(hold.bound, hold.bound.release, hold, seconds, 2)
         raise_unless_none(error_of_response(state, hold, response))
+    except NotOwnedError:
+        raise
+    except BaseException:  # nobody has received the secret
+        release_in_background(state, hold)
+        raise
     return secret

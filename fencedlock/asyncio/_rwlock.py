@@ -84,7 +84,9 @@ class WriteLock(CallerOwnedLock):
             LockLostError: The lease was lost before the release. Raised only if you await the
                 result.
         """
-        if self._sides.end_downgrade():
+        hold = self._sides.downgraded_hold()
+        if hold is not None:
+            hold.replaces = None
             return self._read.release()
         return super().release()
 
@@ -169,7 +171,9 @@ class RWLock(BaseRWLock):
         with acting_for(caller):
             async with self.read:
                 await self.write.renew()
-                sides.pass_lost_event()
+                reading, writing = sides.holds()
+                reading.inherit_lost_event(writing)
                 await self.write.release()
                 await self.read.acquire()
-            return sides.downgraded()
+                reading.replaces = writing
+            return reading.fencing_token

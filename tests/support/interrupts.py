@@ -177,6 +177,48 @@ class Interrupt(_AtPlace):
         raise self.kind
 
 
+class TwoInterrupts(Interrupt):
+    """Raises an exception at the place with this number, and another one ``gap`` places later."""
+
+    def __init__(self, number: int, gap: int, kind: type[BaseException]) -> None:
+        super().__init__(number, kind)
+        self.first = ""
+        """Where the first exception was raised, if it was. ``came`` refers to the second one."""
+        self._gap = gap
+
+    def _pass(self, frame: FrameType) -> None:
+        try:
+            super()._pass(frame)
+        except BaseException:
+            if not self.first:
+                self.first = self.where
+                self.where = ""
+                self.came = False
+                self._left = self._gap
+                self._last.pop(frame, None)
+                if not _TRACES_ARE_INCOMPLETE:
+                    frame.f_trace = _TraceAgain(frame, self._tracer)
+            raise
+
+
+class _TraceAgain:
+    """Turns tracing on again, before the next instruction, when a trace function has raised.
+
+    Python first turns tracing off, and then drops ``frame.f_trace``, which is this object.
+    """
+
+    def __init__(self, frame: FrameType, tracer: Any) -> None:
+        self._frame = frame
+        self._tracer = tracer
+
+    def __call__(self, *_: object) -> None:
+        raise AssertionError("Python has kept a trace function that raised an exception")
+
+    def __del__(self) -> None:
+        sys.settrace(self._tracer)
+        self._frame.f_trace = self._tracer
+
+
 class ThreadSwitch(_AtPlace):
     """Pauses at the place with this number until another thread has called ``other``.
 
