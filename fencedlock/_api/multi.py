@@ -26,7 +26,7 @@ from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
-from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError, NotOwnedError
+from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
 _T = TypeVar("_T")
@@ -118,10 +118,10 @@ class _Level(NamedTuple):
         """Return True if the caller has acquired the level, and still has the same hold."""
         return self.watch.hold is not None and handle_of(self.lock).hold() is self.watch.hold
 
-    def enter(self) -> FencingToken:
-        """Record that a ``with`` statement has entered the level, and return its token."""
+    def enter(self) -> None:
+        """Record that a ``with`` statement has entered the level."""
         assert self.watch.hold is not None
-        return handle_of(self.lock).enter_thread(self.watch.hold, None)
+        handle_of(self.lock).enter_thread(self.watch.hold, None)
 
     def leave(self, error: BaseException | None) -> None:
         """Release the level, as the end of a ``with`` statement does."""
@@ -131,12 +131,10 @@ class _Level(NamedTuple):
 
 def _roll_back(levels: list[_Level], deadline: float) -> None:
     """Release what a failed attempt has acquired, and nothing that was held before."""
-    acquired = [each for each in levels if each.watch.hold is not None]
-    unchanged = [each.lock for each in acquired if each.is_unchanged()]
-    hurry_releases([lock for lock in unchanged if handle_of(lock).depth() == 1], deadline)
-    for level in reversed(acquired):
-        # A loss may be the reason for the rollback, and any thread may have released a Lock.
-        with suppress(LockLostError, NotOwnedError):
+    held = [each for each in levels if each.is_unchanged()]
+    hurry_releases([each.lock for each in held if handle_of(each.lock).depth() == 1], deadline)
+    for level in reversed(held):
+        with suppress(LockLostError):  # the loss is the reason why the locks are given back
             level.leave(None)
         level.watch.take_hold()
 
@@ -231,22 +229,30 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
         """Acquire all the locks and return their tokens, or None if the time runs out."""
         deadline = now_seconds() + timeout_seconds
         pin = object()
+        levels: list[_Level] = []
         posts: list[Callable[[], None]] = []
         post_all = map(operator.call, posts)
         try:
             self._group.pin(pin)
             levels = [self._watch(lock, statement, posts) for lock in self._group.in_order]
-            result = AttemptResult.RETRY
-            while result is AttemptResult.RETRY:
-                self._group.held_before()  # raises an error if one of the locks is lost
-                result = self._attempt_all(levels, deadline, cancel)
+            while (result := self._attempt_all(levels, deadline, cancel)) is AttemptResult.RETRY:
+                _roll_back(levels, deadline)
             tokens = None
             if result is AttemptResult.ACQUIRED:
-                tokens = self.tokens if statement is None else tuple(map(_Level.enter, levels))
+                if statement is not None:
+                    for level in levels:
+                        level.enter()
+                tokens = self.tokens
+            else:
+                _roll_back(levels, deadline)
             self._group.unpin(pin)
         except BaseException:
-            list(post_all)  # one call of C code hands all remaining levels to their heartbeats
-            self._group.unpin(pin)
+            try:
+                self._group.unpin(pin)
+                _roll_back(levels, deadline)
+            except BaseException:  # a second interrupt
+                list(post_all)  # one call of C code passes the levels to their heartbeats
+                raise
             raise
         return tokens
 
@@ -266,23 +272,18 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
     def _attempt_all(
         self, levels: list[_Level], deadline: float, cancel: Cancellation | None
     ) -> AttemptResult:
-        """Acquire the locks in order. After a failure, release those acquired."""
-        result = AttemptResult.TIMED_OUT
+        """Acquire the locks in order. After a failure, the caller releases those acquired."""
+        self._group.held_before()  # raises an error if the caller holds a lock that is lost
         try:
             for lock, watch in levels:
                 if not acquire_watched(lock, watch, timeout_until(deadline), cancel):
                     self._group.found_busy(lock)
-                    return result
+                    return AttemptResult.TIMED_OUT
             for lock in self._group.in_order:
                 lock.ensure_held()
-            result = AttemptResult.ACQUIRED
         except LockLostError:
-            if now_seconds() < deadline:
-                result = AttemptResult.RETRY
-        finally:
-            if result is not AttemptResult.ACQUIRED:
-                _roll_back(levels, deadline)
-        return result
+            return AttemptResult.RETRY if now_seconds() < deadline else AttemptResult.TIMED_OUT
+        return AttemptResult.ACQUIRED
 
     def release(self) -> None:
         """Release all the locks.

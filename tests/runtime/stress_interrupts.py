@@ -20,6 +20,8 @@ from tests.runtime import test_second_interrupt as ways
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.interrupts import TimeLimit
 
+quiet_destructors = ways.quiet_destructors
+
 SECONDS = float(os.environ.get("FENCEDLOCK_STRESS_SECONDS", "3"))
 """How long each way is tried on each backend."""
 

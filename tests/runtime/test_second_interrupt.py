@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -31,11 +32,16 @@ PATIENCE_SECONDS = 60.0
 
 pytestmark = [
     pytest.mark.timeout(3600 if EVERY_PAIR else 300),
-    # Python ignores an exception in a destructor, and collecting a held permit is a warning.
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-    pytest.mark.filterwarnings("ignore::ResourceWarning"),
+    pytest.mark.usefixtures("quiet_destructors"),
+    pytest.mark.filterwarnings("ignore::ResourceWarning"),  # a permit is collected while held
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
 ]
+
+
+@pytest.fixture
+def quiet_destructors(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python reports an interrupt in a destructor, and then ignores it."""
+    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
 
 
 class Way:
@@ -356,7 +362,7 @@ def test_two_interrupts(make: Callable[..., Way], url: str, connect: Connect, na
     way.act()  # do what happens only once
     check(way)
     count = 0
-    for number, gap in pairs(5 if url == "memory://" else 23):
+    for number, gap in pairs(11 if url == "memory://" else 47):
         interrupts = TwoInterrupts(number, gap, TimeLimit)
         kept = interrupt_twice(way, interrupts)
         try:
@@ -368,3 +374,16 @@ def test_two_interrupts(make: Callable[..., Way], url: str, connect: Connect, na
             break
         count += 1
     assert count > 1
+
+
+def test_an_exit_that_never_runs_ends_a_lost_hold(connect: Connect, name: str) -> None:
+    client = connect("memory://")
+    lock = client.RLock(name)
+    exit_ = lock.__exit__
+    lock.__enter__()
+    client.force_release(name)
+    assert lock.lost.wait(PATIENCE_SECONDS)
+    del exit_
+    wait_for_heartbeat(client)
+    with lock:
+        pass

@@ -242,7 +242,15 @@ class Subscriber:
                     self._drop_stream(stream)
             self._end_wait(wakeup, inside)
         except BaseException:
-            # An interrupt in a finally block would leave the other threads without a reader.
+            # No Python code may run before the turn is free, because a second interrupt could
+            # leave the other threads without a reader. The worker wakes the next one if necessary.
+            if wakeup in self._sleepers:
+                del self._sleepers[wakeup]
+            try:
+                if not inside:
+                    self._turn.release()
+            except RuntimeError:
+                pass  # This thread was not the reader.
             self._end_wait(wakeup, inside)
             raise
 
