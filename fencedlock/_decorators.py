@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from datetime import timedelta
@@ -25,10 +24,10 @@ from typing import (
 from fencedlock._api.arguments import checked_count, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.client import Client
-from fencedlock._api.handle import Handle, handle_of
+from fencedlock._api.handle import handle_of
 from fencedlock._api.locks import FairLock
-from fencedlock._api.permits import MAX_VALUE
-from fencedlock._api.semaphore import Semaphore
+from fencedlock._api.permits import MAX_VALUE, PermitHandle
+from fencedlock._api.semaphore import Permit, Semaphore
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep, in_seconds
 from fencedlock._platform.clock import now_seconds
@@ -44,13 +43,6 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 _BUSY = ("wait", "skip", "retry")
-
-_permits_of_calls: weakref.WeakSet[Handle] = weakref.WeakSet()
-"""The handles of the permits that ``@limited`` has created.
-
-A nested call may run under such a permit, but not under others, which may be passed on. Any thread
-adds to the set and nothing iterates over it, so it has no mutex.
-"""
 
 
 class LimitOptions(TypedDict, total=False):
@@ -244,11 +236,13 @@ def limited(
         permit = cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
         handle = handle_of(permit)
         for hold in enclosing_holds(name):
-            is_callers = hold.acquirer is current_owner() and hold.handle() in _permits_of_calls
+            outer = hold.handle()
+            serves_call = isinstance(outer, PermitHandle) and outer.serves_call
+            is_callers = serves_call and hold.acquirer is current_owner()
             if is_callers and hold.bound is handle.settings.entry.bound:
                 raise_if_lost(handle.settings.state, hold)
                 return _SharedPermit()
-        _permits_of_calls.add(handle)
+        handle.serves_call = True
         return permit
 
     return _decorator(name, make, busy, timeout)
@@ -293,6 +287,7 @@ def _decorator(
         @functools.wraps(function)
         def call_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
             lock = make(name_of(*args, **kwargs), False)
+            permit = handle_of(lock) if isinstance(lock, Permit) else None
             has_begun = False
             try:
                 with lock if timeout_seconds is None else lock.within(timeout_seconds):
@@ -303,6 +298,9 @@ def _decorator(
                 if has_begun or not _skips(busy, error):
                     raise
                 return None
+            finally:
+                if permit is not None:  # after an interrupt, the heartbeat is about to release it
+                    permit.serves_call = False
 
         return call_alone
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
@@ -20,7 +21,12 @@ from fencedlock._api.handle import handle_of
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import current_owner
-from fencedlock.errors import AcquireTimeoutError, ConfigurationError, FencedLockError
+from fencedlock.errors import (
+    AcquireTimeoutError,
+    ConfigurationError,
+    FencedLockError,
+    NotOwnedError,
+)
 
 _Lock = TypeVar("_Lock", bound=BaseLock)
 
@@ -95,7 +101,8 @@ class LockGroup(Generic[_Lock]):
         for lock in self.in_order:
             hold = handle_of(lock).hold()
             if hold is not None and hold.acquirer is None and lock.owned():
-                lock.ensure_held()
+                with suppress(NotOwnedError):  # the heartbeat has ended an interrupted statement
+                    lock.ensure_held()
             held.append(HeldBefore(hold, hold.depth if hold else 0))
         return held
 

@@ -38,6 +38,11 @@ class PermitHandle(ObjectOwned):
     """
 
     _is_acquiring = False
+    serves_call: bool = False
+    """True for the permit of a running call of a ``@limited`` function, which sets it.
+
+    A nested call may run under such a permit, but not under others, which may be passed on.
+    """
 
     def acquire_once(
         self, blocking: bool, timeout: float | timedelta, cancel: Cancellation | None

@@ -22,7 +22,7 @@ import pytest
 import fencedlock
 from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect
-from tests.support.interrupts import TimeLimit, TwoInterrupts
+from tests.support.interrupts import Interrupt, TimeLimit, TwoInterrupts
 from tests.support.waiting import eventually, is_free
 
 EVERY_PAIR = bool(os.environ.get("FENCEDLOCK_EVERY_PAIR"))
@@ -387,3 +387,26 @@ def test_an_exit_that_never_runs_ends_a_lost_hold(connect: Connect, name: str) -
     wait_for_heartbeat(client)
     with lock:
         pass
+
+
+def test_a_limited_call_does_not_share_the_permit_of_an_interrupted_call(
+    connect: Connect, name: str
+) -> None:
+    client = connect("memory://")
+
+    @fencedlock.limited(name, 1, client=client)
+    def call(*, checks: bool) -> None:
+        if checks:
+            wait_for_heartbeat(client)
+            assert client.inspect(name).holders
+
+    call(checks=True)
+    for number in itertools.count(1):
+        interrupt = Interrupt(number, TimeLimit)
+        try:
+            interrupt.run(lambda: call(checks=False))
+        except TimeLimit:
+            if "leave" in interrupt.where:
+                call(checks=True)
+        if not interrupt.came:
+            break
