@@ -255,7 +255,7 @@ class _SharedPermit(nullcontext[None]):
         return self
 
 
-def _decorator(
+def _decorator(  # noqa: C901 - it contains both wrappers
     name: str, make: Callable[[str, bool], Any], busy: str, timeout: float | timedelta | None
 ) -> Any:
     """Return a decorator that runs each call under the handle that ``make`` returns."""

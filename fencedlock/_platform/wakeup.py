@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from operator import attrgetter
 
 
 class Wakeup:
@@ -41,6 +42,9 @@ class Wakeup:
         alarm = self.alarm
         if alarm is not None:
             alarm()
+
+    end_sleep = property(attrgetter("_lock.release"))
+    """Ends a :meth:`sleep` in one call of C code. Raises RuntimeError if that is done already."""
 
     def sleep(self, timeout_seconds: float) -> None:
         """Sleep until a wake-up or a nudge, or until the timeout."""

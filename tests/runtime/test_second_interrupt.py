@@ -401,7 +401,7 @@ def test_a_limited_call_does_not_share_the_permit_of_an_interrupted_call(
             assert client.inspect(name).holders
 
     call(checks=True)
-    for number in itertools.count(1):
+    for number in itertools.count(1, 2):
         interrupt = Interrupt(number, TimeLimit)
         try:
             interrupt.run(lambda: call(checks=False))

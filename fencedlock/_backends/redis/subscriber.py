@@ -242,15 +242,18 @@ class Subscriber:
                     self._drop_stream(stream)
             self._end_wait(wakeup, inside)
         except BaseException:
-            # No Python code may run before the turn is free, because a second interrupt could
-            # leave the other threads without a reader. The worker wakes the next one if necessary.
+            # A second interrupt must not leave the other threads without a reader. No Python code
+            # may run before the turn is free and the worker, which passes it on, has been woken.
             if wakeup in self._sleepers:
                 del self._sleepers[wakeup]
             try:
-                if not inside:
-                    self._turn.release()
+                try:
+                    if not inside:
+                        self._turn.release()
+                finally:
+                    self._worker_wakeup.end_sleep()
             except RuntimeError:
-                pass  # This thread was not the reader.
+                pass  # This thread was not the reader, or the worker has been woken already.
             self._end_wait(wakeup, inside)
             raise
 
