@@ -362,7 +362,7 @@ def test_two_interrupts(make: Callable[..., Way], url: str, connect: Connect, na
     way.act()  # do what happens only once
     check(way)
     count = 0
-    for number, gap in pairs(11 if url == "memory://" else 47):
+    for number, gap in pairs(13 if url == "memory://" else 61):
         interrupts = TwoInterrupts(number, gap, TimeLimit)
         kept = interrupt_twice(way, interrupts)
         try:
