@@ -10,6 +10,7 @@ from __future__ import annotations
 import dis
 import functools
 import gc
+import itertools
 import socket
 import sys
 import threading
@@ -177,6 +178,48 @@ class Interrupt(_AtPlace):
         raise self.kind
 
 
+class TwoInterrupts(Interrupt):
+    """Raises an exception at the place with this number, and another one ``gap`` places later."""
+
+    def __init__(self, number: int, gap: int, kind: type[BaseException]) -> None:
+        super().__init__(number, kind)
+        self.first = ""
+        """Where the first exception was raised, if it was. ``came`` refers to the second one."""
+        self._gap = gap
+
+    def _pass(self, frame: FrameType) -> None:
+        try:
+            super()._pass(frame)
+        except BaseException:
+            if not self.first:
+                self.first = self.where
+                self.where = ""
+                self.came = False
+                self._left = self._gap
+                self._last.pop(frame, None)
+                if not _TRACES_ARE_INCOMPLETE:
+                    frame.f_trace = _TraceAgain(frame, self._tracer)
+            raise
+
+
+class _TraceAgain:
+    """Turns tracing on again, before the next instruction, when a trace function has raised.
+
+    Python first turns tracing off, and then drops ``frame.f_trace``, which is this object.
+    """
+
+    def __init__(self, frame: FrameType, tracer: Any) -> None:
+        self._frame = frame
+        self._tracer = tracer
+
+    def __call__(self, *_: object) -> None:
+        raise AssertionError("Python has kept a trace function that raised an exception")
+
+    def __del__(self) -> None:
+        sys.settrace(self._tracer)
+        self._frame.f_trace = self._tracer
+
+
 class ThreadSwitch(_AtPlace):
     """Pauses at the place with this number until another thread has called ``other``.
 
@@ -244,8 +287,20 @@ def _handlers_of(code: CodeType, offset: int) -> list[int]:
 @functools.cache
 def _checks_of(code: CodeType) -> frozenset[int]:
     """Return the offsets of the instructions at whose end Python looks for signals."""
+    instructions = list(dis.get_instructions(code))
     return frozenset(
         instruction.offset
-        for instruction in dis.get_instructions(code)
-        if instruction.opname.startswith(("CALL", "JUMP_BACKWARD"))
+        for instruction, following in itertools.zip_longest(instructions, instructions[1:])
+        if instruction.opname.startswith("JUMP_BACKWARD")
+        or (instruction.opname.startswith("CALL") and not _runs_a_coroutine(following))
     )
+
+
+def _runs_a_coroutine(instruction: dis.Instruction) -> bool:
+    """Return True for the instruction that follows the call in ``await f()`` or ``f().send()``.
+
+    That call creates a coroutine. Python does not look for signals at its end, as with any call of
+    Python code, but a tracer gets no ``return`` event that would say so.
+    """
+    is_attribute = instruction.opname in ("LOAD_METHOD", "LOAD_ATTR")
+    return instruction.opname == "GET_AWAITABLE" or (is_attribute and instruction.argval == "send")

@@ -242,7 +242,18 @@ class Subscriber:
                     self._drop_stream(stream)
             self._end_wait(wakeup, inside)
         except BaseException:
-            # An interrupt in a finally block would leave the other threads without a reader.
+            # A second interrupt must not leave the other threads without a reader. No Python code
+            # may run before the turn is free and the worker, which passes it on, has been woken.
+            if wakeup in self._sleepers:
+                del self._sleepers[wakeup]
+            try:
+                try:
+                    if not inside:
+                        self._turn.release()
+                finally:
+                    self._worker_wakeup.end_sleep()
+            except RuntimeError:
+                pass  # This thread was not the reader, or the worker has been woken already.
             self._end_wait(wakeup, inside)
             raise
 
