@@ -25,7 +25,9 @@ from fencedlock._api.statement import (
     leave_condition,
 )
 from fencedlock._core.checks import in_seconds
+from fencedlock._core.claims import Hold
 from fencedlock._core.info import LockInfo
+from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.detaching import detach
@@ -123,7 +125,7 @@ class BlockingLock(WithStatement, BaseLock):
         acquisition. A supervisor thread can therefore wait for a worker thread to lose the lock.
         """
         hold = self._handle.hold_around() or self._handle.settings.latest
-        return threading.Event() if hold is None else hold.lost_event()
+        return Event() if hold is None else hold.lost_event()
 
     def renew(self, ttl: float | timedelta | None = None) -> None:
         """Renew the lease now, and optionally change its length.
@@ -147,16 +149,16 @@ class BlockingLock(WithStatement, BaseLock):
 
     # --- private methods of threading.RLock that the standard library calls
 
-    def _release_save(self) -> int:
+    def _release_save(self) -> Hold:
         try:
             return self._handle.release_all_levels()
         except BaseException:
             leave_condition()
             raise
 
-    def _acquire_restore(self, depth: int) -> None:
+    def _acquire_restore(self, released: Hold) -> None:
         try:
-            self._handle.restore_levels(depth)
+            self._handle.restore_levels(released)
         except BaseException:
             leave_condition()
             raise

@@ -17,6 +17,7 @@ from fencedlock._api.client import Client, recipe_of
 from fencedlock._api.connecting import connect, default_client
 from fencedlock._api.locks import FairLock
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.threads import call_interruptibly
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 LOCK_NAME = "fencedlock-doctor"
@@ -51,7 +52,11 @@ class _Acquisition(NamedTuple):
 def main(options: argparse.Namespace) -> int:
     """Examine the server, print the findings, and return the exit status."""
     with connect(options.url) if options.url else default_client() as client:
-        client.ping()  # Fail early, with an error that says why the server is unreachable.
+        try:
+            client.ping()  # Fail early, with an error that says why the server is unreachable.
+        except BackendUnavailableError:
+            state_of(client).backend.probe_address()
+            raise
         findings = list(examine(client))
         if options.json:
             found = [finding._asdict() for finding in findings]
@@ -122,7 +127,7 @@ def _check_hand_offs(client: Client, round_trip_seconds: float) -> Iterator[Find
                         break
                     time.sleep(POLL_SECONDS)
                 released_at = now_seconds()
-            taken = taking.result()
+            taken = call_interruptibly(taking.result)
             seconds.append(taken.at - released_at)
             tokens += [int(token), taken.token]
     if tokens != sorted(set(tokens)):

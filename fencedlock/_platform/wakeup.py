@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from operator import attrgetter
+
+from fencedlock._platform.waits import acquire_within
 
 
 class Wakeup:
@@ -42,10 +45,13 @@ class Wakeup:
         if alarm is not None:
             alarm()
 
+    end_sleep = property(attrgetter("_lock.release"))
+    """Ends a :meth:`sleep` in one call of C code. Raises RuntimeError if that is done already."""
+
     def sleep(self, timeout_seconds: float) -> None:
         """Sleep until a wake-up or a nudge, or until the timeout."""
         if timeout_seconds > 0:
-            self._lock.acquire(timeout=min(timeout_seconds, threading.TIMEOUT_MAX))
+            acquire_within(self._lock, timeout_seconds)
 
     def wait(self, timeout_seconds: float) -> None:
         """Sleep like :meth:`sleep`, and clear :attr:`woken` afterwards."""

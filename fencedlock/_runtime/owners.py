@@ -61,6 +61,10 @@ class Dropped(weakref.ref[partial[None]]):
     hold: Hold | None
     """The hold that the statement has entered and not yet left. The runtime only reads it."""
 
+    def all_watches(self) -> list[Dropped]:
+        """Return the list that keeps this reference alive. The statement must not have ended."""
+        raise NotImplementedError
+
     def entered(self, hold: Hold, dropped: Callable[[Dropped], None]) -> None:
         """Record the hold that the statement has entered, and the way to the hold's heartbeat."""
         raise NotImplementedError

@@ -157,7 +157,7 @@ def begin(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> Iterator[Begin]:
     def make(timeout: float = math.inf) -> Driver:
         driver = Driver(handle_of(lock).settings, timeout)
         drivers.append(driver)
-        monkeypatch.setattr(acquiring, "enter", driver.enter)
+        monkeypatch.setattr(acquiring, "make_hold", driver.enter)
         assert isinstance(driver.step(0), Send)
         return driver
 
