@@ -54,8 +54,10 @@ class ServerTime:
             self.ahead_us = most
             self.min_ahead_us = least
             return
-        self.ahead_us = min(self.ahead_us, most)
-        self.min_ahead_us = max(self.min_ahead_us, least)
+        if most < self.ahead_us:  # noqa: PLR1730 - min() takes longer, and each grant runs this
+            self.ahead_us = most
+        if least > self.min_ahead_us:  # noqa: PLR1730
+            self.min_ahead_us = least
 
 
 def clock_jump_error() -> BackendUnavailableError:

@@ -151,7 +151,7 @@ class ClaimQueue(Protocol):
     def failed(self, claim: Claim, error: BackendUnavailableError) -> None:
         """Record that the request of a member got no response."""
 
-    def leave(self, claim: Claim) -> None:
+    def leave(self, claim: Claim, *, has_lock: bool = False) -> None:
         """Record that a claim has got the lock or has given up."""
 
 

@@ -54,6 +54,8 @@ def wait_in_slices(wait: Callable[[float], _T], timeout_seconds: float = math.in
 
 def acquire_within(lock: _Lock, timeout_seconds: float = math.inf) -> bool:
     """Acquire a lock of the ``threading`` module. Return False if the timeout expires first."""
+    if 0 <= timeout_seconds <= SLICE_SECONDS:
+        return lock.acquire(True, timeout_seconds)
     return wait_in_slices(lambda seconds: lock.acquire(True, seconds), timeout_seconds)
 
 

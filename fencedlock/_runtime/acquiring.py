@@ -156,10 +156,12 @@ class Acquisition(ABC):
                 await self._wait_for_higher_limit(claim)
                 return None
 
-        # A client's only claim needs no local queue, so a free lock does not pay for one.
-        if len(state.claims) > 1 and claim.blocking and not claim.detached:
+        # A free lock does not pay for a local queue.
+        holds = self.settings.entry.holds
+        has_rivals = len(state.claims) > 1 or (holds and not claim.fair)
+        if has_rivals and claim.blocking and not claim.detached:
             had_place = self._previous is not None and self._previous.issued is not None
-            queue = state.queues.join(claim, had_place=had_place)
+            queue = state.queues.join(claim, holds, had_place=had_place)
             if queue is not None and not await self._wait_in_backlog(claim, queue):
                 return None
             if claim.inherited is not None:
@@ -175,16 +177,15 @@ class Acquisition(ABC):
         """Wait until the claim is a member of its local queue. Return False if it ends first."""
         self._begin_waiting(claim)
         interval_seconds = queue.check_interval_seconds()
-        has_slept = False
         while queue.is_in_backlog(claim) and not claim.closed:
             if claim.take_poll_request() and not queue.suits(claim):
                 return False
             seconds_left = queue.give_up_at(claim, self.state.outage_timeout) - now_seconds()
             if seconds_left > 0:
-                if has_slept:
-                    queue.fill()
                 await self.sleep(claim, min(seconds_left, interval_seconds), is_queued=False)
-                has_slept = True
+                if claim.inherited is not None:
+                    break
+                queue.fill()
             elif queue.knows_lock_is_busy(claim):
                 return False
             else:
@@ -508,8 +509,8 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
         nesting.enclose(hold)
 
     if claim.queue is not None:
-        claim.queue.leave(claim)
-    if claim.wakeup is not None:  # the claim has waited
+        claim.queue.leave(claim, has_lock=True)
+    if claim.issued is not None:  # the claim has waited at the server
         state.scheduler.discard(claim)
         state.long_waits.ended(claim, "acquired")
     if state.is_from_parent(claim) and not claim.closed:

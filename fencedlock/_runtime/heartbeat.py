@@ -23,7 +23,7 @@ from fencedlock._platform.threads import Worker
 from fencedlock._runtime.cleanups import MIN_REQUEST_SECONDS
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import release_collected, release_dropped, release_in_background
-from fencedlock._runtime.local_queues import ENTRY_SECONDS, inherited_grant
+from fencedlock._runtime.local_queues import inherited_grant
 from fencedlock._runtime.loss import (
     renewal_failed,
     renewal_succeeded,
@@ -32,7 +32,13 @@ from fencedlock._runtime.loss import (
     report_owner_ended,
 )
 from fencedlock._runtime.owners import Dropped
-from fencedlock._runtime.scheduler import CloseClient, Mail, Scheduler, expiry_of
+from fencedlock._runtime.scheduler import (
+    CONNECTION_CHECK_SECONDS,
+    CloseClient,
+    Mail,
+    Scheduler,
+    expiry_of,
+)
 from fencedlock._runtime.takeover import LivenessMonitor
 from fencedlock._runtime.withdrawing import displace, give_up
 from fencedlock.errors import BackendUnavailableError, FencedLockError
@@ -120,7 +126,7 @@ class Heartbeat:
             self._has_checked_settings = True
             self._warn_of_settings()
         self._maintain()
-        self._take_back_from_heirs(now)
+        self._end_stalled_batches(now)
         self._scheduler.run_liveness_check(now, partial(self._monitor.check, self._spare_seconds))
 
     def _most_urgent(self, due: list[Hold | Claim]) -> list[Hold | Claim]:
@@ -176,17 +182,18 @@ class Heartbeat:
         backend_at = state.backend.maintain(now_seconds())
         self._maintain_at = math.inf if backend_at is None else backend_at
 
-    def _take_back_from_heirs(self, now: float) -> None:
-        """Release a lock that was passed to an heir which does not run, such as a blocked task.
+    def _end_stalled_batches(self, now: float) -> None:
+        """Send waiters to the server if the holder before them is slow, or its heir does not run.
 
         Nobody has to ask for this, because every hold leads to a check of the connection soon.
         """
-        for heir in self._state.queues.heirs():
-            assert heir.inherited is not None
-            if inherited_grant(heir.inherited) is None:
+        for queue in self._state.queues.in_batches():
+            heir = queue.heir
+            if heir and heir.inherited and inherited_grant(heir.inherited) is None:
                 displace(self._state, heir, reachable=False)
-            else:
-                self._maintain_at = min(self._maintain_at, now + ENTRY_SECONDS)
+            queue.fill()
+            if queue.depends_on_batch():
+                self._maintain_at = min(self._maintain_at, now + CONNECTION_CHECK_SECONDS)
 
     def _retry_cleanups(self) -> None:
         """Try the cleanups that are due, but only briefly, and only until a renewal is due."""

@@ -6,8 +6,9 @@ request the same thing. Only its *members* talk to the server. The other claims 
 
 The queue of an ``RLock`` has room for one member. A release may pass the lock directly to the first
 claim in the backlog, its *heir*, with a token that is higher by one. The holds that share one grant
-of the server in this way are a *batch*. The idea is lock cohorting (Dice, Marathe and Shavit,
-2012), and ``tests/models/batch.py`` has a model.
+of the server in this way are a *batch*. During a batch, the queue takes no new member, because its
+request would be wasted. The idea is lock cohorting (Dice, Marathe and Shavit, 2012), and
+``tests/models/batch.py`` has a model.
 
 All state is changed in this module. The members and the backlog are changed under ``STATE_MUTEX``.
 The remaining fields are hints, which are assigned without a mutex. Decisions 19 and 26 have the
@@ -19,7 +20,8 @@ from __future__ import annotations
 import copy
 import math
 from collections import OrderedDict
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import NamedTuple, TypeAlias
 
 from fencedlock._core.backend import Backend
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
@@ -49,7 +51,10 @@ BATCH_REQUEST_SECONDS = 1.0
 ENTRY_SECONDS = 0.25
 """How long after the end of its batch an heir may still use the lock that was passed to it."""
 
+_NO_LOOP = id(None)
 _RELEASED = LeaseState.RELEASED  # looking up a member of an enum is slow
+
+Holds: TypeAlias = Mapping[int, Hold]
 
 
 class QueueKey(NamedTuple):
@@ -88,11 +93,12 @@ class LocalQueues:
         self._has_batches = Feature.BATCHES in backend.capabilities
         self._by_key: dict[QueueKey, LocalQueue] = {}
 
-    def join(self, claim: Claim, *, had_place: bool) -> LocalQueue | None:
+    def join(self, claim: Claim, holds: Holds, *, had_place: bool) -> LocalQueue | None:
         """Add a claim to its queue. Return the queue if the claim has to wait in the backlog.
 
         Args:
             claim: A claim that has not sent a request yet.
+            holds: The holds of its lock in this client.
             had_place: True if the claim replaces a member that lost its place at the server. Such a
                 claim becomes a member at once.
         """
@@ -103,7 +109,8 @@ class LocalQueues:
             queue = self._by_key.get(key)
             if queue is None:
                 size = self._backend.waiters_per_queue if claim.fair else 1
-                queue = LocalQueue(self._by_key, key, size)
+                has_batches = self._has_batches and not claim.fair
+                queue = LocalQueue(self._by_key, key, size, holds if has_batches else None)
                 self._by_key[key] = queue
             claim.join_queue(queue)
             is_member = queue.add(claim, had_place=had_place)
@@ -111,15 +118,19 @@ class LocalQueues:
 
     def pass_on(self, hold: Hold) -> bool:
         """Pass a released hold to an heir. Return False if the server must release the lock."""
-        if not (self._by_key and self._has_batches and _may_pass(hold)):
+        if not (self._by_key and self._has_batches) or hold.claim.fair:
             return False
         queue = self._by_key.get(_key_of(hold.claim))
-        return queue is not None and queue.pass_on(hold)
+        if queue is None:
+            return False
+        if _may_pass(hold) and queue.pass_on(hold):
+            return True
+        queue.fill()  # the next request travels together with the release
+        return False
 
-    def heirs(self) -> list[Claim]:
-        """Return the claims to which the lock was passed, and that have not used it yet."""
-        heirs = [queue.heir for queue in list(self._by_key.values())]
-        return [heir for heir in heirs if heir is not None and heir.inherited is not None]
+    def in_batches(self) -> list[LocalQueue]:
+        """Return the queues that depend on a batch, and so on a thread or task that may stall."""
+        return [queue for queue in list(self._by_key.values()) if queue.depends_on_batch()]
 
     def backlog_of(self, name: str) -> list[Claim]:
         """Return the claims on this name that wait inside the process, unknown to the server."""
@@ -141,11 +152,17 @@ class LocalQueue:
     """The error of the members' last request, if that request got no response."""
     _failing_since = 0.0
 
-    def __init__(self, queues: dict[QueueKey, LocalQueue], key: QueueKey, size: int) -> None:
+    def __init__(
+        self, queues: dict[QueueKey, LocalQueue], key: QueueKey, size: int, holds: Holds | None
+    ) -> None:
+        self._holds = holds
+        """The holds of the lock in this client, or None if they are never passed on."""
         self._queues = queues
         """The table from which the queue removes itself when it is empty."""
         self._key = key
         self._size = size
+        self._keeps_order = key.is_fair and key.loop_id == _NO_LOOP
+        """True if the claims are those of threads, and must reach the server in their order."""
         self._members: dict[Claim, float | None] = {}
         """The members, each with the time at which it joined the backlog, if it did."""
         self._backlog: OrderedDict[Claim, float] = OrderedDict()
@@ -155,14 +172,13 @@ class LocalQueue:
 
     def add(self, claim: Claim, *, had_place: bool) -> bool:
         """Add a claim, and return True if it is a member. The caller holds ``STATE_MUTEX``."""
-        now = now_seconds()
-        if had_place or (not self._backlog and len(self._members) < self._size):
+        if had_place or (not self._backlog and len(self._members) < self._room()):
             self._members[claim] = None
             return True
-        self._backlog[claim] = now
+        self._backlog[claim] = now_seconds()
         return False
 
-    def leave(self, claim: Claim) -> None:
+    def leave(self, claim: Claim, *, has_lock: bool = False) -> None:
         with STATE_MUTEX:
             self._members.pop(claim, None)
             self._backlog.pop(claim, None)
@@ -171,9 +187,15 @@ class LocalQueue:
             if self.heir is claim:
                 self.heir = None
             if self._backlog:
-                self.fill()
+                begins_turn = has_lock and self._holds is not None
+                if not begins_turn:
+                    self.fill()
             elif not self._members and self._queues.get(self._key) is self:
                 self._queues.pop(self._key, None)
+
+    def depends_on_batch(self) -> bool:
+        """Return True if the queue waits for a release in this process, or for its heir."""
+        return self.heir is not None or not self._members
 
     def backlog(self) -> list[Claim]:
         """Return the claims in the backlog, in order of arrival."""
@@ -195,7 +217,7 @@ class LocalQueue:
                 claim = self._first_in_backlog()
                 if claim is None:
                     return
-                if claim.fair and claim.loop is None:
+                if self._keeps_order:
                     self._moving = claim
                     self._moved_at = now_seconds()
                 self.admit(claim)
@@ -207,10 +229,20 @@ class LocalQueue:
         one at a time. A shared lock accepts that risk once half of its members are gone, because it
         can grant more than one claim for each round trip.
         """
+        if self._holds and self._is_in_batch(self._holds):
+            return 0
         moving = self._moving
         if moving is None or now_seconds() >= self._moved_at + MOVING_SECONDS:
             return self._size
         return 0 if moving.shared is None else self._size // 2
+
+    def _is_in_batch(self, holds: Holds) -> bool:
+        """Return True if the lock has a holder that may still pass it to this queue."""
+        now = now_seconds()
+        for hold in list(holds.values()):
+            if now < _end_of_batch(hold) and hold.is_active() and self.suits(hold.claim):
+                return True
+        return False
 
     def admit(self, claim: Claim) -> None:
         """Make a claim from the backlog a member, and wake it."""
@@ -240,11 +272,13 @@ class LocalQueue:
             return claim in self._backlog
 
     def suits(self, claim: Claim) -> bool:
-        """Return False if the claim belongs in another queue, because its limit has been raised."""
+        """Return True if the claim has the key of this queue. A raised limit changes a key."""
         return _key_of(claim) == self._key
 
     def check_interval_seconds(self) -> float:
         """Return how often the latest claim in the backlog should call :meth:`fill`."""
+        if not self._keeps_order:
+            return math.inf  # nothing else can hold up the backlog
         return CHECK_SECONDS + len(self._backlog) * SECONDS_PER_PLACE
 
     def give_up_at(self, claim: Claim, outage_timeout: float) -> float:
@@ -309,7 +343,7 @@ def inherited_grant(passed: Hold) -> Grant | None:
 def _may_pass(hold: Hold) -> bool:
     """Return True for an ordinary hold of an ``RLock`` whose batch has room for another turn."""
     return (
-        not (hold.claim.fair or hold.claim.detached)
+        not hold.claim.detached
         and not (hold.operation or hold.successor or hold.reported_at_risk)
         and hold.state is _RELEASED
         and hold.token + 1 - hold.granted < BATCH_TOKENS

@@ -328,12 +328,15 @@ class TaskWakeup:
             return
         loop = self._session.loop
         sleep = loop.create_future()
-        timer = loop.call_later(timeout_seconds, finish, sleep)
+        timer = None
+        if timeout_seconds != math.inf:
+            timer = loop.call_later(timeout_seconds, finish, sleep)
         self._sleep = sleep
         try:
             await sleep
         finally:
-            timer.cancel()
+            if timer is not None:
+                timer.cancel()
             self._sleep = None
             self._woken = False
 
