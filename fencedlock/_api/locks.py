@@ -33,7 +33,6 @@ from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.detaching import detach
 from fencedlock._runtime.holding import renew
 from fencedlock._runtime.owners import Dropped
-from fencedlock._token import FencingToken
 
 
 class BlockingLock(WithStatement, BaseLock):
@@ -53,9 +52,7 @@ class BlockingLock(WithStatement, BaseLock):
         """Release the lock."""
         raise NotImplementedError
 
-    def __enter__(self) -> FencingToken:
-        return enter(self, self.acquire)
-
+    __enter__ = enter
     _leave = leave
 
     def _client_state(self) -> ClientState:

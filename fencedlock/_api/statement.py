@@ -39,7 +39,7 @@ RELEASED_STATE = LeaseState.RELEASED
 class _BlockingLock(HasHandle[Handle], Protocol):
     """The methods that a statement calls on the lock itself, because users may override them."""
 
-    def acquire(self, *, timeout: float, cancel: Cancellation | None = None) -> bool: ...
+    def acquire(self, *, timeout: float = -1, cancel: Cancellation | None = None) -> bool: ...
 
     def release(self) -> None: ...
 
@@ -132,16 +132,16 @@ class WithStatement:
         __exit__ = _ExitOfWith()
 
 
-def enter(lock: _BlockingLock, acquire: Callable[[], object]) -> FencingToken:
+def enter(lock: _BlockingLock, acquire: Callable[[], object] | None = None) -> FencingToken:
     """Begin the ``with`` statement of a lock, and return the token.
 
-    ``acquire`` gets the lock or raises an error. It must be a function or method that is written in
-    Python, because a signal handler can raise an exception when C code returns.
+    ``acquire`` gets the lock or raises an error, and defaults to the lock's own method. It must be
+    written in Python, because a signal handler can raise an exception when C code returns.
     """
     handle = lock._handle  # noqa: SLF001 - as in leave()
     owner = handle.owner()
     watch = (owner if isinstance(owner, Caller) else current_owner()).take_statement()
-    acquire()
+    (acquire or lock.acquire)()
     try:
         # No call may come before the watch knows the hold.
         holds = handle.settings.entry.holds

@@ -635,15 +635,22 @@ class Hold:
         if self.deadline == math.inf:
             self.deadline = now + self.lease_seconds
 
-    def give_to_owner(self) -> bool:
-        """Make this the current hold of its owner. Return False if the claim has been closed."""
+    def give_to_owner(self, registered: dict[str, Claim]) -> bool:
+        """Make this the current hold of its owner, and remove its claim from ``registered``.
+
+        Return False if the claim has been closed. This makes no call, so it cannot be interrupted.
+        """
         claim = self.claim
         if claim.closed:
             return False
         self.siblings[claim.owner.id] = self
         claim.has_entered = True
         # Another thread closes the claim and then reads has_entered, so one sees the other.
-        return not claim.closed
+        if claim.closed:
+            return False
+        if claim.id in registered:
+            del registered[claim.id]
+        return True
 
     # --- tokens and permits
 

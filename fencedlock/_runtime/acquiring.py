@@ -70,6 +70,12 @@ class Acquisition(ABC):
         detached: The server's name for the detached hold to attach, or empty.
     """
 
+    claim: Claim | None = None
+    """The current claim."""
+    session_id: str = ""
+    """The prefix of the ids of a task's claims. A thread uses the id of its client."""
+    loop: weakref.ref[AbstractEventLoop] | None = None
+    """The event loop of a task."""
     _previous: Claim | None = None
     _kept_alive: Claim | None = None
     """The latest claim for which keepalives were started."""
@@ -101,7 +107,8 @@ class Acquisition(ABC):
         acquisition therefore never leaves a hold behind.
         """
         while True:
-            claim = self.new_claim()
+            claim = self._new_claim()
+            self.claim = claim
             try:
                 grant = await self._get_grant(claim)
                 if grant is not None and make_hold(self.settings, claim, grant):
@@ -125,11 +132,10 @@ class Acquisition(ABC):
             self.raise_if_ended()
             self._previous = claim
 
-    def make_claim(self, client_id: str, loop: weakref.ref[AbstractEventLoop] | None) -> Claim:
-        """Return a claim for :meth:`new_claim`."""
+    def _new_claim(self) -> Claim:
         settings = self.settings
         return Claim(
-            new_claim_id(client_id, self._owner.id),
+            new_claim_id(self.session_id or self.state.client_id, self._owner.id),
             settings.entry.bound,
             self._owner,
             settings.lease_seconds,
@@ -137,7 +143,7 @@ class Acquisition(ABC):
             self._blocking,
             self._deadline if self._blocking else math.inf,
             self._began_at,
-            loop,
+            self.loop,
             self._detached,
         )
 
@@ -274,7 +280,8 @@ class Acquisition(ABC):
                 retries = retries or Retries(claim.give_up_at, state.outage_timeout)
                 retries.failed(error, now_seconds())
             else:
-                _record_response(state, claim, response)
+                if claim.queue or claim.shared or state.outage.since:
+                    _record_response(state, claim, response)
                 return response
             await self._pause_before_retry(claim, retries)
             if claim.grant is not None or claim.closed:
@@ -367,10 +374,6 @@ class Acquisition(ABC):
         return False
 
     # --- what a driver implements
-
-    @abstractmethod
-    def new_claim(self) -> Claim:
-        """Return the next claim, from :meth:`make_claim`."""
 
     @abstractmethod
     def raise_if_ended(self) -> None:

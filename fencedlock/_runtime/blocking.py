@@ -42,7 +42,7 @@ from fencedlock._runtime.holding import (
     unless_checked,
 )
 from fencedlock._runtime.loss import lost_error
-from fencedlock._runtime.owners import this_thread
+from fencedlock._runtime.owners import HasClaim, this_thread
 from fencedlock._runtime.withdrawing import displace, give_up
 from fencedlock.errors import (
     AcquireCancelledError,
@@ -92,9 +92,12 @@ def acquire(
     if interrupted is not None:
         _end_interrupted(state, interrupted)
     acquisition = ThreadAcquisition(settings, owner, timeout_seconds, detached)
-    acquisition.cancel = cancel
-    acquisition.must_poll = len(in_progress) > 0
+    if cancel is not None:
+        acquisition.cancel = cancel
+    if in_progress:
+        acquisition.must_poll = True
     try:
+        in_progress[name] = acquisition
         acquisition.run().send(None)
     except StopIteration as end:
         is_acquired: bool = end.value
@@ -114,11 +117,7 @@ class ThreadAcquisition(Acquisition):
     must_poll: bool = False
     """True if the caller has interrupted another acquisition or release of its thread."""
     _has_slept = False
-
-    def new_claim(self) -> Claim:
-        claim = self.make_claim(self.state.client_id, None)
-        this_thread.owner.in_progress[self.settings.entry.name] = claim
-        return claim
+    _wakeup: Wakeup
 
     def raise_if_ended(self) -> None:
         state = self.state
@@ -264,16 +263,16 @@ def _send_release(settings: HandleSettings, hold: Hold) -> ReleaseResponse | Exc
     return response
 
 
-def _end_interrupted(state: ClientState, interrupted: Claim | Hold) -> None:
+def _end_interrupted(state: ClientState, interrupted: HasClaim) -> None:
     """End the acquisition or release that the caller, a signal handler or finalizer, interrupts.
 
     An interrupted acquisition starts over when the handler returns. An interrupted release finds
     its work done.
     """
-    claim = interrupted if isinstance(interrupted, Claim) else interrupted.claim
-    if not claim.id.startswith(state.client_id):
-        return  # another client has a lock of the same name
-    if isinstance(interrupted, Claim):
+    claim = interrupted.claim
+    if claim is None or not claim.id.startswith(state.client_id):
+        return  # it has not begun yet, or another client has a lock of the same name
+    if not isinstance(interrupted, Hold):
         displace(state, claim)
         return
     hold = interrupted

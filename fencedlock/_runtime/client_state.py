@@ -147,7 +147,10 @@ class ClientState:
             partial(_call, weakref.WeakMethod(self.maintain_by)),
         )
         self.claims: dict[str, Claim] = {}
-        """The claims by their id, until they have become a hold or have been withdrawn."""
+        """The claims by their id, until they have become a hold or have been withdrawn.
+
+        A hold removes its own claim, in ``Hold.give_to_owner``.
+        """
         self.queues: LocalQueues = LocalQueues(self.backend)
         self.callback_threads: CallbackThreads = CallbackThreads()
         self.sessions: dict[object, LoopSession] = {}
@@ -231,15 +234,6 @@ class ClientState:
     def unregister(self, claim: Claim) -> None:
         """Undo :meth:`register`."""
         self.claims.pop(claim.id, None)
-
-    def give_to_owner(self, hold: Hold) -> bool:
-        """Replace a registered claim with its hold. Return False if the claim has been closed."""
-        if not hold.give_to_owner():
-            return False
-        # No call may follow, because an interrupt would leave the hold behind.
-        if hold.claim.id in self.claims:
-            del self.claims[hold.claim.id]
-        return True
 
     def registered_claims(self) -> list[Claim]:
         """Return the claims for which somebody is waiting."""

@@ -65,7 +65,7 @@ class HandleSettings:
 
     def give_to_owner(self, hold: Hold) -> bool:
         """Complete an acquisition. Return False if its claim has been closed in the meantime."""
-        if not self.state.give_to_owner(hold):
+        if not hold.give_to_owner(self.state.claims):
             return False
         self.latest = hold
         return True

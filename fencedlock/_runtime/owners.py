@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.owners import Owner
@@ -99,6 +99,14 @@ class Caller(Owner):
         return None if statement is None or statement() is None else statement
 
 
+class HasClaim(Protocol):
+    """An acquisition, or the hold of a release."""
+
+    @property
+    def claim(self) -> Claim | None:
+        """Its claim, if it has one yet."""
+
+
 class ThreadOwner(Caller):
     """One thread of one process. Only the thread itself changes the fields."""
 
@@ -110,7 +118,7 @@ class ThreadOwner(Caller):
         self._native_id = threading.get_native_id()
         super().__init__(f"{_host()}/{os.getpid()}/{self._native_id}", self)
         self._life = weakref.ref(life)
-        self.in_progress: dict[str, Claim | Hold] = {}
+        self.in_progress: dict[str, HasClaim] = {}
         """What the thread is acquiring or releasing, by lock name. ``blocking.py`` maintains it."""
 
     def alive(self) -> bool:

@@ -57,13 +57,15 @@ def acquire(
 class TaskAcquisition(Acquisition):
     """The driver for tasks."""
 
-    _session: Session
     _wakeup: TaskWakeup
 
-    def new_claim(self) -> Claim:
-        session = session_of(self.state)
-        self._session = session
-        return self.make_claim(session.client_id, session.loop_reference)
+    def __init__(
+        self, settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str
+    ) -> None:
+        super().__init__(settings, owner, timeout_seconds, detached)
+        self._session = session_of(settings.state)
+        self.session_id = self._session.client_id
+        self.loop = self._session.loop_reference
 
     def raise_if_ended(self) -> None:
         raise_if_client_closed(self.state, self.settings.entry.name)

@@ -95,10 +95,6 @@ class Driver(Acquisition):
         self.state.unregister(claim)
         return True
 
-    def new_claim(self) -> Claim:
-        self.claim = self.make_claim(self.state.client_id, None)
-        return self.claim
-
     def raise_if_ended(self) -> None:
         pass
 

@@ -33,8 +33,8 @@ class RedisClaimState:
     """A claim's queue entry, and the deadline of its unanswered requests.
 
     There is no mutex. The code that sends a request for the claim calls :meth:`sending` and
-    :meth:`settled`. :attr:`queue_entry` is set once, by :meth:`RedisLock.pack_acquire`. Releases
-    and withdrawals only read the fields.
+    :meth:`settled`; :meth:`RedisLock.acquire` has both inlined for speed. :attr:`queue_entry` is
+    set once, by :meth:`RedisLock.pack_acquire`. Releases and withdrawals only read the fields.
     """
 
     not_after_us: int = 0
@@ -101,18 +101,30 @@ class RedisLock:
             asked_at = now_seconds()
             not_after_us = int((asked_at + timeout_seconds) * 1e6 + server.ahead_us)
             arguments = (claim, not_after_us, mode)
-            backend_state.sending(not_after_us, before_us)
+            # The deadline is recorded before the request is sent, because another thread may close
+            # the client meanwhile. This is RedisClaimState.sending(), inlined for speed.
+            backend_state.not_after_us = not_after_us if not_after_us > before_us else before_us  # noqa: FURB136
             if claim.closed:  # A closing client sets this flag before it withdraws the claim.
-                backend_state.settled(before_us)
+                backend_state.not_after_us = before_us
                 return Gone()
             try:
-                reply, sent = server.call(pack(*arguments), timeout_seconds, 1, pack, arguments)
+                reply, sent = server.connections.converse(
+                    pack(claim, not_after_us, mode),
+                    timeout_seconds,
+                    asked_at,
+                    1,
+                    None,
+                    pack,
+                    arguments,
+                )
             except BackendUnavailableError as error:
                 if not was_sent(error):
-                    backend_state.settled(before_us)
+                    backend_state.not_after_us = before_us
                 raise
+            if type(reply) is not bytes:
+                raise server.refused(reply)
             if sent == 1:  # No other copy of the request can still reach the server.
-                backend_state.settled(before_us)
+                backend_state.not_after_us = before_us
             response = server.read_claim_response(claim, reply, asked_at)
             if response is not None:
                 return response
@@ -171,8 +183,15 @@ class RedisLock:
         )
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
+        # This is RedisServer.call(), inlined because every release runs it.
         pack = self.pack_release
-        reply, sent = self._server.call(pack(hold), timeout_seconds, attempts, pack, (hold,))
+        reply, sent = self._server.connections.converse(
+            pack(hold), timeout_seconds, now_seconds(), attempts, None, pack, (hold,)
+        )
+        if type(reply) is not bytes:
+            raise self._server.refused(reply)
+        if reply == b"+released\r\n":
+            return RELEASED
         return read_release_response(reply, sent)
 
     def pack_release(self, hold: Hold) -> bytes:
@@ -204,7 +223,11 @@ class RedisLock:
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
         pack = self.pack_withdraw
-        self._server.call(pack(claim), timeout_seconds, 1, pack, (claim,))
+        reply, _ = self._server.connections.converse(
+            pack(claim), timeout_seconds, now_seconds(), 1, None, pack, (claim,)
+        )
+        if type(reply) is not bytes:
+            raise self._server.refused(reply)
 
     def pack_withdraw(self, claim: Claim) -> bytes:
         """Return the packed call of withdraw.lua."""

@@ -280,22 +280,12 @@ class RedisServer(ServerTime):
 
     # --- for the locks of this server
 
-    def call(
-        self,
-        packed: bytes,
-        timeout_seconds: float,
-        attempts: int = 1,
-        repack: Callable[..., bytes] | None = None,
-        arguments: tuple[object, ...] = (),
-    ) -> tuple[bytes, int]:
+    def call(self, packed: bytes, timeout_seconds: float, attempts: int = 1) -> tuple[bytes, int]:
         """Send the packed call of a script. Return the reply and how often the call was sent.
 
-        The reply is one line, including its type byte and its line end. For the arguments, see
-        :meth:`Connections.converse`.
+        The reply is one line, including its type byte and its line end.
         """
-        reply, sent = self.connections.converse(
-            packed, timeout_seconds, now_seconds(), attempts, None, repack, arguments
-        )
+        reply, sent = self.connections.converse(packed, timeout_seconds, now_seconds(), attempts)
         if type(reply) is not bytes:
             raise self.refused(reply)
         return reply, sent
@@ -308,7 +298,7 @@ class RedisServer(ServerTime):
         error.__cause__ = reply
         return error
 
-    def read_claim_response(  # noqa: C901 - one branch for each kind of reply
+    def read_claim_response(  # noqa: C901, PLR0912 - one branch for each kind of reply
         self, claim: Claim, reply: bytes, asked_at: float
     ) -> ClaimResponse | None:
         """Parse the reply of acquire.lua. Return None if the request was late.
@@ -318,7 +308,11 @@ class RedisServer(ServerTime):
         try:
             if reply[:1] == b":" and len(reply) >= _TOKEN_BYTES:  # The fast path.
                 token = int(reply[1:])
-                self.learn_time(token, asked_at)
+                # This is the twin of learn_time(). To save reading the clock, it only updates the
+                # upper bound.
+                ahead_us = token - asked_at * 1e6
+                if ahead_us < self.ahead_us or not self.ahead_us:
+                    self.ahead_us = ahead_us
                 self.floors.lift_all(token)
                 return token, asked_at + claim.lease_seconds * TRUSTED_FRACTION, False, False
             words = reply.split()

@@ -22,7 +22,6 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 import fencedlock
-from fencedlock._backends import server_time
 from fencedlock._backends.redis import server as redis_server
 from fencedlock._backends.redis.backend import RedisBackend
 from fencedlock._backends.redis.scripts import keys_of, lock_key, scripts_of
@@ -466,8 +465,7 @@ def test_a_response_that_took_long_does_not_put_the_server_s_time_ahead(
     backend.ahead_us = 0.0
     for delay_us in delays:
         token = int(asked_at * 1e6 + ahead_us + delay_us)
-        with mock.patch.object(server_time, "now_seconds", return_value=asked_at + 11):
-            backend.read_claim_response(claim, f":{token}\r\n".encode(), asked_at)
+        backend.read_claim_response(claim, f":{token}\r\n".encode(), asked_at)
     assert backend.ahead_us <= ahead_us + min(delays) + 10
     now_us = asked_at * 1e6 + ahead_us
     for line in (f"+late {now_us:.0f}", f"+granted {now_us:.0f} {now_us:.0f} 30000 0"):
