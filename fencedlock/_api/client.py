@@ -391,7 +391,7 @@ class Client(BaseClient):
             sync_depth(state, hold)  # so that a caller finds its own nested calls
         info = bound.inspect(state.backend.request_timeout_seconds)
         for hold in [] if held is None else list(held.holds.values()):
-            if hold.claim_id == info.owner and hold.token != hold.granted:
+            if hold.claim_id == info.owner and hold.token != hold.server_token:
                 info = replace(info, holder=hold.owner.holder, token=hold.token, issued=hold.token)
         here = state.queues.backlog_of(name)
         waiters = [Waiter(claim.id, claim.owner.holder, claim.waiter_ttl_seconds) for claim in here]

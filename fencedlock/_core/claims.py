@@ -268,7 +268,7 @@ class Claim:
     wakeup: Waker | None = None
     """Wakes the claimant. None until the claimant has to wait."""
     queue: ClaimQueue | None = None
-    """The claim's local queue. None if the client had no other claim when this one was made."""
+    """The claim's local queue, or None if it has skipped that queue. This is not the server's."""
     inherited: Hold | None = None
     """The released hold that another owner in this process has passed to the claim."""
 
@@ -307,6 +307,11 @@ class Claim:
         """The server's name for the detached hold to attach. Empty for an ordinary claim."""
         self.backend_state: Any = bound.begin()
         """A :class:`BackendState` whose class only the backend knows. See :meth:`Hold.follow`."""
+
+    @property
+    def has_queued(self) -> bool:
+        """True once the server has put the claim into its queue."""
+        return self.issued is not None
 
     @property
     def waiter_ttl_seconds(self) -> float:
@@ -487,8 +492,8 @@ class Hold:
     - ``siblings``: the hold adds and removes its own entry with single dictionary operations. If
       the owner is a handle, the removal takes ``STATE_MUTEX``, because another thread may have
       replaced the entry.
-    - ``token``, ``granted``, ``claim_id``, ``first_of_batch``, and the first values of ``deadline``
-      and ``unconfirmed``: by the claimant, before any other thread knows the hold.
+    - ``token``, ``server_token``, ``claim_id``, ``first_of_batch``, and the first values of
+      ``deadline`` and ``unconfirmed``: by the claimant, before any other thread knows the hold.
     - ``renew_until``, ``acquirer``, ``release_deadline``, ``is_detached``: by the thread
       that is acting as the owner, without a mutex.
     - ``successor``, ``closed_until``, ``is_settled``: by the thread that ends the hold.
@@ -583,7 +588,7 @@ class Hold:
         self.abandoned: Final[bool] = abandoned
         self.granted_at: Final[float] = granted_at
         self.token: int = token
-        self.granted: int = token
+        self.server_token: int = token
         """The token by which the server knows the hold. In a batch, it is the first token."""
         self.claim_id: str = claim.id
         """The id by which the server knows the hold. In a batch, it is the first claim's id."""
@@ -613,7 +618,7 @@ class Hold:
 
     def follow(self, previous: Hold) -> None:
         """Continue the batch of ``previous``, and take over its identity on the server."""
-        self.granted = previous.granted
+        self.server_token = previous.server_token
         self.claim_id = previous.claim_id
         self.unconfirmed = previous
         self.first_of_batch = previous.first_of_batch or previous

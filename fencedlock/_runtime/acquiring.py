@@ -117,7 +117,7 @@ class Acquisition(ABC):
                 await self.withdraw(claim)
             except BaseException as error:
                 try:
-                    self.abandon(claim, error)
+                    self.withdraw_after_error(claim, error)
                 except BaseException:  # a second interrupt
                     self.state.scheduler.dropped(claim)
                     raise
@@ -162,11 +162,12 @@ class Acquisition(ABC):
                 await self._wait_for_higher_limit(claim)
                 return None
 
-        # A free lock does not pay for a local queue.
+        # A claim without rivals skips the local queue, so that a free lock does not pay for it.
         holds = self.settings.entry.holds
-        has_rivals = len(state.claims) > 1 or (holds and not claim.fair)
-        if has_rivals and claim.blocking and not claim.detached:
-            had_place = self._previous is not None and self._previous.issued is not None
+        client_has_other_claims = len(state.claims) > 1
+        may_have_rivals = client_has_other_claims or (holds and not claim.fair)
+        if may_have_rivals and claim.blocking and not claim.detached:
+            had_place = self._previous is not None and self._previous.has_queued
             queue = state.queues.join(claim, holds, had_place=had_place)
             if queue is not None and not await self._wait_in_backlog(claim, queue):
                 return None
@@ -188,7 +189,7 @@ class Acquisition(ABC):
                 return False
             seconds_left = queue.give_up_at(claim, self.state.outage_timeout) - now_seconds()
             if seconds_left > 0:
-                await self.sleep(claim, min(seconds_left, interval_seconds), is_queued=False)
+                await self.sleep(claim, min(seconds_left, interval_seconds), at_server=False)
                 if claim.inherited is not None:
                     break
                 queue.fill()
@@ -244,7 +245,7 @@ class Acquisition(ABC):
                 self.log_holder(claim)
             else:
                 until = min(poll_at, keepalive_at, self._log_at)
-                await self.sleep(claim, until - now, is_queued=True)
+                await self.sleep(claim, until - now, at_server=True)
 
     async def _wait_for_higher_limit(self, claim: Claim) -> None:
         """Sleep for a while, because the claim requests more permits than its semaphore has."""
@@ -252,7 +253,7 @@ class Acquisition(ABC):
             self._begin_waiting(claim)
             if claim.is_paused:
                 seconds = min(self._deadline - now_seconds(), SLOW_SECONDS)
-                await self.sleep(claim, seconds, is_queued=False)
+                await self.sleep(claim, seconds, at_server=False)
 
     async def _request(self, claim: Claim, join: bool) -> ClaimResponse:
         """Request the lock until the server responds. With ``join``, join its queue if it is busy.
@@ -302,7 +303,7 @@ class Acquisition(ABC):
             if seconds <= 0:
                 break
             self._begin_waiting(claim)
-            await self.sleep(claim, seconds, is_queued=False)
+            await self.sleep(claim, seconds, at_server=False)
         is_over = retries.are_exhausted or not claim.blocking
         if is_over and claim.grant is None and not claim.closed:
             raise retries.take_error()
@@ -400,10 +401,10 @@ class Acquisition(ABC):
         """Give the claim its wakeup, or raise WouldDeadlockError if the caller must not wait."""
 
     @abstractmethod
-    async def sleep(self, claim: Claim, seconds: float, *, is_queued: bool) -> None:
+    async def sleep(self, claim: Claim, seconds: float, *, at_server: bool) -> None:
         """Sleep until the claim is woken, or for at most this long. Then :meth:`raise_if_ended`.
 
-        ``is_queued`` is True if the claim waits for a notification from the server.
+        ``at_server`` is True if the claim waits for a notification from the server.
         """
 
     @abstractmethod
@@ -423,7 +424,7 @@ class Acquisition(ABC):
         """Give up a claim, and wait briefly until the server has removed it."""
 
     @abstractmethod
-    def abandon(self, claim: Claim, error: BaseException) -> None:
+    def withdraw_after_error(self, claim: Claim, error: BaseException) -> None:
         """Give up a claim whose acquisition is ending with this error."""
 
 
@@ -483,12 +484,10 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
     renew_after = claim.lease_seconds / 3
     if is_brief:
         renew_after = min(BRIEF_RENEWAL_SECONDS, (deadline - now) / 3)
-        if claim.may_exist:
-            state.backend.saw(claim.bound.name, token, now)
-        elif claim.inherited is not None:
-            hold.follow(claim.inherited)
-        else:
-            return False  # the claim has been withdrawn
+    if claim.inherited is not None and not claim.may_exist:  # the lock was passed on locally
+        hold.follow(claim.inherited)
+    elif is_brief:
+        state.backend.saw(claim.bound.name, token, now)
     if owner.is_candidate:
         renew_after = min(renew_after, hold.next_renewal_seconds(now))
     if settings.max_hold_seconds is not None:
@@ -513,7 +512,7 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
 
     if claim.queue is not None:
         claim.queue.leave(claim, has_lock=True)
-    if claim.issued is not None:  # the claim has waited at the server
+    if claim.wakeup is not None and claim.has_queued:
         state.scheduler.discard(claim)
         state.long_waits.ended(claim, "acquired")
     if state.is_from_parent(claim) and not claim.closed:

@@ -150,10 +150,10 @@ class ThreadAcquisition(Acquisition):
         self._wakeup = Wakeup()
         claim.sleeps_on(self._wakeup)
 
-    async def sleep(self, claim: Claim, seconds: float, *, is_queued: bool) -> None:
+    async def sleep(self, claim: Claim, seconds: float, *, at_server: bool) -> None:
         wakeup = self._wakeup
-        wait = partial(self.state.backend.wait, claim, wakeup) if is_queued else wakeup.wait
-        if self.must_poll and is_queued:
+        wait = partial(self.state.backend.wait, claim, wakeup) if at_server else wakeup.wait
+        if self.must_poll and at_server:
             seconds = min(seconds, HANDLER_POLL_SECONDS)
             claim.request_poll()
         try:
@@ -182,7 +182,7 @@ class ThreadAcquisition(Acquisition):
     async def withdraw(self, claim: Claim) -> None:
         give_up(self.state, claim)
 
-    def abandon(self, claim: Claim, error: BaseException) -> None:
+    def withdraw_after_error(self, claim: Claim, error: BaseException) -> None:
         give_up(self.state, claim, reachable=not isinstance(error, BackendUnavailableError))
 
 

@@ -94,7 +94,7 @@ class ClientState:
         outage_timeout: How many seconds a caller without a timeout waits for an unresponsive
             server.
         callbacks: The callbacks for locks that have none of their own.
-        make_handle: Creates a lock object to pass to a callback, if the original one is gone.
+        bind_to_new_lock: Binds a callback to a new lock object, if the original one is gone.
         takes_over: Whether the client frees the locks of ended processes on this host, and lets
             other processes free its own.
         run_heartbeat: The body of the heartbeat thread.
@@ -404,7 +404,7 @@ class ClientState:
     def reconnected(self) -> None:
         """Send a keepalive for every waiting claim now, as notifications may have been lost."""
         for claim in self.registered_claims():
-            if claim.issued is not None and claim.id.startswith(f"{self.client_id}/"):
+            if claim.has_queued and claim.id.startswith(f"{self.client_id}/"):
                 self.scheduler.add(claim, 0.0)
         for session in self.all_sessions():
             session.reconnected()

@@ -111,7 +111,7 @@ def error_of_response(
     if response is RELEASED:
         return None
     assert isinstance(response, NotOurs)
-    was_released = response.ended >= hold.granted
+    was_released = response.ended >= hold.server_token
     has_expired = now_seconds() >= hold.deadline and not hold.successor
     if (response.replayed or state.closed or hold.claim.closed) and (was_released or has_expired):
         return None
@@ -134,7 +134,7 @@ def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
         elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
             # The server may have missed a request to shorten the lease, or may have executed
             # renewals whose responses were lost.
-            clean_up(state, hold, partial(hold.bound.force_release, hold.granted))
+            clean_up(state, hold, partial(hold.bound.force_release, hold.server_token))
         return error
     return None
 
@@ -171,7 +171,7 @@ def release_in_background(state: ClientState, hold: Hold) -> None:
     forget(state, hold)
     if hold.is_detached:
         # In a batch, the server knows the hold by the first token until it has been detached.
-        for token in sorted({hold.granted, hold.token}):
+        for token in sorted({hold.server_token, hold.token}):
             clean_up(state, hold, partial(hold.bound.force_release, token))
     elif not hold.is_settled:
         release_later(state, hold)

@@ -297,7 +297,7 @@ class LocalQueue:
         if error is not None:
             raise _copy_for(claim, error)
         # This is a list because Python ignores a signal handler's exception in generator cleanup.
-        queued_members = [each for each in list(self._members) if each.issued is not None]
+        queued_members = [each for each in list(self._members) if each.has_queued]
         return self._has_service and bool(queued_members)
 
     # --- the requests of the members
@@ -337,7 +337,9 @@ def inherited_grant(passed: Hold) -> Grant | None:
     """Return the grant for the heir of a hold, or None if the heir comes too late to use it."""
     if now_seconds() > _end_of_batch(passed) + ENTRY_SECONDS:
         return None
-    return (passed.token + 1, passed.deadline, False, True)
+    abandoned = False
+    is_brief = True  # an early renewal confirms that the server still knows the batch
+    return (passed.token + 1, passed.deadline, abandoned, is_brief)
 
 
 def _may_pass(hold: Hold) -> bool:
@@ -346,7 +348,7 @@ def _may_pass(hold: Hold) -> bool:
         not hold.claim.detached
         and not (hold.operation or hold.successor or hold.reported_at_risk)
         and hold.state is _RELEASED
-        and hold.token + 1 - hold.granted < BATCH_TOKENS
+        and hold.token + 1 - hold.server_token < BATCH_TOKENS
         and now_seconds() < _end_of_batch(hold)
     )
 

@@ -178,7 +178,7 @@ def _end_on_server(state: ClientState, hold: Hold) -> None:
         hold.leave_to(LOST, state.backend.lock_delay_seconds, now_seconds())
         action = partial(hold.bound.release, hold)
     else:
-        action = partial(hold.bound.force_release, hold.granted)
+        action = partial(hold.bound.force_release, hold.server_token)
     what = f"the cleanup of lost lock {hold.bound.name!r}"
     state.scheduler.clean_up(what, action, state.expires_at(hold), hold.bound)
 

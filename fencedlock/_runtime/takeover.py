@@ -116,7 +116,7 @@ class LivenessMonitor:
         now = now_seconds()
         time_slice = Deadline(LIVENESS_CHECK_SECONDS)
         claims = self._state.registered_claims()
-        oldest = {claim.bound: claim for claim in reversed(claims) if claim.issued is not None}
+        oldest = {claim.bound: claim for claim in reversed(claims) if claim.has_queued}
         watched_before = self._ahead
         self._ahead = {claim: watched_before.get(claim) for claim in oldest.values()}
         self._rest_until = {bound: at for bound, at in self._rest_until.items() if at > now}

@@ -90,7 +90,7 @@ class TaskAcquisition(Acquisition):
         self._wakeup = TaskWakeup(self._session)
         claim.sleeps_on(self._wakeup)
 
-    async def sleep(self, claim: Claim, seconds: float, *, is_queued: bool) -> None:
+    async def sleep(self, claim: Claim, seconds: float, *, at_server: bool) -> None:
         await self._wakeup.wait(seconds)
         self.raise_if_ended()
 
@@ -110,7 +110,7 @@ class TaskAcquisition(Acquisition):
         if withdrawn is not None:
             await asyncio.wait((withdrawn,), timeout=WITHDRAW_SECONDS)
 
-    def abandon(self, claim: Claim, error: BaseException) -> None:
+    def withdraw_after_error(self, claim: Claim, error: BaseException) -> None:
         self._begin_withdrawal(claim)  # a cancelled task must not wait for the server
 
     def _begin_withdrawal(self, claim: Claim) -> asyncio.Future[None] | None:

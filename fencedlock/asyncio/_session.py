@@ -243,7 +243,7 @@ class Session:
 
     def _keep_all_alive(self) -> None:
         for claim in self._claims():
-            if claim.issued is not None:
+            if claim.has_queued:
                 self.keep_alive(claim)
 
     def _claims(self) -> list[Claim]:

@@ -64,7 +64,7 @@ def lose(lock: str | _Named | BaseMultiLock[Any]) -> None:
     """
     for state, hold in _holds(lock):
         report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
-        hold.bound.force_release(hold.granted, state.backend.request_timeout_seconds)
+        hold.bound.force_release(hold.server_token, state.backend.request_timeout_seconds)
         _wait_for_callbacks(state, hold)
 
 

@@ -114,9 +114,9 @@ class Driver(Acquisition):
     def prepare_to_sleep(self, claim: Claim) -> None:
         claim.sleeps_on(Wakeup())
 
-    async def sleep(self, claim: Claim, seconds: float, *, is_queued: bool) -> None:
+    async def sleep(self, claim: Claim, seconds: float, *, at_server: bool) -> None:
         until = self.now + seconds
-        await ask_the_test(Sleep(until) if is_queued else Pause(until))
+        await ask_the_test(Sleep(until) if at_server else Pause(until))
 
     def keep_alive(self, claim: Claim) -> None:
         self.keepalives.append(self.now)
@@ -128,9 +128,9 @@ class Driver(Acquisition):
         raise AssertionError
 
     async def withdraw(self, claim: Claim) -> None:
-        self.abandon(claim, None)
+        self.withdraw_after_error(claim, None)
 
-    def abandon(self, claim: Claim, error: BaseException | None) -> None:
+    def withdraw_after_error(self, claim: Claim, error: BaseException | None) -> None:
         stop_waiting(self.state, claim)
         self.state.unregister(claim)
 

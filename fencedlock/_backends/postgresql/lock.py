@@ -193,7 +193,7 @@ class PostgreSQLLock:
         update = hold.next_update()
         lease_us = _us(update.lease_seconds + self._server.lock_delay_seconds)
         return (
-            f"SELECT fencedlock.renew_v1('{self.key}', '{hold.claim_id}', {hold.granted}, "
+            f"SELECT fencedlock.renew_v1('{self.key}', '{hold.claim_id}', {hold.server_token}, "
             f"{lease_us}, {update.operation}, {update.depth}, {self._is_durable}, {deadline_us})"
         )
 
@@ -221,8 +221,8 @@ class PostgreSQLLock:
         succession_us = _us(hold.succession_seconds(now_seconds())) if hold.successor else 0
         return (
             f"SELECT fencedlock.release_v1({self._key_and_name}, '{hold.claim_id}', "
-            f"{hold.granted}, {hold.claim.backend_state.deadline_us}, {_text(hold.successor)}, "
-            f"{succession_us}, {self._is_durable}, {deadline_us})"
+            f"{hold.server_token}, {hold.claim.backend_state.deadline_us}, "
+            f"{_text(hold.successor)}, {succession_us}, {self._is_durable}, {deadline_us})"
         )
 
     def read_release_response(self, value: str, reply: Reply) -> ReleaseResponse:

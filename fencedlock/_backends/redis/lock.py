@@ -175,7 +175,7 @@ class RedisLock:
         return script.pack(
             keys,
             hold.claim_id,
-            str(hold.granted),
+            str(hold.server_token),
             str(self._server.lease_ms(lease_seconds)),
             str(not_after_us),
             str(operation),
@@ -197,7 +197,7 @@ class RedisLock:
     def pack_release(self, hold: Hold) -> bytes:
         """Return the packed call of release.lua."""
         claim = hold.claim
-        token = str(hold.granted)
+        token = str(hold.server_token)
         server = self._server
         claim_id = hold.claim_id
         not_after_us = claim.backend_state.not_after_us

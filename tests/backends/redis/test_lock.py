@@ -202,7 +202,7 @@ def test_a_name_is_remembered_for_the_clients_own_time(
             now_us = 1_000_000 * raw.time()[0]
             raw.hset(key, mapping={"token": earlier, "beat": f"{earlier} {now_us} 30000"})
             if lock._is_owned():
-                handle_of(lock).own_hold().granted = earlier
+                handle_of(lock).own_hold().server_token = earlier
             raw.expire(key, 600)
             begin()
             assert is_remembered()
@@ -226,7 +226,7 @@ def test_a_hand_over_lets_the_token_be_remembered_for_another_week(
         pass
     lock.acquire()
     with server.client() as raw:
-        yesterday = handle_of(lock).own_hold().granted = int(lock.token) - DAY_US
+        yesterday = handle_of(lock).own_hold().server_token = int(lock.token) - DAY_US
         now = raw.time()[0]
         raw.hset(key, mapping={"token": yesterday, "beat": f"{yesterday} {now * 10**6} 30000"})
         raw.expire(key, 600)

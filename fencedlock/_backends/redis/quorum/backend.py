@@ -224,7 +224,7 @@ class QuorumBackend(Backend):
             node.served()
         for hold, vote in votes.items():
             if hold in mine and not (vote.ended or vote.is_lost):
-                _bound(hold).agree(vote, hold.granted, timeout_seconds)
+                _bound(hold).agree(vote, hold.server_token, timeout_seconds)
             if vote.claim.grant is None and not (vote.ended or vote.is_lost):
                 self._join(index, hold, vote, responses[hold], timeout_seconds)
 
