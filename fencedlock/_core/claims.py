@@ -151,8 +151,8 @@ class ClaimQueue(Protocol):
     def failed(self, claim: Claim, error: BackendUnavailableError) -> None:
         """Record that the request of a member got no response."""
 
-    def leave(self, claim: Claim, *, has_lock: bool = False) -> None:
-        """Record that a claim has got the lock or has given up."""
+    def leave(self, claim: Claim, hold: Hold | None = None) -> None:
+        """Record that a claim has become this hold or, without one, has given up."""
 
 
 class SharedClaim:

@@ -509,7 +509,7 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
         nesting.enclose(hold)
 
     if claim.queue is not None:
-        claim.queue.leave(claim, has_lock=True)
+        claim.queue.leave(claim, hold)
     if claim.issued is not None:  # the claim has waited at the server
         state.scheduler.discard(claim)
         state.long_waits.ended(claim, "acquired")

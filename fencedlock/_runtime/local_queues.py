@@ -178,7 +178,7 @@ class LocalQueue:
         self._backlog[claim] = now_seconds()
         return False
 
-    def leave(self, claim: Claim, *, has_lock: bool = False) -> None:
+    def leave(self, claim: Claim, hold: Hold | None = None) -> None:
         with STATE_MUTEX:
             self._members.pop(claim, None)
             self._backlog.pop(claim, None)
@@ -187,7 +187,8 @@ class LocalQueue:
             if self.heir is claim:
                 self.heir = None
             if self._backlog:
-                begins_turn = has_lock and self._holds is not None
+                # If the hold is already lost, the heartbeat may have gone to sleep for good.
+                begins_turn = self._holds is not None and hold is not None and hold.is_active()
                 if not begins_turn:
                     self.fill()
             elif not self._members and self._queues.get(self._key) is self:

@@ -138,8 +138,9 @@ class Scheduler:
         if must_wake and hold.deadline != math.inf:
             check_at = check_at or now_seconds() + CONNECTION_CHECK_SECONDS
             self._expect(min(due, check_at))
-            # This comes last, so that the next hold wakes the thread if this call is interrupted.
+            # This comes second, so that the next hold wakes the thread if this call is interrupted.
             self._connection_check_at = check_at
+            self._expect(check_at)  # the thread may have planned its sleep between the two steps
 
     def add(self, target: Hold | Claim, interval_seconds: float) -> None:
         """Schedule a renewal or keepalive after this interval, replacing any earlier plan."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -15,19 +17,23 @@ import fencedlock
 from fencedlock import Client, FencingToken
 from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.claims import Claim
-from fencedlock._runtime import local_queues
-from fencedlock._runtime.withdrawing import displace
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime import blocking, local_queues
+from fencedlock._runtime.scheduler import CONNECTION_CHECK_SECONDS, Scheduler
 from tests.support.contenders import Contender, visit
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.servers import LockServer
-from tests.support.waiting import eventually, is_free, queue_up
+from tests.support.waiting import eventually, is_free
 
 JoinBacklog = Callable[..., Contender]
 
-AT_THE_SERVER = 2
-"""The waiters that no backlog holds back: a client's first claim, and the member of the queue."""
+on_one_server = pytest.mark.parametrize("server_kind", ["valkey"])
+
+LONG_TTL_SECONDS = 600
+"""With this ttl, no renewal wakes the heartbeat during a test."""
 
 
 @pytest.fixture(params=["valkey", "sentinel", "cluster/valkey", "quorum"])
@@ -42,27 +48,66 @@ def _long_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def join_backlog(client: Client, name: str, contender: NewContender) -> Iterator[JoinBacklog]:
-    """A function that lets a contender wait in the backlog, behind threads that visit the lock."""
+def _no_timers(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Turns off the wake-ups that would hide a backlog which everybody has forgotten."""
+    monkeypatch.setattr(blocking, "FIRST_SLEEP_SECONDS", 600)
+    monkeypatch.setattr(client._state, "takes_over", False)
+
+
+@pytest.fixture
+def join_backlog(client: Client, name: str, contender: NewContender) -> JoinBacklog:
+    """A function that lets a thread wait in the backlog, without a timeout."""
 
     def join(heir: Contender | None = None, **options: float) -> Contender:
-        for _ in range(AT_THE_SERVER):
-            pool.submit(visit, client.RLock(name))
-        eventually(lambda: len(queued_at_the_server(client)) == AT_THE_SERVER)
         if heir is None:
             heir = contender("thread", client)
             heir.ask("make", name, **options)
         heir.tell("acquire", name)
-        eventually(lambda: client._state.queues.backlog_of(name))
+        eventually(lambda: [each for each in client._state.queues.backlog_of(name) if each.wakeup])
         return heir
 
-    with ThreadPoolExecutor(AT_THE_SERVER) as pool:
-        yield join
-        client.close()
+    return join
+
+
+async def start_in_backlog(client: Client, name: str, **options: Any) -> asyncio.Task[FencingToken]:
+    """Start a task that visits the lock. It waits in the backlog, without a timeout."""
+
+    async def turn() -> FencingToken:
+        async with fencedlock.asyncio.RLock(name, client=client, **options) as token:
+            return token
+
+    task = asyncio.create_task(turn())
+    await asyncio.sleep(0)
+    assert client._state.queues.backlog_of(name)
+    return task
+
+
+def end_batches() -> None:
+    """Let the time of every batch be over, until the end of the test."""
+    local_queues.BATCH_SECONDS = 0
 
 
 def queued_at_the_server(client: Client) -> list[Claim]:
     return [claim for claim in client._state.registered_claims() if claim.issued is not None]
+
+
+def test_two_threads_pass_the_lock_without_the_server(client: Client, name: str) -> None:
+    lock, turns = client.RLock(name), 8
+    tokens: list[int] = []
+
+    def take_turns() -> None:
+        for _ in range(turns // 2):
+            with lock as token:
+                tokens.append(int(token))
+                if len(tokens) < turns:
+                    eventually(lambda: client.inspect(name).waiters)
+
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(take_turns)
+        eventually(lambda: tokens)
+        pool.submit(take_turns).result()
+        first.result()
+    assert tokens == list(range(tokens[0], tokens[0] + turns))
 
 
 def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
@@ -74,37 +119,36 @@ def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
         eventually(lambda: queued_at_the_server(elsewhere))
         here = [pool.submit(visit, lock) for _ in range(20)]
         eventually(lambda: len(client.inspect(name).waiters) == 21)
-        assert len(elsewhere.inspect(name).waiters) <= 1 + AT_THE_SERVER
+        assert len(elsewhere.inspect(name).waiters) == 1
     tokens = sorted(int(each.result()) - int(first) for each in here)
     assert tokens[:15] == list(range(1, 16))
     assert 16 <= int(lone.result()) - int(first) <= tokens[15] - 16
     assert not client._state.queues._by_key
 
 
-def test_the_member_is_overtaken_by_one_batch_only(client: Client, name: str) -> None:
+def test_the_member_is_overtaken_by_one_batch_only(
+    client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lock = client.RLock(name)
-    with ThreadPoolExecutor(AT_THE_SERVER + 20) as pool, lock as first:
-        ahead = [pool.submit(visit, lock) for _ in range(AT_THE_SERVER)]
-        eventually(lambda: len(queued_at_the_server(client)) == AT_THE_SERVER)
+    with ThreadPoolExecutor(21) as pool, lock as first:
+        with monkeypatch.context() as before_the_batch:
+            before_the_batch.setattr(local_queues, "BATCH_SECONDS", 0)
+            member = pool.submit(visit, lock)
+            eventually(lambda: queued_at_the_server(client))
         behind = [pool.submit(visit, lock) for _ in range(20)]
         eventually(lambda: len(client._state.queues.backlog_of(name)) == 20)
-    earliest = min(each.result() for each in ahead)
-    assert len([each for each in behind if first < each.result() < earliest]) == 15
+    assert len([each for each in behind if first < each.result() < member.result()]) == 15
 
 
 @pytest.mark.parametrize("why", ["time", "ttl", "renewed", "depth"])
 def test_anything_unusual_goes_by_the_server(
-    why: str,
-    client: Client,
-    name: str,
-    join_backlog: JoinBacklog,
-    monkeypatch: pytest.MonkeyPatch,
+    why: str, client: Client, name: str, join_backlog: JoinBacklog
 ) -> None:
-    if why == "time":
-        monkeypatch.setattr(local_queues, "BATCH_SECONDS", 0)
     lock = client.RLock(name)
     with lock as first:
         heir = join_backlog(ttl=9) if why == "ttl" else join_backlog()
+        if why == "time":
+            end_batches()
         if why == "renewed":
             lock.renew()
         if why == "depth":
@@ -140,31 +184,23 @@ def test_a_passed_hold_is_attached_with_its_own_token(
 
 
 def test_all_holders_of_a_lost_batch_are_told(
-    client: Client,
-    connect: Connect,
-    backend: LockServer,
-    name: str,
-    contender: NewContender,
-    join_backlog: JoinBacklog,
-    caplog: pytest.LogCaptureFixture,
+    client: Client, name: str, join_backlog: JoinBacklog, caplog: pytest.LogCaptureFixture
 ) -> None:
     told = threading.Event()
     lock = client.RLock(name, on_lost=lambda *_: told.set())
-    rival = contender("thread", connect(backend.url))
     with lock as first:
-        queue_up(client, name, rival)  # it keeps the member waiting, and the heir in the backlog
         heir = join_backlog()
         # No renewal falls into a real batch.
         client._state.scheduler.discard(handle_of(lock).own_hold())
         client.force_release(name)
     assert heir.answer()
-    assert rival.answer()
-    assert int(rival.ask("token", name)) >= int(first) + 16
+    assert int(visit(client.FairLock(name))) >= int(first) + 16
     assert heir.ask("wait_lost", name, 60)
     assert told.wait(60)
     eventually(lambda: f"tokens were in use: {int(first)}, {int(first) + 1}" in caplog.text)
 
 
+@pytest.mark.usefixtures("_no_timers")
 def test_force_release_serves_the_backlog_behind_a_thread_that_hangs(
     client: Client, name: str, join_backlog: JoinBacklog
 ) -> None:
@@ -173,6 +209,7 @@ def test_force_release_serves_the_backlog_behind_a_thread_that_hangs(
         waiter = join_backlog()
         client._state.scheduler.discard(handle_of(lock).own_hold())
         client.force_release(name)
+        end_batches()
         assert waiter.answer()
 
 
@@ -181,14 +218,13 @@ def test_no_token_is_below_a_raised_floor(
 ) -> None:
     monkeypatch.setattr(local_queues, "BATCH_REQUEST_SECONDS", 1.0)
     url = own_server().url
-    client = connect(url)
-    lock = client.RLock("x")
-    with ThreadPoolExecutor(AT_THE_SERVER + 1) as pool, lock as first:
-        visits = [pool.submit(visit, lock) for _ in range(AT_THE_SERVER + 1)]
-        eventually(lambda: client._state.queues.backlog_of("x"))
+    lock = connect(url).RLock("x")
+    with ThreadPoolExecutor() as pool, lock as first:
+        waiter = pool.submit(visit, lock)
+        eventually(lambda: lock.info().waiters)
         floor = FencingToken("x", int(first) + 10**10)
         connect(url).raise_floor(floor)
-    assert min(each.result() for each in visits) > floor
+    assert waiter.result() > floor
 
 
 def test_all_in_a_backlog_learn_of_an_outage(connect: Connect, own_server: NewRedis) -> None:
@@ -201,6 +237,7 @@ def test_all_in_a_backlog_learn_of_an_outage(connect: Connect, own_server: NewRe
             assert isinstance(each.exception(), fencedlock.BackendUnavailableError)
 
 
+@pytest.mark.usefixtures("_no_timers")
 def test_a_release_may_be_interrupted_anywhere(
     client: Client, name: str, contender: NewContender, join_backlog: JoinBacklog
 ) -> None:
@@ -235,7 +272,6 @@ def test_tasks_pass_the_lock_on_also_if_one_gives_up(end: str, client: Client, n
 
     async def main() -> None:
         async with lock as first:
-            ahead = [asyncio.create_task(turn()) for _ in range(AT_THE_SERVER)]
             second = asyncio.create_task(turn(0.01 if end == "timeout" else 60))
             third = asyncio.create_task(turn())
             await asyncio.sleep(0)
@@ -247,41 +283,208 @@ def test_tasks_pass_the_lock_on_also_if_one_gives_up(end: str, client: Client, n
         if end == "cancel after":
             second.cancel()
         assert min(await third - int(first), 16) == {"nothing": 2, "timeout": 1}.get(end, 16)
-        await asyncio.gather(*ahead)
 
     asyncio.run(main())
     eventually(lambda: is_free(client, name))
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.usefixtures("_no_timers")
 def test_what_was_passed_to_a_stopped_loop_is_released(
-    is_lost: bool, client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+    is_lost: bool, client: Client, name: str
 ) -> None:
     told = threading.Event()
     lock = fencedlock.asyncio.RLock(name, client=client)
     state = client._state
     state.callbacks = state.callbacks._replace(on_lost=lambda *_: told.set())
 
-    async def turn() -> FencingToken:
-        async with lock as token:
-            return token
-
     async def main() -> None:
-        await lock.acquire()
-        turns = [asyncio.create_task(turn()) for _ in range(AT_THE_SERVER + 1)]
-        await asyncio.to_thread(
-            eventually, lambda: len(queued_at_the_server(client)) == AT_THE_SERVER
-        )
-        await lock.release()  # the loop stands still from here on
-        (heir,) = state.queues.heirs()
-        for claim in queued_at_the_server(client):
-            displace(state, claim)  # or the server would grant it the lock, until it expires
-        if is_lost:
-            client.force_release(name)
-        monkeypatch.setattr(local_queues, "BATCH_SECONDS", 0)
+        async with lock:
+            task = await start_in_backlog(client, name)
+            state.scheduler.discard(handle_of(lock).own_hold())
+            if is_lost:
+                client.force_release(name)
+        (heir,) = state.claims.values()  # the loop stands still from here on
+        assert heir.inherited is not None
+        eventually(lambda: state.scheduler._connection_check_at is None)  # no hold needs a check
+        end_batches()
         eventually(lambda: heir.closed and (told.is_set() or not is_lost))
         meanwhile = visit(client.FairLock(name))
-        assert min(await asyncio.gather(*turns)) > meanwhile
+        assert await task > meanwhile
         assert told.is_set() is is_lost
 
     asyncio.run(main())
+
+
+# --- no waiter is forgotten in the backlog
+
+
+@on_one_server
+@pytest.mark.usefixtures("_no_timers")
+def test_a_thread_behind_a_slow_holder_reaches_the_server(
+    client: Client, name: str, join_backlog: JoinBacklog
+) -> None:
+    with client.RLock(name, ttl=LONG_TTL_SECONDS):
+        waiter = join_backlog()
+        end_batches()
+        eventually(lambda: queued_at_the_server(client), 20)
+    assert waiter.answer()
+
+
+@on_one_server
+@pytest.mark.usefixtures("_no_timers")
+def test_a_task_behind_a_slow_holder_reaches_the_server(client: Client, name: str) -> None:
+    async def main() -> None:
+        async with fencedlock.asyncio.RLock(name, client=client, ttl=LONG_TTL_SECONDS):
+            waiter = await start_in_backlog(client, name)
+            end_batches()
+            await asyncio.to_thread(eventually, lambda: queued_at_the_server(client), 20)
+        await waiter
+
+    asyncio.run(main())
+
+
+@on_one_server
+@pytest.mark.usefixtures("_no_timers")
+@pytest.mark.parametrize("end", ["detach", "keep", "lost", "owner ends", "dropped with"])
+def test_a_thread_is_served_after_a_hold_that_is_not_passed_on(
+    end: str, client: Client, name: str, join_backlog: JoinBacklog
+) -> None:
+    lock = client.RLock(name, ttl=LONG_TTL_SECONDS)
+
+    def hold_and_end() -> Contender:
+        exits = [lock.__exit__]
+        lock.__enter__()
+        waiter = join_backlog()
+        if end == "detach":
+            lock.detach(ttl=0.1)
+        elif end == "keep":
+            lock.release(keep=0.1)
+        elif end == "lost":
+            client.force_release(name)
+            with pytest.raises(fencedlock.LockLostError):
+                lock.renew()
+        elif end == "dropped with":
+            exits.clear()
+        statements.extend(exits)
+        return waiter
+
+    statements: list[object] = []  # keeps the other statements from being dropped
+    with ThreadPoolExecutor(1) as owner:
+        waiter = owner.submit(hold_and_end).result()
+        if end == "owner ends":
+            owner.shutdown()
+            (hold,) = client._state.active_holds()
+            client._state.scheduler.add(hold, 0.0)  # the renewal finds that the thread has ended
+        assert waiter.answer(20)
+
+
+@on_one_server
+@pytest.mark.usefixtures("_no_timers")
+@pytest.mark.parametrize(
+    "end", ["detach", "keep", "force_release", "lost", "expired", "owner ends"]
+)
+def test_a_task_is_served_after_a_hold_that_is_not_passed_on(
+    end: str, client: Client, name: str
+) -> None:
+    lock = fencedlock.asyncio.RLock(name, client=client, ttl=LONG_TTL_SECONDS)
+
+    async def hold_and_end() -> asyncio.Task[FencingToken]:
+        await lock.acquire()
+        waiter = await start_in_backlog(client, name)
+        if end == "detach":
+            await lock.detach(ttl=0.1)
+        elif end == "keep":
+            await lock.release(keep=0.1)
+        elif end == "force_release":
+            client.force_release(name)
+            end_batches()
+        elif end == "lost":
+            client.force_release(name)
+            with pytest.raises(fencedlock.LockLostError):
+                await lock.renew()
+        elif end == "expired":
+            handle_of(lock).own_hold().deadline = now_seconds()
+            with pytest.raises(fencedlock.LockLostError):
+                lock.ensure_held()
+        if end != "owner ends":
+            await asyncio.wait_for(waiter, 20)
+        return waiter
+
+    async def main() -> None:
+        waiter = await asyncio.create_task(hold_and_end())
+        await asyncio.wait_for(waiter, 20)
+
+    asyncio.run(main())
+
+
+@on_one_server
+@pytest.mark.usefixtures("_no_timers")
+@pytest.mark.parametrize("ttl", [LONG_TTL_SECONDS, 10], ids=["passed on", "not passed on"])
+def test_a_task_is_served_wherever_a_release_is_interrupted(
+    ttl: float, client: Client, name: str
+) -> None:
+    lock = fencedlock.asyncio.RLock(name, client=client, ttl=LONG_TTL_SECONDS)
+
+    async def main() -> None:
+        for place in itertools.count(1):
+            await lock.acquire()
+            waiter = await start_in_backlog(client, name, ttl=ttl)
+            interrupt = Interrupt(place, TimeLimit)
+            with suppress(TimeLimit):
+                interrupt.run(lock.release)
+            if lock.owned():
+                await lock.release()
+            assert (await asyncio.wait([waiter], timeout=20))[0], interrupt.where
+            await waiter
+            if not interrupt.came:
+                break
+        assert place > 10
+
+    asyncio.run(main())
+
+
+@on_one_server
+def test_a_hold_that_is_lost_before_it_begins_makes_room(
+    client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The heartbeat has nothing left to do, and has seen the queue only with its member."""
+    leave = local_queues.LocalQueue.leave
+    backlogs: list[list[Claim]] = []
+
+    def lose_and_leave(
+        queue: local_queues.LocalQueue, claim: Claim, hold: Hold | None = None
+    ) -> None:
+        if hold is None or backlogs:
+            return leave(queue, claim, hold)
+        client.force_release(name)
+        client._state.scheduler.add(hold, 0.0)
+        eventually(lambda: not hold.is_active())
+        with STATE_MUTEX:
+            leave(queue, claim, hold)
+            return backlogs.append(queue.backlog())
+
+    lock = client.RLock(name)
+    end_batches()
+    with ThreadPoolExecutor(2) as pool, lock:
+        for count in (1, 2):
+            pool.submit(visit, lock)
+            eventually(lambda: len(client.inspect(name).waiters) == count)  # noqa: B023
+        monkeypatch.setattr(local_queues.LocalQueue, "leave", lose_and_leave)
+    assert backlogs == [[]]
+
+
+@on_one_server
+def test_a_heartbeat_that_goes_to_sleep_as_a_hold_begins_wakes_soon(
+    client: Client, name: str
+) -> None:
+    def plan_sleep() -> None:
+        scheduler.plan_wakeup(math.inf)
+
+    # The scheduler calls plan_sleep() in the middle of begin(), before it starts its thread.
+    scheduler = Scheduler(client._state.backend, threading.RLock(), lambda _: None, plan_sleep)
+    scheduler._wake_at = 0.0  # the thread is awake
+    lock = client.RLock(name)
+    with lock:
+        scheduler.begin(handle_of(lock).own_hold(), 600, now_seconds() + 600)
+    assert scheduler._wake_at <= now_seconds() + CONNECTION_CHECK_SECONDS

@@ -604,8 +604,8 @@ class Contender:
         else:
             answered = _local.answered and not hold.reason  # after a check, a loss is only logged
             # An heir that has already used the lock is not listed, and did not wait for the server.
-            heirs = self.worker.client._state.queues.heirs()
-            passed_to = next((heir.id for heir in heirs if heir.inherited is hold), "")
+            heirs = [queue.heir for queue in self.worker.client._state.queues.in_batches()]
+            passed_to = next((heir.id for heir in heirs if heir and heir.inherited is hold), "")
             self.write(
                 OK,
                 what,

@@ -90,8 +90,8 @@ def test_closing_at_each_line_leaves_nothing(
 ) -> None:
     monkeypatch.setattr(local_queues, "BATCH_SECONDS", 1.0)
     other, left, numbers = connect(backend.url, ttl=20), [], itertools.count()
-    # Of four users, one holds the lock, two wait at the server, and the last one is the heir.
-    for story, users, timeout in (("gives up", 1, 0.03), ("takes turns", 4, 60)):
+    # Of three users that begin together, two ask the server, and the last one is an heir.
+    for story, users, timeout in (("gives up", 1, 0.03), ("takes turns", 3, 60)):
         tried: set[str] = set()
         while True:
             client, theirs = connect(backend.url, ttl=20), other.Lock(f"{name}/{next(numbers)}")

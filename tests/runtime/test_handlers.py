@@ -178,12 +178,13 @@ def test_a_handler_waits_only_for_the_other_holder(kind: str, stage: Stage) -> N
     stage.at_each_place(act, act, prepare)
 
 
-@pytest.mark.parametrize("server_kind", ["memory", "valkey"])
+@pytest.mark.parametrize(
+    ("server_kind", "has_member"), [("memory", True), ("valkey", True), ("valkey", False)]
+)
 def test_a_release_to_other_threads_has_one_holder_at_a_time(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    has_member: bool, stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One of the threads waits at the server, and the release may pass the lock to the other."""
-    monkeypatch.setattr(local_queues, "BATCH_SECONDS", 600)
+    """The first of two threads may wait at the server. The release passes the lock to the next."""
     monkeypatch.setattr(local_queues, "BATCH_REQUEST_SECONDS", 600)
     lock = stage.client.RLock(stage.name)
     inside = threading.RLock()
@@ -201,7 +202,8 @@ def test_a_release_to_other_threads_has_one_holder_at_a_time(
         while rivals:
             rivals.pop().result()
         lock.acquire()
-        for _ in range(3):
+        for batch_seconds in (0 if has_member else 600, 600):
+            monkeypatch.setattr(local_queues, "BATCH_SECONDS", batch_seconds)
             rivals.append(stage.pool.submit(work))
             eventually(lambda: len(lock.info().waiters) == len(rivals))
 
