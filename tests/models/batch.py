@@ -25,6 +25,7 @@ RULES = {
     "unasked": "a hold is passed only to the backlog, never to the member at the server",
     "refusal": "a claim that is given up releases what was passed to it",
     "take-back": "the heartbeat takes the lock back from an heir that does not run",
+    "fill": "the heartbeat sends a waiter to the server if no holder can pass the lock to it",
     "closed": "a closed claim never becomes a hold",
     "entered": "the lock is not taken back from a claim that has become a hold",
     "displace": "a signal handler gives up the claim that it has interrupted",
@@ -33,7 +34,7 @@ RULES = {
     "passed": "a signal handler does not release a hold that was passed on",
 }
 
-FAULTS = ("doubt", "leave", "stop", "force", "block", "signal")
+FAULTS = ("doubt", "leave", "stop", "force", "block", "signal", "hang", "drop")
 
 BATCH = 2
 
@@ -42,7 +43,7 @@ MAIN = 1
 HANDLER = -1
 """The places of the special contenders in ``World.threads``."""
 
-MEMBER = ("asks", "granted", "heir")
+MEMBER = ("admitted", "asks", "granted", "heir")
 """The states of a member of the local queue. A holder is not a member."""
 CLAIMING = ("backlog", *MEMBER)
 """The states of a claim that has not become a hold."""
@@ -56,6 +57,8 @@ class Thread(NamedTuple):
     grant: int = 0
     is_valid: bool = False
     """Its deadline has not passed."""
+    is_late: bool = False
+    """It holds the lock, and the time of its batch is over."""
     is_closed: bool = False
     is_blocked: bool = False
     """It never runs again, like a task whose event loop was stopped."""
@@ -102,26 +105,35 @@ class Model:
                 granted = me._replace(state="granted", token=token, grant=token, is_valid=True)
                 after = _with(world, who, granted)._replace(grant=token, issued=token)
                 yield f"{_name(world, who)} is granted {token}", after
+            if who != OTHER and _is_in_batch(me):
+                after = _with(world, who, me._replace(is_late=True))
+                yield f"the batch of {_name(world, who)} runs out of time", after
             if _runs(world, who):
                 for text, after in self._steps_of(world, who):
                     yield f"{_name(world, who)} {text}", after
         if self.without != "take-back":
             yield from self._heartbeat(world)
+        if self.without != "fill":
+            for who, after in _admissions(world):
+                yield f"the heartbeat admits {_name(world, who)}", after
 
     def _steps_of(self, world: World, who: int) -> Steps:
         me = world.threads[who]
-        if me.state in ("idle", "backlog") and not me.is_closed:
-            if who == OTHER or not _has_member(world):
-                yield "asks the server", _with(world, who, Thread("asks"))
-            elif me.state == "idle":
-                yield "joins the backlog", _with(world, who, Thread("backlog"))
+        if me.state == "idle" and who != OTHER and (_backlog(world) or not _has_room(world)):
+            yield "joins the backlog", _with(world, who, Thread("backlog"))
+        elif me.state in ("idle", "admitted") and not me.is_closed:
+            yield "asks the server", _with(world, who, Thread("asks"))
         elif me.state in (*CLAIMING, "enters"):
             yield from self._enter(world, who)
         elif me.state == "holds":
             yield "begins to release", _with(world, who, me._replace(state="releases"))
         elif me.state == "releases":
-            yield "releases at the server", _with(_released(world, me), who, DONE)
-            if who != OTHER:
+            after = _with(_released(world, me), who, DONE)
+            if me.is_valid:
+                yield from _and_fill("releases at the server", after, who)
+            else:
+                yield "releases at the server", after
+            if who != OTHER and not me.is_late:
                 yield from self._pass_on(world, who)
         elif me.state == "passed":
             yield "returns from its release", _with(world, who, DONE)
@@ -130,14 +142,14 @@ class Model:
         """Yield the steps of ``give_to_owner``, which sets ``has_entered`` and reads ``closed``."""
         me = world.threads[who]
         if me.is_closed and self.without != "closed":
-            yield "finds its claim closed", self._given_up(world, who)
+            yield from _and_fill("finds its claim closed", self._given_up(world, who), who)
         elif me.state == "enters":
             after = _with(world, who, me._replace(state="holds"))
             yield f"holds the lock with {me.token}", after._replace(used=(*world.used, me.token))
         elif me.is_valid:
             yield "begins to enter", _with(world, who, me._replace(state="enters"))
         elif me.grant:
-            yield "finds its grant expired", self._given_up(world, who)
+            yield from _and_fill("finds its grant expired", self._given_up(world, who), who)
 
     def _given_up(self, world: World, who: int) -> World:
         me = world.threads[who]
@@ -195,9 +207,11 @@ class Model:
             if "doubt" in self.faults and me.state in ("idle", "backlog"):
                 yield f"{name} asks the server", _with(world, who, Thread("asks"))
             if "leave" in self.faults and me.state in CLAIMING:
-                yield f"{name} gives up", self._given_up(world, who)
+                yield from _and_fill(f"{name} gives up", self._given_up(world, who), who)
             if "block" in self.faults and me.state == "heir":
                 yield f"{name} stops running", _with(world, who, me._replace(is_blocked=True))
+            if me.state == "holds" and who != OTHER:
+                yield from self._ends_without_release(world, who)
         if "signal" in self.faults and world.threads[HANDLER] == ABSENT and _runs(world, MAIN):
             yield from self._signal(_with(world, len(world.threads) - 1, Thread()))
         if "stop" in self.faults and world.grant:
@@ -209,6 +223,18 @@ class Model:
         if "force" in self.faults and world.grant:
             yield "force_release", world._replace(grant=0, forced=world.forced | {world.grant})
 
+    def _ends_without_release(self, world: World, who: int) -> Steps:
+        """Yield the ways in which a hold can end without any notice to the local queue."""
+        me = world.threads[who]
+        name = _name(world, who)
+        after = _released(world, me)
+        if "hang" in self.faults:
+            hung = _with(after, who, me._replace(is_blocked=True))
+            text = f"{name} hangs, and force_release ends its hold"
+            yield text, hung._replace(forced=world.forced | {me.grant})
+        if "drop" in self.faults:
+            yield f"the hold of {name} ends without a release", _with(after, who, DONE)
+
     def _signal(self, world: World) -> Steps:
         """Yield the start of a handler that acquires the lock. See ``_end_interrupted``."""
         main = world.threads[MAIN]
@@ -218,7 +244,9 @@ class Model:
             if self.without == "displace":
                 yield text, world
             else:
-                yield f"{text}, and gives up its claim", _released(closed, main)
+                yield from _and_fill(
+                    f"{text}, and gives up its claim", _released(closed, main), MAIN
+                )
         elif main.state == "releases" and self.without == "complete":
             yield text, world
         elif main.state == "releases" or (main.state == "passed" and self.without == "passed"):
@@ -240,7 +268,7 @@ class Model:
         open_claims = [each for each in world.threads if not each.is_closed]
         is_awaited = any(each.state in ("asks", "backlog") for each in open_claims)
         if is_awaited and not any(self._progress(world)):
-            return "all wait until the lease ends"
+            return "all wait until the lease ends" if world.grant else "all wait for a free lock"
         return ""
 
 
@@ -258,8 +286,35 @@ def _runs(world: World, who: int) -> bool:
     return not (is_interrupted or world.threads[who].is_blocked)
 
 
-def _has_member(world: World) -> bool:
-    return any(each.state in MEMBER and not each.is_closed for each in world.threads[MAIN:])
+def _is_in_batch(thread: Thread) -> bool:
+    return thread.state == "holds" and not thread.is_late
+
+
+def _has_room(world: World) -> bool:
+    """Return True if the local queue has no member, and no holder may still pass the lock on."""
+    local = world.threads[MAIN:]
+    has_member = any(each.state in MEMBER and not each.is_closed for each in local)
+    return not (has_member or any(map(_is_in_batch, local)))
+
+
+def _backlog(world: World) -> list[int]:
+    threads = enumerate(world.threads)
+    return [who for who, each in threads if each.state == "backlog" and not each.is_closed]
+
+
+def _admissions(world: World) -> list[tuple[int, World]]:
+    """Return each contender that ``fill`` may make a member, with the world after that."""
+    candidates = _backlog(world) if _has_room(world) else []
+    return [(who, _with(world, who, Thread("admitted"))) for who in candidates]
+
+
+def _and_fill(text: str, world: World, who: int) -> Steps:
+    """Yield a step of this contender that ends with a call of ``fill``."""
+    admissions = [] if who == OTHER else _admissions(world)
+    for member, after in admissions:
+        yield f"{text}, which admits {_name(world, member)}", after
+    if not admissions:
+        yield text, world
 
 
 def _released(world: World, thread: Thread) -> World:
