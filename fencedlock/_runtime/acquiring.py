@@ -511,7 +511,7 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
         nesting.enclose(hold)
 
     if claim.queue is not None:
-        claim.queue.leave(claim, has_lock=True)
+        claim.queue.leave(claim, hold)
     if claim.wakeup is not None and claim.has_queued:
         state.scheduler.discard(claim)
         state.long_waits.ended(claim, "acquired")
