@@ -76,6 +76,8 @@ class Acquisition(ABC):
     """The prefix of the ids of a task's claims. A thread uses the id of its client."""
     loop: weakref.ref[AbstractEventLoop] | None = None
     """The event loop of a task."""
+    is_nested: bool = False
+    """True for a signal handler or finalizer that has interrupted an acquisition or a release."""
     _previous: Claim | None = None
     _kept_alive: Claim | None = None
     """The latest claim for which keepalives were started."""
@@ -168,7 +170,8 @@ class Acquisition(ABC):
         may_have_rivals = client_has_other_claims or (holds and not claim.fair)
         if may_have_rivals and claim.blocking and not claim.detached:
             had_place = self._previous is not None and self._previous.has_queued
-            queue = state.queues.join(claim, holds, had_place=had_place)
+            # The members may depend on the interrupted call to read their notifications.
+            queue = state.queues.join(claim, holds, skips_backlog=had_place or self.is_nested)
             if queue is not None and not await self._wait_in_backlog(claim, queue):
                 return None
             if claim.inherited is not None:
@@ -184,19 +187,23 @@ class Acquisition(ABC):
         """Wait until the claim is a member of its local queue. Return False if it ends first."""
         self._begin_waiting(claim)
         interval_seconds = queue.check_interval_seconds()
+        check_at = now_seconds() + interval_seconds
         while queue.is_in_backlog(claim) and not claim.closed:
             if claim.take_poll_request() and not queue.suits(claim):
                 return False
-            seconds_left = queue.give_up_at(claim, self.state.outage_timeout) - now_seconds()
-            if seconds_left > 0:
-                await self.sleep(claim, min(seconds_left, interval_seconds), at_server=False)
+            now = now_seconds()
+            give_up_at = queue.give_up_at(claim, self.state.outage_timeout)
+            if now >= give_up_at:
+                if queue.knows_lock_is_busy(claim):
+                    return False
+                queue.admit(claim)
+            elif now >= check_at:
+                check_at = now + interval_seconds
+                queue.check_progress(claim)
+            else:
+                await self.sleep(claim, min(give_up_at, check_at) - now, at_server=False)
                 if claim.inherited is not None:
                     break
-                queue.fill()
-            elif queue.knows_lock_is_busy(claim):
-                return False
-            else:
-                queue.admit(claim)
         return not claim.closed
 
     async def _wait_at_server(self, claim: Claim, response: ClaimResponse) -> Grant | None:

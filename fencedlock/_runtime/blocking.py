@@ -95,7 +95,7 @@ def acquire(
     if cancel is not None:
         acquisition.cancel = cancel
     if in_progress:
-        acquisition.must_poll = True
+        acquisition.is_nested = True
     try:
         in_progress[name] = acquisition
         acquisition.run().send(None)
@@ -114,8 +114,6 @@ class ThreadAcquisition(Acquisition):
     """The driver for threads. Its coroutines block, and never suspend."""
 
     cancel: Cancellation | None = None
-    must_poll: bool = False
-    """True if the caller has interrupted another acquisition or release of its thread."""
     _has_slept = False
     _wakeup: Wakeup
 
@@ -153,7 +151,7 @@ class ThreadAcquisition(Acquisition):
     async def sleep(self, claim: Claim, seconds: float, *, at_server: bool) -> None:
         wakeup = self._wakeup
         wait = partial(self.state.backend.wait, claim, wakeup) if at_server else wakeup.wait
-        if self.must_poll and at_server:
+        if self.is_nested and at_server:
             seconds = min(seconds, HANDLER_POLL_SECONDS)
             claim.request_poll()
         try:
@@ -284,3 +282,4 @@ def _end_interrupted(state: ClientState, interrupted: HasClaim) -> None:
                 hold.settle()
         except FencedLockError:
             release_in_background(state, hold)
+            hold.settle()  # the heartbeat may be faster than the interrupted request

@@ -326,10 +326,6 @@ class ClientState:
 
     # --- timeouts
 
-    def is_away(self, bound: BoundLock) -> bool:
-        """Return True if the last request to the server of this lock got no response."""
-        return bool(self.outage.since) and self.backend.server_of(bound) in self.outage.since
-
     def request_seconds(self, lease_seconds: float) -> float:
         """Return the timeout for a request about a lease of this length."""
         return min(self.backend.request_timeout_seconds, REQUEST_FRACTION_OF_LEASE * lease_seconds)

@@ -105,15 +105,15 @@ def error_of_response(
 
     ``NotOurs`` in response to the first attempt means that the lock had been taken from us. After a
     retry it can also mean that the first attempt succeeded, or that the lease expired during the
-    retries. Both are harmless, because the protected work was already done. The same applies if
-    somebody else has sent the release too, and has closed the hold's claim to say so.
+    retries. Both are harmless, because the protected work was already done. The same applies if a
+    thread that closes the client has released the hold.
     """
     if response is RELEASED:
         return None
     assert isinstance(response, NotOurs)
     was_released = response.ended >= hold.server_token
     has_expired = now_seconds() >= hold.deadline and not hold.successor
-    if (response.replayed or state.closed or hold.claim.closed) and (was_released or has_expired):
+    if (response.replayed or state.closed) and (was_released or has_expired):
         return None
     report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, NOT_OURS_REASON)
     return lost_error(hold)
@@ -186,9 +186,10 @@ def release_unused(state: ClientState, hold: Hold) -> None:
     """Have the heartbeat release a hold that was passed to an heir which has given up."""
 
     def send(timeout_seconds: float) -> None:
-        error_of_response(state, hold, hold.bound.release(hold, timeout_seconds))
+        response = hold.bound.release(hold, timeout_seconds)
+        if isinstance(response, NotOurs):  # the claimant and the heartbeat may both have given up
+            error_of_response(state, hold, response._replace(replayed=True))
 
-    hold.claim.close()  # the release may be sent more than once
     clean_up(state, hold, send)
 
 

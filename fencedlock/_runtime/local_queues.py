@@ -33,8 +33,8 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock.errors import BackendUnavailableError
 
-CHECK_SECONDS = 5.0
-"""The interval at which a claim in the backlog checks whether the backlog still moves."""
+CHECK_SECONDS = 1.0
+"""The interval at which a thread in the backlog checks whether the backlog still moves."""
 
 SECONDS_PER_PLACE = 0.01
 """Each claim further ahead lengthens the interval, so that a crowd does not keep the CPU busy."""
@@ -93,14 +93,14 @@ class LocalQueues:
         self._has_batches = Feature.BATCHES in backend.capabilities
         self._by_key: dict[QueueKey, LocalQueue] = {}
 
-    def join(self, claim: Claim, holds: Holds, *, had_place: bool) -> LocalQueue | None:
+    def join(self, claim: Claim, holds: Holds, *, skips_backlog: bool) -> LocalQueue | None:
         """Add a claim to its queue. Return the queue if the claim has to wait in the backlog.
 
         Args:
             claim: A claim that has not sent a request yet.
             holds: The holds of its lock in this client.
-            had_place: True if the claim replaces a member that lost its place at the server. Such a
-                claim becomes a member at once.
+            skips_backlog: True makes the claim a member at once, for example because it replaces a
+                member that has lost its place at the server.
         """
         if claim.shared is not None and claim.shared.request.sponsor:
             return None  # the members may be waiting for its sponsor, which waits for this claim
@@ -113,7 +113,7 @@ class LocalQueues:
                 queue = LocalQueue(self._by_key, key, size, holds if has_batches else None)
                 self._by_key[key] = queue
             claim.join_queue(queue)
-            is_member = queue.add(claim, had_place=had_place)
+            is_member = queue.add(claim, skips_backlog=skips_backlog)
             return None if is_member else queue
 
     def pass_on(self, hold: Hold) -> bool:
@@ -150,6 +150,8 @@ class LocalQueue:
     """False while the servers cannot grant the lock to anybody."""
     _error: BackendUnavailableError | None = None
     """The error of the members' last request, if that request got no response."""
+    _failing: frozenset[Claim] = frozenset()
+    """The members whose requests have failed since the last response."""
     _failing_since = 0.0
 
     def __init__(
@@ -170,9 +172,9 @@ class LocalQueue:
 
     # --- joining and leaving
 
-    def add(self, claim: Claim, *, had_place: bool) -> bool:
+    def add(self, claim: Claim, *, skips_backlog: bool) -> bool:
         """Add a claim, and return True if it is a member. The caller holds ``STATE_MUTEX``."""
-        if had_place or (not self._backlog and len(self._members) < self._room()):
+        if skips_backlog or (not self._backlog and len(self._members) < self._room()):
             self._members[claim] = None
             return True
         self._backlog[claim] = now_seconds()
@@ -186,6 +188,10 @@ class LocalQueue:
                 self._moving = None
             if self.heir is claim:
                 self.heir = None
+            if claim in self._failing:
+                self._failing -= {claim}
+                if not self._failing and self._has_waiter_at_server():
+                    self._error = None  # that waiter may send no request that would clear it
             if self._backlog:
                 # If the hold is already lost, the heartbeat may have gone to sleep for good.
                 begins_turn = self._holds is not None and hold is not None and hold.is_active()
@@ -277,10 +283,22 @@ class LocalQueue:
         return _key_of(claim) == self._key
 
     def check_interval_seconds(self) -> float:
-        """Return how often the latest claim in the backlog should call :meth:`fill`."""
-        if not self._keeps_order:
-            return math.inf  # nothing else can hold up the backlog
+        """Return how often the latest claim in the backlog should check the progress."""
+        if self._key.loop_id != _NO_LOOP:
+            return math.inf  # a member stalls only if the loop of all the tasks does
         return CHECK_SECONDS + len(self._backlog) * SECONDS_PER_PLACE
+
+    def check_progress(self, claim: Claim) -> None:
+        """Keep the backlog moving although the thread of a member is stuck, as in a handler."""
+        self.fill()
+        is_stalled = self._members and self._error is None and not self._has_waiter_at_server()
+        if is_stalled and not claim.fair:
+            self.admit(claim)
+
+    def _has_waiter_at_server(self) -> bool:
+        now = now_seconds()
+        # This is a list because Python ignores a signal handler's exception in generator cleanup.
+        return bool([member for member in list(self._members) if now < member.alive_until])
 
     def give_up_at(self, claim: Claim, outage_timeout: float) -> float:
         """Return the claim's deadline or, if it has none, the end of the outage timeout."""
@@ -297,14 +315,13 @@ class LocalQueue:
         error = self._error
         if error is not None:
             raise _copy_for(claim, error)
-        # This is a list because Python ignores a signal handler's exception in generator cleanup.
-        queued_members = [each for each in list(self._members) if each.has_queued]
-        return self._has_service and bool(queued_members)
+        return self._has_service and self._has_waiter_at_server()
 
     # --- the requests of the members
 
     def answered(self, claim: Claim, response: ClaimResponse) -> None:
         self._error = None
+        self._failing = frozenset()
         self._has_service = not (isinstance(response, Waiting) and response.no_service)
         if self._moving is claim:
             self._moving = None
@@ -318,6 +335,7 @@ class LocalQueue:
         elif queued_at is not None:
             # Without this, each claim from the backlog would start its outage timeout anew.
             backdate(error, max(queued_at, self._failing_since))
+        self._failing |= {claim}
         self._error = copy.copy(error)  # a copy has no traceback, which would keep frames alive
         if is_first:
             for waiter in self.backlog():

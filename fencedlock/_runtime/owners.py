@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.owners import Owner
@@ -230,16 +230,28 @@ class CandidateOwner(HandleOwner):
 _numbers = itertools.count(1)
 
 
+class _FirstUse:
+    """Creates the owner of a thread, which then hides this descriptor.
+
+    ``__init__`` can't do that, because a finalizer may need the owner before it has returned.
+    """
+
+    def __get__(self, local: _ThisThread | None, _cls: type) -> object:
+        return self if local is None else local.begin()
+
+
 class _ThisThread(threading.local):
     """Creates an owner for each thread at its first use. Each thread changes only its own."""
 
-    def __init__(self) -> None:
-        self.begin()
+    owner: ThreadOwner = cast("ThreadOwner", _FirstUse())
 
-    def begin(self) -> None:
+    def begin(self) -> ThreadOwner:
         """Create a new owner for this thread, at its first use or after a fork."""
-        self._life = _Life()
-        self.owner: ThreadOwner = ThreadOwner(self._life)
+        life = _Life()
+        owner = ThreadOwner(life)
+        self._life = life
+        self.owner = owner
+        return owner
 
 
 this_thread: _ThisThread = _ThisThread()

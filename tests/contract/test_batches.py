@@ -51,6 +51,7 @@ def _long_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 def _no_timers(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Turns off the wake-ups that would hide a backlog which everybody has forgotten."""
     monkeypatch.setattr(blocking, "FIRST_SLEEP_SECONDS", 600)
+    monkeypatch.setattr(local_queues, "CHECK_SECONDS", 600)
     monkeypatch.setattr(client._state, "takes_over", False)
 
 

@@ -13,7 +13,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import pytest
@@ -21,7 +21,8 @@ import pytest
 import fencedlock
 from fencedlock import Client
 from fencedlock._platform.threads import is_service_thread
-from fencedlock._runtime import local_queues
+from fencedlock._runtime import local_queues, owners
+from fencedlock._runtime.blocking import ThreadAcquisition
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Handler
@@ -283,7 +284,122 @@ def test_a_release_keeps_the_lock_closed_in_spite_of_a_handler(stage: Stage) -> 
     assert number > 10
 
 
-# --- finalizers in the library's own threads
+@pytest.mark.parametrize("server_kind", ["memory", "valkey"])
+def test_a_handler_does_not_hide_a_loss_from_the_release(stage: Stage) -> None:
+    lock = stage.client.RLock(stage.name)
+
+    def handle() -> None:
+        with suppress(fencedlock.LockLostError):
+            visit(lock)
+
+    for number in itertools.count(1):
+        lock.acquire()
+        stage.other.force_release(stage.name)
+        visit(stage.other.RLock(stage.name))
+        handler = Handler(number, handle)
+        with pytest.raises(fencedlock.LockLostError):
+            handler.run(lock.release)
+        if not handler.came:
+            break
+    assert number > 10
+
+
+# --- handlers beside other waiting threads
+
+
+def _interrupt_first_sleep(monkeypatch: pytest.MonkeyPatch, handle: Callable[[], object]) -> None:
+    """Call ``handle`` once, when the main thread has queued at the server and is about to sleep."""
+    sleep = ThreadAcquisition.sleep
+    pending = [handle]
+
+    async def interrupted(self: Any, claim: Any, seconds: float, *, at_server: bool) -> None:
+        if at_server and pending and threading.current_thread() is threading.main_thread():
+            pending.pop()()
+        await sleep(self, claim, seconds, at_server=at_server)
+
+    monkeypatch.setattr(ThreadAcquisition, "sleep", interrupted)
+
+
+@pytest.mark.parametrize("server_kind", ["valkey"])
+def test_a_handler_waits_at_the_server_and_not_behind_other_threads(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The interrupted thread may be the one that reads the notifications of those threads."""
+    lock, theirs = stage.client.RLock(stage.name), stage.other.Lock(stage.name)
+
+    def waiters_at_server() -> int:
+        return len(stage.other.inspect(stage.name).waiters)
+
+    def release_for_the_handler() -> None:
+        main = str(threading.main_thread().native_id)
+        state = stage.client._state
+
+        def handler_has_queued() -> bool:
+            claims = [each for each in state.registered_claims() if each.id not in interrupted]
+            return any(each.has_queued and each.owner.holder.endswith(main) for each in claims)
+
+        try:
+            eventually(handler_has_queued, 20)
+        finally:
+            theirs.release()
+
+    def handle() -> None:
+        interrupted.update(stage.client._state.claims)
+        stage.pool.submit(visit, lock)
+        eventually(lambda: waiters_at_server() == 2)
+        released = stage.pool.submit(release_for_the_handler)
+        visit(lock)
+        released.result()
+
+    interrupted: set[str] = set()
+    theirs.acquire()
+    _interrupt_first_sleep(monkeypatch, handle)
+    visit(lock)
+    assert interrupted
+
+
+@pytest.mark.parametrize("server_kind", ["valkey"])
+def test_a_member_that_is_stuck_in_a_handler_does_not_block_the_backlog(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock, theirs = stage.client.RLock(stage.name, ttl=2), stage.other.Lock(stage.name)
+    joined = []
+
+    def join_a_worker() -> None:
+        worker = stage.pool.submit(visit, stage.client.RLock(stage.name))
+        eventually(lambda: stage.client._state.queues.backlog_of(stage.name) or worker.done())
+        theirs.release()
+        joined.append(worker.result(PATIENCE_SECONDS))
+
+    with stage.other.Lock(f"{stage.name}/busy") as busy:
+        stage.pool.submit(visit, stage.client.RLock(busy.lock))  # now no claim skips its queue
+        eventually(lambda: stage.other.inspect(busy.lock).waiters)
+        theirs.acquire()
+        _interrupt_first_sleep(monkeypatch, join_a_worker)
+        with suppress(fencedlock.LockLostError):  # the lease is short
+            visit(lock)
+    assert joined
+
+
+# --- finalizers
+
+
+def test_a_finalizer_may_come_while_a_thread_gets_its_owner(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    make = owners.ThreadOwner.__init__
+    tokens = []
+
+    def interrupted(self: Any, life: Any) -> None:
+        monkeypatch.undo()
+        tokens.append(visit(lock))
+        make(self, life)
+
+    with fencedlock.connect("memory://") as client, ThreadPoolExecutor(1) as pool:
+        lock = client.RLock("first use")
+        monkeypatch.setattr(owners.ThreadOwner, "__init__", interrupted)
+        tokens.append(pool.submit(visit, lock).result())
+    assert len(tokens) == 2
 
 
 class Finalized:

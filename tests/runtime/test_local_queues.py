@@ -1,0 +1,53 @@
+"""What a local queue concludes from the requests of its members."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+import fencedlock
+from fencedlock import BackendUnavailableError
+from fencedlock._core.claims import Claim
+from fencedlock._core.responses import Waiting
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.local_queues import LocalQueue
+from fencedlock._runtime.owners import current_owner
+
+
+class Crowd:
+    """Three members, of which the first waits at the server, and one claim in the backlog."""
+
+    def __init__(self, client: fencedlock.Client) -> None:
+        state = client._state
+        bound = state.backend.bind_lock("x")
+        claims = [Claim(str(n), bound, current_owner(), 30, False, True) for n in range(4)]
+        *self.members, self.waiter = claims
+        for member in self.members:
+            state.queues.join(member, {}, skips_backlog=True)
+        queue = state.queues.join(self.waiter, {}, skips_backlog=False)
+        assert queue is not None
+        self.queue: LocalQueue = queue
+        self.members[0].waiting(Waiting(now_seconds(), 1, float("inf")))
+
+
+@pytest.fixture
+def crowd() -> Iterator[Crowd]:
+    with fencedlock.connect("memory://") as client:
+        yield Crowd(client)
+
+
+def test_an_error_counts_only_while_a_member_that_got_it_remains(crowd: Crowd) -> None:
+    _, first, second = crowd.members
+    for member in (first, second):
+        crowd.queue.failed(member, BackendUnavailableError("no response"))
+    crowd.queue.leave(second)
+    with pytest.raises(BackendUnavailableError):
+        crowd.queue.knows_lock_is_busy(crowd.waiter)
+    crowd.queue.leave(first)
+    assert crowd.queue.knows_lock_is_busy(crowd.waiter)
+
+
+def test_a_member_whose_place_has_expired_proves_nothing(crowd: Crowd) -> None:
+    crowd.members[0].alive_until = now_seconds()
+    assert not crowd.queue.knows_lock_is_busy(crowd.waiter)
