@@ -607,11 +607,15 @@ class Hold:
         return self.claim.owner
 
     def copy_for(self, claim: Claim, token: int, deadline: float) -> Hold:
-        """Return this hold as one server of a quorum knows it, under that server's claim."""
+        """Return this hold as one server of a quorum knows it, under that server's claim.
+
+        The copy sends what :meth:`next_update` has last returned, so all servers get the same.
+        """
         copy = Hold(claim, token, deadline, False, self.handle, {})
-        copy.operation = self.operation
-        copy.depth = self.depth
-        copy.lease_seconds = self.lease_seconds
+        update = self._last_update
+        if update is not None:
+            copy.operation, copy.depth, copy.lease_seconds = update
+            copy._last_update = update
         return copy
 
     # --- the beginning
