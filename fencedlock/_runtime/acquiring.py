@@ -280,6 +280,10 @@ class Acquisition(ABC):
                 if join and not self.is_listening():
                     seconds = await self._listen(claim, seconds)
                 claim.sending(now_seconds())
+                # Whoever closes the claim reads may_exist afterwards, so one of us sees the other.
+                if claim.closed:
+                    claim.not_sent(existed_before=existed_before)
+                    return Gone()
                 response = await self.send(claim, join, seconds)
             except (BackendError, ConfigurationError) as error:
                 _record_failure(state, claim, error, existed_before=existed_before)
