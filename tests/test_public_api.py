@@ -31,10 +31,14 @@ def attributes_of_instances(cls: type) -> list[str]:
 
 
 def public_members(cls: type) -> list[str]:
-    """Return the members without an underscore, except those inherited from other packages."""
+    """Return the members without an underscore, except those that other packages declare.
+
+    A base class can assign to those in our subclass, as redis-py does when it creates a lock.
+    """
     ours = [base for base in cls.__mro__ if base.__module__.startswith("fencedlock")]
     names = {name for base in ours for name in [*vars(base), *attributes_of_instances(base)]}
-    return sorted(name for name in names if not name.startswith("_"))
+    theirs = {name for base in cls.__mro__ if base not in ours for name in vars(base)}
+    return sorted(name for name in names - theirs if not name.startswith("_"))
 
 
 def lines_of(module: ModuleType) -> list[str]:
