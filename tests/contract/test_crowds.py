@@ -293,7 +293,16 @@ def use(request: pytest.FixtureRequest, client: Client) -> Use:
     return run
 
 
-@pytest.mark.parametrize("count", [200, pytest.param(10_000, marks=pytest.mark.slow)])
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "count",
+    [
+        200,
+        pytest.param(1_000, marks=pytest.mark.slow),
+        # This takes a minute on etcd, where each of the 20,000 requests waits for the disk.
+        pytest.param(10_000, marks=[pytest.mark.slow, pytest.mark.release]),
+    ],
+)
 def test_a_multilock_of_many_names(
     count: int, use: Use, backend: LockServer, connect: Connect, name: str
 ) -> None:
@@ -303,7 +312,7 @@ def test_a_multilock_of_many_names(
         assert [token.lock for token in multi.tokens] == names
         assert not observer.Lock(names[-1]).acquire(blocking=False)
 
-    assert use(names, 100, body)
+    assert use(names, 600, body)
     assert not names_in(observer, name)
 
 

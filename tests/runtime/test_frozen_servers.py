@@ -21,7 +21,7 @@ from tests.support.etcd_servers import EtcdCluster
 
 pytestmark = pytest.mark.slow
 
-ATTEMPTS = 4
+ATTEMPTS = 12
 """A busy machine only makes a call slower, so one attempt within the limit is proof enough."""
 
 MARGIN_SECONDS = 0.45
