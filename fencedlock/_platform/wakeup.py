@@ -45,7 +45,7 @@ class Wakeup:
         if alarm is not None:
             alarm()
 
-    end_sleep = property(attrgetter("_lock.release"))
+    end_sleep: property = property(attrgetter("_lock.release"))
     """Ends a :meth:`sleep` in one call of C code. Raises RuntimeError if that is done already."""
 
     def sleep(self, timeout_seconds: float) -> None:
