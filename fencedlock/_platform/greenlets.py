@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import _thread
+import select
 import socket
 import sys
 import threading
 import time
 from collections.abc import Callable
+from types import ModuleType
 from typing import TypeVar
 
 from fencedlock.errors import ConfigurationError
@@ -43,6 +45,13 @@ def raise_if_patched_too_late() -> None:
             "gevent.monkey.patch_all() or eventlet.monkey_patch() before the import, at the top of "
             "the program"
         )
+
+
+def select_without_eventlet() -> ModuleType:
+    """Return the ``select`` module as it was before eventlet patched it."""
+    patcher = sys.modules.get("eventlet.patcher")
+    original: ModuleType = select if patcher is None else patcher.original("select")
+    return original
 
 
 def call_without_blocking_eventlet(call: Callable[[], _T]) -> _T:

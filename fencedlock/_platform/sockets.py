@@ -13,6 +13,7 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.greenlets import select_without_eventlet
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.waits import wait_in_slices
 
@@ -29,6 +30,11 @@ def is_plain(sock: socket.socket) -> bool:
     sockets on Windows, where the kernel's timeout has another unit and raises another error.
     """
     return sys.platform != "win32" and getattr(type(sock), "recv", None) is _socket.socket.recv
+
+
+def socket_timeout_for(deadline: Deadline) -> float:
+    """Return the time that is left, as the timeout of a socket, which must not be 0."""
+    return max(_MIN_TIMEOUT_SECONDS, deadline.left())
 
 
 def limit_waiting(sock: socket.socket, timeout_seconds: float) -> None:
@@ -102,6 +108,20 @@ def make_poll(*sockets: int | socket.socket) -> Poll:
     for sock in sockets:
         poll.register(sock, getattr(select, "POLLIN", 0))
     return poll
+
+
+def is_readable(descriptor: int) -> bool:
+    """Return True if a socket is readable. Another thread or greenlet may be reading it.
+
+    eventlet's ``select`` can't be used for this. It registers as a reader and runs other greenlets
+    even with a timeout of 0, and a second reader of the socket then gets a RuntimeError.
+    """
+    original = select_without_eventlet()
+    if not hasattr(original, "poll"):
+        return bool(original.select([descriptor], [], [], 0)[0])
+    poll = original.poll()
+    poll.register(descriptor, original.POLLIN)
+    return bool(poll.poll(0))
 
 
 def poll_within(poll: Poll, timeout_seconds: float) -> list[tuple[int, int]]:

@@ -40,6 +40,11 @@ class GreenletTests:
     ) -> None:
         self.finished(greenlets("owners", socket_server.url, name), socket_server, name)
 
+    def test_the_check_of_idle_connections_disturbs_no_request(
+        self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
+    ) -> None:
+        self.finished(greenlets("watched", socket_server.url, name), socket_server, name)
+
     def test_waiting_can_be_ended_from_outside(
         self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:

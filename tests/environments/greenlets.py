@@ -135,6 +135,26 @@ def owners(url: str, name: str) -> None:
     client.close()
 
 
+def watched(url: str, name: str) -> None:
+    """Requests use the idle connections while the heartbeat checks whether they have ended."""
+    client = fencedlock.connect(url, ttl=30)
+    lock = client.RLock(name)
+    is_done = False
+
+    def watch() -> None:
+        while not is_done:
+            client._state.backend.was_disconnected()
+            green.sleep(0)
+
+    watcher = green.spawn(watch)
+    for _ in range(50):
+        with lock:
+            green.sleep(0)
+    is_done = True
+    green.join(watcher)
+    client.close()
+
+
 def frozen(url: str, name: str) -> None:
     """The server is silent. Time limits are kept, and other greenlets run meanwhile."""
     client = fencedlock.connect(url, ttl=30, socket_timeout=1)
@@ -394,6 +414,7 @@ SCENARIOS: dict[str, Callable[[str, str], None]] = {
     each.__name__: each
     for each in (
         owners,
+        watched,
         strangers,
         works_or_says_why,
         frozen,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -155,6 +156,33 @@ def test_the_first_call_keeps_its_limit(deployment: str, frozen_url: str) -> Non
             for limit in LIMITS
         ]
     assert not [f"{name}: {result.result()}" for name, result in results if result.result()]
+
+
+def test_slow_sentinels_do_not_extend_the_limit(own_server: Callable[..., Any]) -> None:
+    """They use up most of the time before they name the master, which is frozen."""
+    server = own_server("sentinel")
+    sentinels = server.service.sentinels
+
+    def thaw_sentinels() -> None:
+        for sentinel in sentinels:
+            sentinel.thaw()
+
+    def measure(client: fencedlock.Client, timeout: float) -> float:
+        for sentinel in sentinels:
+            sentinel.freeze()
+        thawing = threading.Timer(0.7, thaw_sentinels)
+        thawing.start()
+        try:
+            return seconds_in_thread(CALLS["RLock"], client, timeout)
+        finally:
+            thawing.join()
+
+    with ExitStack() as stack:
+        for each in server.service.servers:
+            each.freeze()
+            stack.callback(each.thaw)
+        limit = Limit(timeout=0, socket_timeout=1, seconds=1)
+        assert not overrun(measure, server.url, limit, MARGIN_SECONDS)
 
 
 @pytest.mark.parametrize("deployment", ["redis", "cluster", "quorum", "etcd", "postgresql"])

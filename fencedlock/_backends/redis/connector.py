@@ -42,6 +42,7 @@ from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler
+from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import call_interruptibly
 from fencedlock.errors import (
     BackendError,
@@ -162,7 +163,7 @@ class Connector:
         if self._password is not None:
             password = self._password.get(timeout_seconds, was_reached=self._contact.is_made)
             wire.use_password(password)
-            timeout_seconds = _rest(deadline)
+            timeout_seconds = socket_timeout_for(deadline)
         wire.open(timeout_seconds)
         if not self._contact.is_made:
             self._check_kind(wire, deadline)
@@ -183,12 +184,12 @@ class Connector:
         """
         with suppress(self.exceptions.ResponseError):
             try:
-                wire.limit(_rest(deadline))
+                wire.limit(socket_timeout_for(deadline))
                 raise_unless_standalone(wire.ask(pack("HELLO", "2")), self.where)
             except self.exceptions.ConnectionError:  # A proxy may hang up on an unknown command.
                 wire.close()
-                wire.open(_rest(deadline))
-                wire.limit(_rest(deadline))
+                wire.open(socket_timeout_for(deadline))
+                wire.limit(socket_timeout_for(deadline))
                 wire.ask(pack("PING"))
 
     def _may_be_redis(self) -> bool:
@@ -307,11 +308,6 @@ class Connector:
         return BackendError(
             f"{where} sent an invalid response, so it may not be a Redis server: {words}"
         )
-
-
-def _rest(deadline: Deadline) -> float:
-    """Return the time that is left, as the timeout of a socket, which must not be 0."""
-    return max(1e-3, deadline.left())
 
 
 def _open_bounded(connect: Callable[[], socket.socket], timeout_seconds: float) -> BoundedSocket:

@@ -17,8 +17,9 @@ from fencedlock._backends.redis.first_connection import NO_REPLY
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
 from fencedlock._core.failures import as_final, is_final
 from fencedlock._core.passwords import Password
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.waits import wait_in_slices
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
@@ -293,9 +294,14 @@ def _master_only(
     """
 
     class MasterOnly(connection_class):  # type: ignore[misc]
+        socket_connect_timeout: float
+
         def connect(self) -> None:
             if socket_of(self) is None:
-                self.connect_to(sentinels.get_master_address(self.socket_connect_timeout))
+                deadline = Deadline(self.socket_connect_timeout)
+                address = sentinels.get_master_address(deadline.left())
+                self.socket_timeout = self.socket_connect_timeout = socket_timeout_for(deadline)
+                self.connect_to(address)
                 self.send_command("ROLE")
                 role = self.read_response()[0]
                 if role not in (b"master", "master"):

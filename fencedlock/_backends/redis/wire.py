@@ -22,6 +22,7 @@ from fencedlock._platform.sockets import (
     Poll,
     call_within,
     is_plain,
+    is_readable,
     limit_waiting,
     make_poll,
     poll_within,
@@ -222,7 +223,7 @@ class Wire:
     def is_readable(self) -> bool:
         """Return True if data has arrived or the connection has ended. This does not block."""
         try:
-            return bool(make_poll(self.sock.fileno()).poll(0))
+            return is_readable(self.sock.fileno())
         except (OSError, ValueError):
             return True  # Another thread has closed the socket.
 
