@@ -107,13 +107,9 @@ class Password:
         """
         if isinstance(self._source, str):
             return self._source
-        call = self._take_late_call()
-        if call is None:
-            call = _Call(self._source)
-            run_in_background(call.run, "fencedlock-password")
+        call = self._call_within(self._source, timeout_seconds)
         failure = "can't log in to the lock server, because the password function"
-        if not call.ended.wait(timeout_seconds):
-            self._late.append(call)
+        if call is None:
             raise BackendUnavailableError(f"{failure} has not returned in time")
         if call.raised:
             error = BackendUnavailableError(
@@ -127,6 +123,24 @@ class Password:
                 "return the password as a str, without NUL characters"
             )
         return call.returned
+
+    def _call_within(self, function: Callable[[], object], timeout_seconds: float) -> _Call | None:
+        """Return a call that has ended, or None if none does so in time.
+
+        The result of an earlier call is only a fallback, because the password may have changed. If
+        there is one, half of the time is left for connecting with it.
+        """
+        late = self._take_late_call()
+        fallback = late if late is not None and late.ended.is_set() else None
+        if late is not None and fallback is None:
+            call = late
+        else:
+            call = _Call(function)
+            run_in_background(call.run, "fencedlock-password")
+        if call.ended.wait(timeout_seconds if fallback is None else timeout_seconds / 2):
+            return call
+        self._late.append(call)
+        return fallback
 
     def _take_late_call(self) -> _Call | None:
         """Return an earlier call to use, or None to make a new one, as the others may hang."""

@@ -179,9 +179,10 @@ def test_the_result_of_a_slow_function_serves_the_retry(gate: threading.Event) -
 
     def slow() -> str:
         threads.append(threading.current_thread())
-        gate.wait()
+        (gate if len(threads) <= MAX_LATE_CALLS else last_gate).wait()
         return SECRET
 
+    last_gate = threading.Event()
     password = Password(slow)
     for _ in range(2 * MAX_LATE_CALLS):
         with pytest.raises(fencedlock.BackendUnavailableError, match="not returned in time"):
@@ -189,8 +190,30 @@ def test_the_result_of_a_slow_function_serves_the_retry(gate: threading.Event) -
     eventually(lambda: len(threads) == MAX_LATE_CALLS)
     gate.set()
     threads[0].join()
-    assert password.get(0, was_reached=True) == SECRET
     assert len(threads) == MAX_LATE_CALLS
+    try:
+        assert password.get(0, was_reached=True) == SECRET
+    finally:
+        last_gate.set()
+
+
+def test_a_late_result_gives_way_to_a_current_one(gate: threading.Event) -> None:
+    threads = []
+
+    def slow_at_first() -> str:
+        threads.append(threading.current_thread())
+        if len(threads) > 1:
+            return "second"
+        gate.wait()
+        return SECRET
+
+    password = Password(slow_at_first)
+    with pytest.raises(fencedlock.BackendUnavailableError):
+        password.get(0, was_reached=True)
+    eventually(lambda: threads)
+    gate.set()
+    threads[0].join()
+    assert password.get(60, was_reached=True) == "second"
 
 
 def test_a_call_that_hangs_does_not_hold_up_the_retry(gate: threading.Event) -> None:
