@@ -139,6 +139,8 @@ class TestLatePackets:
         """Deliver the held packets while the lock is free, and again while another holds it."""
         held = list(wire.held)
         assert held
+        # If the retry of a release is slow too, the release continues in the background.
+        eventually(lambda: not client.inspect(name).locked)
         wire.deliver()
         assert not client.inspect(name).locked, "a late packet took the lock for nobody"
         assert not client.inspect(name).waiters
@@ -310,7 +312,6 @@ class TestLatePackets:
     ) -> None:
         with remote.FairLock(name):
             self.hold_first(wire, "release")
-        assert not client.inspect(name).locked
         self.next_hold_is_untouched(backend, client, wire, name)
 
     def test_withdrawal(
