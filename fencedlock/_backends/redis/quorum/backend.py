@@ -206,9 +206,9 @@ class QuorumBackend(Backend):
                 hold: _bound(hold).ensure_ballot(hold.claim).votes[index] for hold in responses
             }
             mine = {
-                hold: _bound(hold).hold_at(hold, vote)
+                hold: at_node
                 for hold, vote in votes.items()
-                if vote.claim.grant is not None and not vote.is_lost
+                if not vote.is_lost and (at_node := _bound(hold).hold_at(hold, vote))
             }
         renewed = node.renew(list(mine.values()), timeout_seconds, exact=exact) if mine else []
         now = now_seconds()

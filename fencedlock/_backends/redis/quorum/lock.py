@@ -164,12 +164,15 @@ class QuorumLock:
         # while an unfinished generator is being finalized.
         return [node.server_us(now) for node in self._nodes if node.ahead_us]
 
-    def hold_at(self, hold: Hold, vote: Vote) -> Hold:
-        """Return a copy of the hold with the claim and the token that this vote's server knows."""
+    def hold_at(self, hold: Hold, vote: Vote) -> Hold | None:
+        """Return a copy of the hold with the claim and the token that this vote's server knows.
+
+        Return None if the vote has no grant. Another thread or a signal handler may end the grant
+        at any time, so callers use this copy and do not read the vote again.
+        """
         claim = vote.claim
         grant = claim.grant
-        assert grant is not None
-        return hold.copy_for(claim, grant[0], grant[1])
+        return None if grant is None else hold.copy_for(claim, grant[0], grant[1])
 
     def ask_at(
         self, index: int, vote: Vote, join: bool, timeout_seconds: float
@@ -451,12 +454,13 @@ class QuorumLock:
         if vote.is_lost and not (vote.claim.backend_state.unanswered or vote.is_requesting):
             return NotOurs()  # A release would hide that the hold was abandoned.
         response: ReleaseResponse | None = None
-        if hold is not None and vote.claim.grant is not None:
-            claim = vote.claim
-            token = vote.claim.grant[0]
+        at_server = None if hold is None else self.hold_at(hold, vote)
+        if at_server is not None:
+            claim = at_server.claim
+            token = at_server.token
             was_lifted = vote.lifts_to > 0
             was_requesting = vote.is_requesting
-            response = yield from lock.end(self.hold_at(hold, vote), timeout_seconds, attempts)
+            response = yield from lock.end(at_server, timeout_seconds, attempts)
             if isinstance(response, NotOurs) and response.replayed and response.ended >= token:
                 response = RELEASED  # An earlier copy of the request released it.
             if response is RELEASED and not was_requesting:
