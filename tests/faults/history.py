@@ -109,6 +109,13 @@ class Hold:
     """True if its owner has ended without a word about its end."""
     is_attached: bool = False
     """True if another owner has detached it, and this one has attached it."""
+    first_of_batch: Hold | None = None
+    """The hold that got the lease from the server, if the lock was passed on to this one."""
+
+    @property
+    def requested(self) -> float:
+        """The time at which its lease was asked for. An heir may have been invoked later."""
+        return (self.first_of_batch or self).invoked
 
     @property
     def ended(self) -> float:
@@ -164,6 +171,7 @@ class History:
         open_operations: dict[str, Operation] = {}
         open_holds: dict[str, Hold] = {}
         last_holds: dict[tuple[str, str], Hold] = {}
+        first_holds: dict[str, Hold] = {}
         early_losses: dict[str, float] = {}
         """Maps claims whose ``acquire`` has not returned yet to the times of their ``on_lost``.
 
@@ -195,7 +203,9 @@ class History:
                     got["deadline"],
                     depths={1},
                     is_attached=operation.what == "attach",
+                    first_of_batch=first_holds.get(got["claim"]),
                 )
+                first_holds.setdefault(hold.claim, hold)
                 hold.beliefs.append((event.at, hold.deadline))
                 hold.told_at = early_losses.get(hold.claim + hold.who, math.inf)
                 self.holds.append(hold)

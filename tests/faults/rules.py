@@ -97,10 +97,11 @@ def rising_tokens(history: History, bounds: Bounds) -> Found:
     """If one acquire returned before another was invoked, it has the lower token.
 
     This does not hold if the server has lost its data, and all processes are dead that have held
-    the lock with so high a token: nobody is left who could tell the server. The documentation says
-    so.
+    the lock with so high a token: nobody is left who could tell the server. Nor does it hold for
+    the remaining turns of a batch whose lock the server has lost. The documentation says so.
     """
     losses = [fault for fault in history.faults if fault.breaks_exclusion]
+    breaking = Windows(losses)
     for holds in _by_lock(history.holds).values():
         returned = sorted(holds, key=lambda hold: hold.granted)
         highest: Hold | None = None
@@ -112,6 +113,8 @@ def rising_tokens(history: History, bounds: Bounds) -> Found:
                 place += 1
             if highest is None or highest.token <= hold.token or hold.is_attached:
                 continue
+            if hold.requested < highest.granted and breaking.meet(hold.requested, highest.granted):
+                continue  # only an heir can have been requested before it was invoked
             nobody_knows = all(
                 history.dead_at.get(process_of(each.who), math.inf) < hold.invoked
                 for each in holds
@@ -274,7 +277,7 @@ def overlaps(history: History) -> Iterator[tuple[Hold, Hold, bool]]:
             if hold.ended > hold.granted:
                 for _, _, other in active:
                     # The later one may have been granted first: its owner may hear of that late.
-                    begun = min(other.invoked, hold.invoked)
+                    begun = min(other.requested, hold.requested)
                     yield other, hold, breaking.meet(begun, hold.granted)
                 heapq.heappush(active, (hold.ended, number, hold))
 
@@ -348,7 +351,11 @@ def deadlines(history: History, bounds: Bounds) -> Found:
     )
     for look in _looks(history):
         hold = holds.get(look.got["owner"])
-        if hold is None or hold.over <= look.returned or breaking.meet(hold.invoked, look.returned):
+        if (
+            hold is None
+            or hold.over <= look.returned
+            or breaking.meet(hold.requested, look.returned)
+        ):
             continue
         place = bisect.bisect_left(hold.beliefs, (look.invoked, 0.0)) - 1
         if place >= 0:

@@ -29,7 +29,7 @@ def slow_overlaps(history: History) -> set[tuple[str, str, bool]]:
         return any(
             fault.breaks_exclusion
             and fault.begun <= other.granted
-            and fault.healed >= min(one.invoked, other.invoked)
+            and fault.healed >= min(one.requested, other.requested)
             for fault in history.faults
         )
 
@@ -48,7 +48,7 @@ def slow_deadlines(history: History) -> int:
         for hold in history.holds:
             beliefs = [deadline for at, deadline in hold.beliefs if at < look.invoked]
             broken_by = any(
-                f.breaks_exclusion and f.begun <= look.returned and f.healed >= hold.invoked
+                f.breaks_exclusion and f.begun <= look.returned and f.healed >= hold.requested
                 for f in history.faults
             )
             if (

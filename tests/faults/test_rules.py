@@ -237,6 +237,20 @@ def test_a_wipe_excuses_a_hold_whose_owner_heard_late_of_its_grant() -> None:
         assert ("exclusion" not in broken(story.history())) is excused
 
 
+@pytest.mark.parametrize(("at", "excused"), [(2.001, True), (0.5, False), (3.5, False)])
+def test_a_fault_during_a_batch_excuses_its_remaining_turns(at: float, excused: bool) -> None:
+    story = Story()
+    claim = story.acquire("a/0", 1, 2, token=7)
+    other = story.acquire("b/0", 2.0015, 2.002, token=30)
+    story.release("a/0", 2.0019, 2.0021, claim)
+    got = {"claim": claim, "token": 8, "deadline": 1000.0}
+    story.operation("a/1", "acquire", 2.003, 2.004, {}, got=got)
+    story.release("a/1", 3, 3.1, claim)
+    story.release("b/0", 4, 4.1, other)
+    story.fault("step-server-clock", at, at, "*", breaks_exclusion=True)
+    assert broken(story.history()) == (set() if excused else {"exclusion", "rising tokens"})
+
+
 def test_on_lost_may_come_when_its_owner_holds_the_lock_again() -> None:
     story = Story()
     claim = story.acquire("a/0", 1, 2, token=7, deadline=5)
