@@ -110,6 +110,14 @@ class BlockableLock(BoundLock, Protocol):
         """
 
 
+@runtime_checkable
+class QueuedLock(BoundLock, Protocol):
+    """A lock whose server does not notice that a waiter has died. Only etcd has such locks."""
+
+    def remove_waiters(self, claim_ids: set[str], timeout_seconds: float) -> None:
+        """Remove these claims from the queue, unless they have been granted the lock."""
+
+
 class BackendState(Protocol):
     """What a backend remembers about one claim and its hold. The core only stores it."""
 
@@ -211,9 +219,9 @@ class Claim:
     receives notifications. The ``Final`` fields never change, and the others are changed as
     follows:
 
-    - ``grant``, ``issued``, ``alive_until``, ``recheck_at``: by the claimant, the listener and the
-      sender of keepalives, all under the client's mutex. ``grant`` is never taken back, so it may
-      be read without the mutex.
+    - ``grant``, ``issued``, ``alive_until``, ``recheck_at``, ``position``,
+      ``_server_ttl_seconds``: by the claimant, the listener and the sender of keepalives, all under
+      the client's mutex. ``grant`` is never taken back, so it may be read without the mutex.
     - ``holder_id``: in the same way, and by :meth:`saw_holder` without a mutex. It is only a hint,
       so the last writer wins.
     - ``must_poll``: set by any thread, and cleared by the claimant. Whoever sets it wakes the
@@ -254,12 +262,16 @@ class Claim:
     """When the server drops this waiter unless it gets a keepalive. A grant that arrives by
     notification is valid until the same time.
     """
+    _server_ttl_seconds: float = math.inf
+    """The server's own limit on the TTL of a waiter."""
     recheck_at: float = 0.0
     """When the lease of the current holder ends unless it is renewed."""
+    position: int = 0
+    """How many other waiters the server last reported to be ahead."""
     holder_id: str = ""
     """The id of the claim that the server last reported as the holder.
 
-    For a shared lock, this is a comma-separated list of the clients that may hold it.
+    For a shared lock, and on etcd, this is a comma-separated list of the clients that may hold it.
     """
     _early_notification: Notification | None = None
     """A notification that arrived before the first ``Waiting`` response."""
@@ -316,7 +328,7 @@ class Claim:
     @property
     def waiter_ttl_seconds(self) -> float:
         """How long the server keeps the claim in the queue after its last keepalive."""
-        return min(self.lease_seconds, MAX_WAITER_TTL_SECONDS)
+        return min(self.lease_seconds, MAX_WAITER_TTL_SECONDS, self._server_ttl_seconds)
 
     @property
     def keepalive_interval_seconds(self) -> float:
@@ -381,6 +393,8 @@ class Claim:
     def waiting(self, response: Waiting) -> None:
         """Record that the claim is in the queue, and apply a notification that arrived early."""
         self.recheck_at = response.recheck_at
+        self.position = response.position
+        self._server_ttl_seconds = response.ttl_seconds
         self.holder_id = response.owner or self.holder_id
         if self.issued is None or response.issued > self.issued:
             self.issued = response.issued

@@ -5,6 +5,7 @@ All times are local times of this process, as returned by ``now_seconds()``.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
@@ -48,6 +49,10 @@ class Waiting:
     """Why the servers cannot grant this lock to anybody, if that is the reason for the wait."""
     held_until: float = 0.0
     """When the holder's lease ends unless it is renewed, or 0 if the server did not report it."""
+    ttl_seconds: float = math.inf
+    """The server's own limit on how long it keeps the waiter without a keepalive."""
+    position: int = 0
+    """How many other waiters are ahead of the claim, or 0 if the server did not report it."""
 
 
 @dataclass(frozen=True, slots=True)

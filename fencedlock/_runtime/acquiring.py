@@ -30,7 +30,7 @@ from fencedlock._runtime.local_queues import LocalQueue, inherited_grant
 from fencedlock._runtime.loss import report_owner_ended
 from fencedlock._runtime.owners import TaskOwner, current_owner, new_claim_id
 from fencedlock._runtime.reporting import log_long_wait
-from fencedlock._runtime.takeover import holder_has_ended, take_over
+from fencedlock._runtime.takeover import check_delay_seconds, holder_has_ended, take_over
 from fencedlock.errors import (
     AcquireCancelledError,
     BackendError,
@@ -344,7 +344,7 @@ class Acquisition(ABC):
         if claim.wakeup is None:
             self.prepare_to_sleep(claim)
             if self.state.takes_over:
-                self.state.scheduler.check_liveness_soon()
+                self.state.scheduler.check_liveness_soon(check_delay_seconds(claim))
 
     def _record_gone(self, claim: Claim) -> None:
         if claim.issued is None and not claim.detached:

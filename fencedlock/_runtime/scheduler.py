@@ -174,10 +174,10 @@ class Scheduler:
             self._unsynced[hold] = due
             self._expect(due)
 
-    def check_liveness_soon(self) -> None:
+    def check_liveness_soon(self, delay_seconds: float = 0.0) -> None:
         """Start checking whether the processes ahead of the waiting claims are still alive."""
         if self._liveness_check_at == math.inf:
-            due = now_seconds() + LIVENESS_CHECK_SECONDS
+            due = now_seconds() + LIVENESS_CHECK_SECONDS + delay_seconds
             self._liveness_check_at = due
             self.wake_by(due)
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Hashable
 from functools import cache
 
-from fencedlock._core.claims import BoundLock, Claim
+from fencedlock._core.claims import BoundLock, Claim, QueuedLock
 from fencedlock._core.info import Detail, grant_of
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -27,6 +27,9 @@ FEW_PROCESSES = 4
 MAX_SLOWDOWN = 5
 """If every claim has more than a few processes ahead, checks get rarer, by up to this factor."""
 
+MAX_DELAY_SECONDS = 1.0
+"""How long a claim that is far back in a queue leaves the checks to the waiters ahead of it."""
+
 LOCKS_PER_CHECK = 500
 CLAIMS_PER_CHECK = 5000
 """With more awaited locks or waiting claims than this, checks get rarer in proportion."""
@@ -40,6 +43,13 @@ ERROR_PAUSE_SECONDS = 2.0
 REST_FACTOR = 100
 """A lock that was costly to inspect is left alone for this multiple of the CPU time that it took.
 """
+
+
+def check_delay_seconds(claim: Claim) -> float:
+    """Return how long after its first request a claim begins to check the processes ahead."""
+    if claim.position < FEW_PROCESSES:
+        return 0.0
+    return min(claim.position * LIVENESS_CHECK_SECONDS, MAX_DELAY_SECONDS)
 
 
 def holder_has_ended(state: ClientState, claim: Claim) -> bool:
@@ -59,7 +69,7 @@ def take_over(
     timeout_seconds: float = INSPECT_SECONDS,
     claim_id: str = "",
 ) -> list[Neighbour] | None:
-    """End every hold of this lock whose process has ended.
+    """End every hold of this lock whose process has ended, and remove such waiters on etcd.
 
     Returns:
         The other processes on this host that may hold the lock before the claim ``claim_id`` does,
@@ -82,9 +92,14 @@ def take_over(
             elif bound.force_release(grant_of(holder), timeout_seconds):
                 text = "lock %r was taken from %s, because that process has exited (token %d)"
                 logger.warning(text, bound.name, who(holder.holder.partition(" ")[0]), holder.token)
+        waiters = [waiter.owner for waiter in info.waiters]
+        if isinstance(bound, QueuedLock):
+            neighbours = {each: neighbour_of(each, state.client_id) for each in waiters}
+            dead = {each for each, process in neighbours.items() if process and has_ended(process)}
+            if dead:
+                bound.remove_waiters(dead, timeout_seconds)
     except FencedLockError:
         return None
-    waiters = [waiter.owner for waiter in info.waiters]
     # All waiters of a shared lock count, because one with a larger limit may overtake the claim.
     if info.kind == "lock" and claim_id in waiters:
         waiters = waiters[: waiters.index(claim_id)]
@@ -116,6 +131,9 @@ class LivenessMonitor:
         now = now_seconds()
         time_slice = Deadline(LIVENESS_CHECK_SECONDS)
         claims = self._state.registered_claims()
+        starts = [claim.first_sent_at + check_delay_seconds(claim) for claim in claims]
+        if min(starts, default=now) > now:
+            return min(starts)
         oldest = {claim.bound: claim for claim in reversed(claims) if claim.has_queued}
         watched_before = self._ahead
         self._ahead = {claim: watched_before.get(claim) for claim in oldest.values()}

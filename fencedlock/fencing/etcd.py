@@ -17,7 +17,7 @@ from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.memory.store import is_held_in_memory
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import in_seconds
-from fencedlock._core.info import grant_of
+from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._token import FencingToken, split_slot
@@ -31,8 +31,8 @@ from fencedlock.fencing._checks import accepted, checked_resource, count_refusal
 
 __all__ = ["EtcdFence"]
 
-# A lock of memory:// has no key in etcd. These stand for its key and that key's create_revision,
-# which is 0 for a key that does not exist.
+# A lock of memory://, or a hold that has ended, has no key in etcd. These stand for its key and
+# that key's create_revision, which is 0 for a key that does not exist.
 _ALWAYS = (b"fencedlock: no such key", 0)
 _NEVER = (b"fencedlock: no such key", 1)
 
@@ -81,7 +81,9 @@ class EtcdFence:
         self._timeout = float(timeout)
         if is_ready_client(client):
             backend = EtcdBackend(
-                ReadyConnections(client, os.getpid()), BackendSettings(namespace, self._timeout)
+                ReadyConnections(client, os.getpid()),
+                BackendSettings(namespace, self._timeout),
+                client_id="",
             )
             self._backend: _FindBackend = lambda _name: backend
         elif client is None:
@@ -237,20 +239,18 @@ class EtcdFence:
             return _ALWAYS if backend.store.is_held_with(token) else _NEVER
         if is_held_in_memory(token):
             return _ALWAYS
-        view = backend.bind_lock(name).holders(self._timeout)
-        if slot is None and not view.holders:
-            return view.key_of(token.value)
-        holders = [
-            each
-            for each in view.holders
-            if each.token == token.value and slot in (each.slots or [None])
-        ]
+        queue = backend.bind_lock(name).requests.read(now_seconds() + self._timeout)
+        holders = []
+        for entry in queue.holders:
+            holder = queue.describe(entry)
+            if holder.token == token.value and slot in (holder.slots or [None]):
+                holders.append(entry)
         # Of the readers that share the token, only the caller's own hold is certain to last. A
         # thread that works on behalf of a reader knows only that the reader is in this process.
         own = {hold.claim_id for hold in enclosing_holds(name)}
         here = {hold.claim_id for _, hold in holds_named(name)}
-        holders.sort(key=lambda each: (each.owner in own, each.owner in here))
-        return view.key_of(grant_of(holders[-1]) if holders else 0)
+        holders.sort(key=lambda each: (each.value.owner in own, each.value.owner in here))
+        return (holders[-1].key, holders[-1].created_at) if holders else _NEVER
 
 
 def _default_backend(name: str | None) -> EtcdBackend | MemoryBackend:

@@ -186,7 +186,7 @@ def test_a_closed_client_closes_the_connections_of_a_loop_that_does_not_run(
     assert client._state.sessions
     client.close()
     assert not client._state.sessions
-    listeners = {"fencedlock-subscriber", "fencedlock-watcher"}
+    listeners = {"fencedlock-subscriber", "fencedlock-inbox"}
     eventually_here(lambda: not any(thread.name in listeners for thread in threading.enumerate()))
     loop.close()
 

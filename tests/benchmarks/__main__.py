@@ -349,18 +349,21 @@ def on_crowds(folder: Path, report: Report, rounds: int, seconds: float) -> None
 
 
 def on_etcd_service(folder: Path, report: Report, rounds: int, seconds: float) -> None:
-    rates = crowds.against_the_lock_service(rounds, 0.0, crowds.CLIENTS)
+    results = crowds.against_the_lock_service(rounds, 0.0, crowds.CLIENTS)
     title = "acquisitions/s, empty section"
-    report.add(crowds.service_table("etcd-service", title, crowds.CLIENTS, rates))
+    report.add(crowds.service_table("etcd-service", title, results))
     if report.folder is not None:
         from tests.benchmarks import plots
 
-        medians = {kind: list(map(statistics.median, each)) for kind, each in rates.items()}
+        medians = {
+            "FairLock": [statistics.median(crowds.column(each.ours)) for each in results],
+            "Lock service": [statistics.median(crowds.column(each.service)) for each in results],
+        }
         file = report.folder / "etcd-service.svg"
         plots.lines(file, "one lock on etcd", "processes", title, crowds.CLIENTS, medians)
-    rates = crowds.against_the_lock_service(rounds, 0.02, [8, 32])
+    results = crowds.against_the_lock_service(rounds, 0.02, [8, 64])
     title = "acquisitions/s, section of 20 ms"
-    report.add(crowds.service_table("etcd-service-20ms", title, [8, 32], rates))
+    report.add(crowds.service_table("etcd-service-20ms", title, results))
 
 
 def peers() -> list[str]:

@@ -34,6 +34,9 @@ from tests.support.servers import RedisServer, any_redis_server, find_redis_serv
 BASELINE = "12da736"
 """The last commit before crowds were dealt with."""
 
+BEFORE_THE_QUEUE = "fcd98da2"
+"""A commit at which a lock on etcd was a holder key beside a queue. See decision 37."""
+
 ROOT = Path(__file__).parents[2]
 CLIENTS = [2, 4, 8, 16, 32, 64]
 
@@ -218,12 +221,19 @@ WORKLOADS = [
 ]
 
 
+@contextmanager
+def library_at(commit: str) -> Iterator[Path]:
+    """Yield a folder that contains the library as it was at this commit."""
+    with tempfile.TemporaryDirectory() as folder:
+        archive = subprocess.check_output(["git", "archive", commit, "fencedlock"], cwd=ROOT)
+        subprocess.run(["tar", "x", "-C", folder], input=archive, check=True)
+        yield Path(folder)
+
+
 def compare(rounds: int, workloads: list[Workload] = WORKLOADS) -> Table:
     table = Table("crowds", ["workload", "figure", "before", "now", "x before"])
-    with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.check_output(["git", "archive", BASELINE, "fencedlock"], cwd=ROOT)
-        subprocess.run(["tar", "x", "-C", folder], input=archive, check=True)
-        libraries = [Path(folder), ROOT]
+    with library_at(BASELINE) as baseline:
+        libraries = [baseline, ROOT]
         for title, run, repeats in workloads:
             found: dict[str, dict[Path, list[float]]] = defaultdict(lambda: defaultdict(list))
             for turn in range(rounds * repeats):
@@ -244,28 +254,52 @@ def compare(rounds: int, workloads: list[Workload] = WORKLOADS) -> Table:
     return table
 
 
+class Contention(NamedTuple):
+    """The figures of each round, for one number of processes on one lock."""
+
+    processes: int
+    ours: list[Figures]
+    service: list[Figures]
+    before: list[Figures]
+
+
 def against_the_lock_service(
     rounds: int, section_seconds: float, clients: list[int]
-) -> dict[str, list[list[float]]]:
-    """Return the rates of each round, for each number of processes, of ours and of etcd's own."""
-    rates: dict[str, list[list[float]]] = {"FairLock": [], LOCK_SERVICE: []}
-    for count in clients:
-        for each in rates.values():
-            each.append([])
-        for _ in range(rounds):
-            for kind, each in rates.items():
-                arguments = (kind, count, section_seconds, 2)
-                each[-1].append(contention("etcd", "processes", arguments, ROOT)[RATE])
-    return rates
+) -> list[Contention]:
+    """Run FairLock, etcd's Lock service and our earlier protocol in turns."""
+    results = [Contention(count, [], [], []) for count in clients]
+    with library_at(BEFORE_THE_QUEUE) as before:
+        for result in results:
+            for _ in range(rounds):
+                for kind, library, figures in (
+                    ("FairLock", ROOT, result.ours),
+                    (LOCK_SERVICE, ROOT, result.service),
+                    ("FairLock", before, result.before),
+                ):
+                    arguments = (kind, result.processes, section_seconds, 2)
+                    figures.append(contention("etcd", "processes", arguments, library))
+    return results
 
 
-def service_table(
-    name: str, title: str, clients: list[int], rates: dict[str, list[list[float]]]
-) -> Table:
-    table = Table(name, [title, "fencedlock FairLock", "etcd's Lock service", "x the service"])
-    for count, ours, theirs in zip(clients, *rates.values(), strict=True):
+def column(rounds: list[Figures], figure: str = RATE) -> list[float]:
+    return [each[figure] for each in rounds]
+
+
+def service_table(name: str, title: str, results: list[Contention]) -> Table:
+    headings = ["fencedlock FairLock", "etcd's Lock service", "x the service", "x before"]
+    table = Table(name, [title, *headings, "messages a turn", "CPU a turn, x before"])
+    for count, ours, service, before in results:
+        rates = column(ours)
         table.rows.append(
-            [f"{count} processes", median_cell(ours), median_cell(theirs), ratio(ours, theirs)]
+            [
+                f"{count} processes",
+                median_cell(rates),
+                median_cell(column(service)),
+                ratio(rates, column(service)),
+                ratio(rates, column(before)),
+                median_cell(column(ours, MESSAGES)),
+                ratio(column(ours, CPU), column(before, CPU)),
+            ]
         )
     return table
 

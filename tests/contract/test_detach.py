@@ -643,7 +643,7 @@ class TestPackets:
 def is_about(wire: Any, request: Any, name: str) -> bool:
     """Return True if the request is an operation of this lock."""
     return bool(wire.is_operation(request)) and (
-        wire.mentions(request, f"{name.replace('/', '%2F')}/holder".encode())  # etcd
+        wire.mentions(request, f"{name.replace('/', '%2F')}/queue/".encode())  # etcd
         or wire.mentions(request, f"{{{name}}}".encode())
         or wire.mentions(request, f"'{key_of('fencedlock', name)}'".encode())  # PostgreSQL
     )

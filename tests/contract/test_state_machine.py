@@ -31,8 +31,8 @@ from fencedlock import (
     NotOwnedError,
 )
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.keys import locks_prefix
-from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.etcd.keys import lock_keys
+from fencedlock._backends.etcd.messages import OLDEST_FIRST, messages
 from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.capabilities import Feature
 from tests.support import servers
@@ -335,9 +335,9 @@ def end_lease(server: LockServer, name: str) -> None:
         return
     assert isinstance(server, EtcdServer)
     connections, known = server.connections(), messages()
-    (holder,) = connections.call(
-        calls.RANGE, known.RangeRequest(key=locks_prefix("fencedlock", name) + b"/holder"), 10
-    ).kvs
+    keys = lock_keys("fencedlock", name)
+    request = known.RangeRequest(key=keys.queue, range_end=keys.queue_end, limit=1, **OLDEST_FIRST)
+    (holder,) = connections.call(calls.RANGE, request, 10).kvs
     connections.call(calls.LEASE_REVOKE, known.LeaseRevokeRequest(ID=holder.lease), 10)
     connections.close()
 

@@ -128,6 +128,7 @@ def test_a_frozen_holder_knows_when_it_wakes_and_harms_nobody(
     assert lock.acquire(timeout=20)
     assert lock.abandoned is True
     assert lock.token > old
+    lock.renew()  # or else the early renewal that follows a wait could come later
     before = lock.info()
     if not wait:
         server.freeze()  # the holder has to find out without the server

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from fencedlock._backends.etcd import watcher
 from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._core.backend import Backend
 
@@ -11,6 +10,5 @@ VARIABLE = "FENCEDLOCK_FAULTS_CROWDED"
 
 
 def lower_thresholds() -> None:
-    """Let one claim fill a local queue, and two clients make a third watch a marker on etcd."""
+    """Let one claim fill a local queue."""
     Backend.waiters_per_queue = EtcdBackend.waiters_per_queue = 1
-    watcher.FAR_CLIENTS = 2

@@ -65,8 +65,6 @@ class Bounds:
     """How late the server may notice that a lease has run out."""
     precision_seconds: float = 0.002
     """The greatest error in the rest of a lease that the server reports."""
-    grace_seconds: float = float("inf")
-    """How long a waiter may leave its turn unused before it may be passed over."""
     agreement_seconds: float = 0.0
     """How long several servers may know different tokens of a hold, or orders of a queue."""
     clock_step_seconds: float = 0.0
@@ -443,7 +441,6 @@ def rejections(history: History, bounds: Bounds) -> Found:
 def fairness(history: History, bounds: Bounds) -> Found:
     """FairLocks are granted in the order of the queue, among the waiters that could be reached."""
     holds = {hold.claim: hold for hold in history.holds}
-    turns = {lock: _long_turns(held, bounds) for lock, held in _by_lock(history.holds).items()}
     hitting = _hitting(history)
     for look in _looks(history):
         if not look.lock.startswith("fair"):
@@ -455,9 +452,7 @@ def fairness(history: History, bounds: Bounds) -> Found:
         ]
         for place, later in enumerate(queue):
             for earlier in queue[:place]:
-                if earlier.token < later.token or turns[look.lock].meet(
-                    earlier.invoked, later.granted
-                ):
+                if earlier.token < later.token:
                     continue
                 if abs(later.invoked - earlier.invoked) < bounds.agreement_seconds:
                     continue
@@ -468,22 +463,6 @@ def fairness(history: History, bounds: Bounds) -> Found:
                         f"{_said(later)} overtook {_said(earlier)}, which was before it in the "
                         f"queue at {look.invoked:.6f}"
                     )
-
-
-def _long_turns(holds: list[Hold], bounds: Bounds) -> Windows:
-    """Return the times in which the lock was free for the grace period or longer. The waiter that
-    should have taken it may be passed over from then on.
-    """
-    free_since, windows = float("-inf"), []
-    for hold in sorted(holds, key=lambda hold: hold.granted):
-        if hold.granted - free_since >= bounds.grace_seconds:
-            windows.append(
-                Fault(
-                    "a turn", free_since, frozenset(), breaks_exclusion=False, healed=hold.granted
-                )
-            )
-        free_since = max(free_since, hold.ended)
-    return Windows(windows)
 
 
 def timeouts(history: History, bounds: Bounds) -> Found:

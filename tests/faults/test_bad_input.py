@@ -257,7 +257,7 @@ def corrupt_etcd(server: EtcdServer, name: str, rng: random.Random) -> None:
     own = locks_prefix("fencedlock", name) + b"/"
     connections, known = server.connections(), messages()
     for each in rng.sample(
-        [b"holder", b"queue/x/1", b"queue/", b"grant", b"floor", b"withdrawn/x", b"other"],
+        [b"mark/0", b"queue/x-1", b"queue/", b"mark", b"floor", b"cutoff/x", b"other"],
         rng.randint(1, 3),
     ):
         value = rng.choice(

@@ -301,16 +301,6 @@ def test_a_waiter_that_a_fault_hit_may_be_overtaken() -> None:
         assert ("fairness" not in broken(story.history())) is excused
 
 
-def test_a_waiter_that_let_a_long_turn_pass_may_be_overtaken() -> None:
-    for grace, excused in [(0.9, True), (1.1, False)]:
-        story = Story()
-        tells_fairness(story)
-        found = rules.violations(
-            story.history(), Bounds(10.0, slack_seconds=1.0, grace_seconds=grace)
-        )
-        assert ("fairness" not in {violation.rule for violation in found}) is excused
-
-
 @pytest.mark.parametrize(
     ("name", "healed", "is_asynchronous", "excused"),
     [

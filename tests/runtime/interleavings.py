@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import frontrun
 
-from fencedlock._backends.etcd.claim_state import EtcdClaimState, Places
+from fencedlock._backends.etcd.claim_state import EntryNames, EtcdClaimState
 from fencedlock._backends.floors import Floors
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
@@ -77,24 +77,22 @@ class Waiter:
         self.looked = self.cancellation.cancelled
 
 
-class Numbers:
-    """The numbers of two places in queues."""
+class Names:
+    """The names of two entries in queues."""
 
     def __init__(self) -> None:
-        self.places, self.claim_state = Places(), EtcdClaimState()
-        self.claim_state.reserve_place_number(self.places)
-        self.taken: list[int] = []
+        self.names, self.claim_state = EntryNames(b"client"), EtcdClaimState()
+        self.claim_state.take_name(self.names, b"queue/")
+        self.taken: list[bytes] = []
 
     def take(self) -> None:
-        self.taken.append(self.places.take())
+        self.taken.append(self.names.take())
 
     def withdraw(self) -> None:
-        before = self.claim_state.withdrawals
-        self.places.begin_withdrawal(self.claim_state)
-        self.places.give_back(self.claim_state, own_withdrawals=before + 1)
+        self.claim_state.give_name_back(self.names)
 
     def are_unique(self) -> bool:
-        more = [self.places.take() for _ in range(2)]
+        more = [self.names.take() for _ in range(2)]
         return len({*self.taken, *more}) == len(self.taken) + 2
 
 
@@ -132,10 +130,8 @@ RACES = {
         (Waiter.wait, lambda waiter: waiter.cancellation.cancel()),
         lambda waiter: waiter.looked or waiter.wakeup.woken,
     ),
-    "two claims take places": Race(Numbers, (Numbers.take, Numbers.take), Numbers.are_unique),
-    "two withdrawals of one claim": Race(
-        Numbers, (Numbers.withdraw, Numbers.withdraw), Numbers.are_unique
-    ),
+    "two claims take names": Race(Names, (Names.take, Names.take), Names.are_unique),
+    "two withdrawals of one claim": Race(Names, (Names.withdraw, Names.withdraw), Names.are_unique),
 }
 
 

@@ -154,7 +154,7 @@ def _options() -> argparse.Namespace:
         help="in place of those that the seed draws",
     )
     parser.add_argument("--plant", default="", help="a bug to plant into the library")
-    parser.add_argument("--model", action="store_true", help="compare each step with tests/models")
+    parser.add_argument("--model", action="store_true", help="compare Redis with tests/models")
     parser.add_argument("--first", action="store_true", help="end with the first violation")
     parser.add_argument("--digests", action="store_true", help="print a digest of each history")
     parser.add_argument("--history", type=Path, help="a file for the last history")

@@ -14,9 +14,8 @@ import grpc
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.connections import Method
 from fencedlock._backends.etcd.member_clock import ClockReading
-from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.etcd.messages import DELETE, NO_DELETE, messages
 from fencedlock._backends.etcd.settings import Settings
-from tests.simulation.etcd_comparison import EtcdComparison
 from tests.simulation.etcd_store import EtcdStore, RefusedError
 from tests.simulation.network import Link
 from tests.simulation.primitives import Waiters, here, now_seconds, wall_clock
@@ -122,7 +121,8 @@ class Cluster:
         self._waiting: list[tuple[Member, int, Callable[[str], object], float]] = []
         """The requests that wait for a leader."""
         self._electing = False
-        self.compared: EtcdComparison | None = None
+        self.compared: None = None
+        """Only the steps of Redis are compared with a model."""
         world.after(world.rng.uniform(0, REVOKE_SECONDS), self._revoke)
 
     # --- requests
@@ -160,10 +160,7 @@ class Cluster:
         if method is calls.LEASE_KEEP_ALIVE and request.ID in self.store.over():
             self.store.end_lease(request.ID)  # the answer waits for that
         try:
-            if method is calls.TXN and self.compared is not None:
-                answer = self.compared.run(self.store, request)
-            else:
-                answer = _ANSWERS[method](self.store, request)
+            answer = _ANSWERS[method](self.store, request)
         except RefusedError as error:
             code = (
                 grpc.StatusCode.NOT_FOUND
@@ -431,20 +428,16 @@ class Stream:
     def _watch(self, request: Any) -> None:
         if self not in self._member.streams:
             return
-        if request.HasField("cancel_request"):
-            watch_id = request.cancel_request.watch_id
-            self._watches.pop(watch_id, None)
-            self._answer(watch_id, canceled=True)
-        else:
-            create = request.create_request
-            assert create.watch_id not in self._watches, "each watch has an id of its own"
-            self._watches[create.watch_id] = create
-            self._answer(create.watch_id, created=True)
+        watch_id = len(self._watches)
+        self._watches[watch_id] = request.create_request
+        self._answer(watch_id, created=True)
 
     def tell(self, events: list[Any]) -> None:
         """Send the events that are watched."""
         for watch_id, create in self._watches.items():
             found = [event for event in events if create.key <= event.kv.key < create.range_end]
+            if NO_DELETE in create.filters:
+                found = [event for event in found if event.type != DELETE]
             if found:
                 self._answer(watch_id, events=found)
 

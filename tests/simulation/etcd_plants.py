@@ -4,38 +4,38 @@ from __future__ import annotations
 
 from typing import Any
 
-from fencedlock._backends.etcd.claim_state import claim_state_of
+from fencedlock._backends.etcd import acquiring
 from fencedlock._backends.etcd.connections import Connections, Renewal
 from fencedlock._backends.etcd.lock import EtcdLock
-from fencedlock._backends.etcd.messages import GREATER, VERSION, messages
-from fencedlock._backends.etcd.transactions import LockTransactions
-from fencedlock._core.claims import Claim
-from fencedlock._platform.clock import now_seconds
+from fencedlock._backends.etcd.messages import unmodified_since
 from tests.faults.plants import Plant, child_keeps_holds
+from tests.simulation.primitives import now_seconds
 
 
 def release_of_any_hold() -> None:
-    """A release frees the lock whoever holds it."""
-    made = LockTransactions.of
+    """A release deletes the entry with its name, even if a later claim has reused the name."""
+    release_request = EtcdLock.release_request
 
-    def wrong(keys: Any) -> LockTransactions:
-        right = made(keys)
-        request = messages().TxnRequest.FromString(right.release)
-        request.compare[0].result, request.compare[0].target = GREATER, VERSION
-        return right._replace(release=request.SerializeToString())
+    def wrong(self: EtcdLock, *arguments: Any) -> Any:
+        request: Any = release_request(self, *arguments)
+        request.ClearField("compare")
+        return request
 
-    LockTransactions.of = staticmethod(wrong)  # type: ignore[method-assign, assignment]
+    EtcdLock.release_request = wrong  # type: ignore[method-assign, assignment]
 
 
-def no_tombstones() -> None:
-    """A claim that is over leaves no tombstone, although a request of it may still arrive."""
-    end_claim = EtcdLock._end_claim
+def no_cutoff() -> None:
+    """A client writes no cutoff, although one of its joins may still arrive."""
+    acquiring.cut_off_joins = lambda requests, give_up_at: requests.send([], give_up_at).response
 
-    def wrong(self: EtcdLock, claim: Claim, *arguments: Any, **options: Any) -> Any:
-        claim_state_of(claim).unanswered = False
-        return end_claim(self, claim, *arguments, **options)
 
-    EtcdLock._end_claim = wrong  # type: ignore[method-assign]
+def entering_past_older_entries() -> None:
+    """A waiter enters without the condition that no older entry exists."""
+
+    def always_true(*_arguments: Any) -> Any:
+        return unmodified_since(0, b"no such key")
+
+    vars(acquiring)["none_created_before"] = always_true
 
 
 def renewal_from_the_answer() -> None:
@@ -51,11 +51,9 @@ def renewal_from_the_answer() -> None:
 PLANTS: dict[str, Plant] = {
     "release of any hold": Plant(release_of_any_hold, ("late-packets",), ("exclusion",)),
     "child keeps holds": Plant(child_keeps_holds, ("fork-client",), ("contenders",)),
-    "no tombstones": Plant(no_tombstones, ("late-packets",), ("recovery", "progress", "counts")),
-    # A waiter whose place has ended with its lease loses its turn.
+    "no cutoff": Plant(no_cutoff, ("late-packets",), ("recovery", "progress", "counts")),
+    "entering past older entries": Plant(entering_past_older_entries, ("delay",), ("exclusion",)),
     "renewal from the answer": Plant(
-        renewal_from_the_answer,
-        ("delay", "freeze-client"),
-        ("deadlines", "exclusion", "fairness"),
+        renewal_from_the_answer, ("delay", "freeze-client"), ("deadlines", "exclusion")
     ),
 }

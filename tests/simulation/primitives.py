@@ -293,6 +293,13 @@ class _Sleeper(Waiters):
 
     release = Waiters.wake_all
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._number = here().number("sleeper")
+
+    def __hash__(self) -> int:
+        return self._number  # An event wakes a set of sleepers, whose addresses differ by run.
+
 
 def sleep(seconds: float) -> None:
     here().wait(seconds)

@@ -30,7 +30,7 @@ class System(Protocol):
     plants: Mapping[str, Plant]
     """The bugs that can be planted into the library."""
     compares: bool
-    """True if each step of the server is compared with the model in ``tests/models``."""
+    """True if each step of the server is compared with the model. Only Redis can do that."""
 
     def server(self, world: World) -> Any:
         """Return a new server, or cluster, of this world."""
@@ -103,30 +103,24 @@ class EtcdSystem(System):
         self.plants: Mapping[str, Plant] = etcd_plants.PLANTS
         self.bounds = Bounds(
             self.lease_seconds,
-            # Two requests, the patience with the waiters of a free lock, and a withdrawal.
+            # Two requests, a cutoff and a withdrawal.
             slack_seconds=2.0,
             # An election, a whole term from the new leader, and the interval at which it looks.
             expiry_seconds=2.0 + self.lease_seconds + 0.5,
             precision_seconds=1.0,
-            grace_seconds=0.2,
         )
 
     def server(self, world: World) -> Any:
-        cluster = self._network.Cluster(world)
-        if self.compares:
-            from tests.simulation.etcd_comparison import EtcdComparison
+        return self._network.Cluster(world)
 
-            cluster.compared = EtcdComparison()
-        return cluster
-
-    def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:  # noqa: ARG002
+    def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:
         from fencedlock._backends.etcd.settings import Settings
 
         members: list[str] = [f"member:{member.number}" for member in server.members]
         process.world.rng.shuffle(members)
         connected = self._connections.Connections(Settings(tuple(members)))
         connected._grpc = self._network.grpc_of(process, link, server)
-        backend: Any = self._library.EtcdBackend(connected, SETTINGS)
+        backend: Any = self._library.EtcdBackend(connected, SETTINGS, client_id)
         backend.check_settings = lambda _seconds: []
         return backend
 

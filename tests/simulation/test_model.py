@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.models import batch, etcd_lock, postgresql_lock, quorum_lock, redis_lock
+from tests.models import batch, etcd_lease, etcd_lock, postgresql_lock, quorum_lock, redis_lock
 from tests.models.search import Model, model_of, search
 from tests.simulation.test_simulation import simulation
 
@@ -22,6 +22,7 @@ MAX_STATES = int(os.environ.get("FENCEDLOCK_MODEL_STATES", "30000"))
 MODELS: dict[str, Any] = {
     "redis": redis_lock,
     "etcd": etcd_lock,
+    "etcd-lease": etcd_lease,
     "quorum": quorum_lock,
     "batch": batch,
     "postgresql": postgresql_lock,
@@ -61,6 +62,24 @@ def test_a_calm_world_with_two_contenders_is_searched_to_the_end(backend: str) -
 def test_all_faults_with_three_contenders_are_searched_to_the_end_on_postgresql() -> None:
     faults = ",".join(postgresql_lock.FAULTS)
     found = search(asked_for("postgresql", ["--contenders", "3", "--faults", faults]), 200_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+def test_all_faults_with_two_contenders_are_searched_to_the_end_on_etcd() -> None:
+    found = search(asked_for("etcd", ["--faults", ",".join(etcd_lock.FAULTS)]), 200_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cast", etcd_lock.CASTS, ids=", ".join)
+@pytest.mark.parametrize("fault", etcd_lock.FAULTS)
+def test_each_fault_with_three_contenders_is_searched_to_the_end_on_etcd(
+    cast: tuple[str, ...], fault: str
+) -> None:
+    found = search(etcd_lock.Model(3, "", [fault], [cast]), 200_000)
     assert found.is_complete
     assert not found.damage, found
 

@@ -24,7 +24,7 @@ from tests.support.everyday import runs_all
 SYSTEMS = pytest.mark.parametrize("system", ["redis", "etcd"])
 MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.1"))
 MAX_PLANT_MINUTES = 2
-FIRST_SEEDS = {"depth of another": "81"}
+FIRST_SEEDS = {"depth of another": "81", "renewal from the answer": "74"}
 """Where the search begins for a bug that only one in dozens of runs shows. It is 1 otherwise."""
 OF_STORES = {"check after the read"}
 """The planted bugs that are in stores, which are not simulated."""

@@ -40,7 +40,7 @@ class World:
         """Runs between the turns of the threads."""
         self._events: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._number = 0
-        self._numbers = {"owner": 0, "process": 0}
+        self._numbers = {"owner": 0, "process": 0, "sleeper": 0}
 
     def at(self, when: float, action: Callable[..., object], *arguments: Any) -> None:
         """Do something at this time. What is planned for one time is done in order."""

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.etcd.entries import read_value
+from fencedlock._backends.etcd.messages import MOD, messages
 from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 
 _STREAMS = ("Watch", "LeaseKeepAlive")
@@ -155,35 +156,31 @@ class _Handlers(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(partial(self._proxy.answer, method))
 
 
-def kind_of(request: Call) -> str | None:  # noqa: PLR0911 - one for each operation
+def kind_of(request: Call) -> str | None:
     """Return the operation of a lock that the request stands for: "acquire", "renew", "release" or
     "withdraw". None for any other request.
     """
     if not request.method.endswith("/Txn"):
         return None
     transaction = messages().TxnRequest.FromString(request.body)
-    puts = [
-        operation.request_put.key.rpartition(b"/")[2]
-        for operation in transaction.success
-        if operation.HasField("request_put")
-    ]
-    deleted = [
-        operation.request_delete_range
-        for operation in transaction.success
-        if operation.HasField("request_delete_range")
-    ]
-    choices = [op for each in transaction.success for op in each.request_txn.success]
-    if any(b"/permits/" in each.request_put.key for each in [*transaction.success, *choices]):
-        return "renew" if len(transaction.compare) == 2 else "acquire"
-    if any(b"/permits/" in request.key for request in deleted):
-        return "withdraw" if len(transaction.compare) == 2 else "release"
-    if b"holder" in puts:
-        return "acquire" if b"grant" in puts else "renew"
-    if any(request.key.endswith(b"/grant") and request.range_end for request in deleted):
-        return "release"
-    if (
-        any(request.key.endswith(b"/holder") for request in deleted)
-        and len(transaction.compare) == 2
-    ):
-        return "withdraw"
+    for operation in _operations(transaction):
+        written = operation.request_put
+        if b"/queue/" in written.key:
+            return "renew" if read_value(written.value).operation else "acquire"
+        if b"/cutoff/" in written.key:
+            return "withdraw"
+        if b"/queue/" in operation.request_delete_range.key:
+            return "release" if transaction.compare else _kind_of_removal(transaction)
     return None
+
+
+def _kind_of_removal(transaction: Any) -> str | None:
+    """Return "withdraw" for the removal of an unused entry, and None for a forced release."""
+    conditions = transaction.success[0].request_txn.compare
+    return "withdraw" if conditions[0].target == MOD else None
+
+
+def _operations(transaction: Any) -> Iterator[Any]:
+    for operation in (*transaction.success, *transaction.failure):
+        yield operation
+        yield from _operations(operation.request_txn)

@@ -16,6 +16,7 @@ from urllib.parse import quote
 import pytest
 
 from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd.entries import read_value
 from fencedlock._backends.etcd.keys import after, locks_prefix
 from fencedlock._backends.etcd.messages import messages, put
 from fencedlock._backends.etcd.settings import Settings
@@ -73,7 +74,7 @@ class EtcdServer(ServerProcess):
 
     expiry_seconds = 2.0
     """How late the server may notice that a lease has run out: etcd looks twice a second."""
-    dead_waiter_seconds = 1.0
+    dead_waiter_seconds = 3.5
     """How long a waiter that was killed may delay the next one."""
 
     def __init__(self, folder: Path, kind: str, **settings: str) -> None:
@@ -179,15 +180,18 @@ class EtcdServer(ServerProcess):
             pass
 
     def leftovers(self, name: str) -> set[str]:
-        """Return the kinds of keys that are left of a lock, without those that record its tokens
-        and the last claim that left. Every key except the floor must have a lease.
+        """Return the kinds of keys that are left of a lock, by their names on Redis, without those
+        that record its tokens. Every key except the floor must have a lease.
         """
         found = set()
         for kv in self._keys_of(name):
             kind = kv.key.split(b"/")[3].decode()
             assert kv.lease or kind == "floor", kv
-            found.add("" if kind == "holder" else f":{kind}")
-        return found - {":grant", ":floor", ":left"}
+            if kind == "queue":
+                found.add(":queue" if read_value(kv.value).entered_at is None else "")
+            else:
+                found.add(":withdrawn" if kind == "cutoff" else f":{kind}")
+        return found - {":mark", ":floor"}
 
     def wipe(self, name: str) -> None:
         """Delete everything that the server knows of the lock."""

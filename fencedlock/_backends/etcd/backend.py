@@ -4,28 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
-from fencedlock._backends.etcd.claim_state import EtcdClaimState, claim_state_of
+from fencedlock._backends.etcd import polling
+from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
 from fencedlock._backends.etcd.diagnose import EtcdDiagnosis
 from fencedlock._backends.etcd.keys import after, lock_keys, locks_prefix, name_of
 from fencedlock._backends.etcd.leases import Lease
-from fencedlock._backends.etcd.lock import EtcdLock
-from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.etcd.lock import EtcdLock, lock_of
+from fencedlock._backends.etcd.messages import MAX_OPERATIONS, messages
 from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.checks import checked_namespace
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.responses import (
-    ClaimResponse,
-    Gone,
-    NotOurs,
-    Renewed,
-    RenewResponse,
-)
+from fencedlock._core.responses import ClaimResponse, NotOurs, Renewed, RenewResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendError, FencedLockError
 
@@ -34,12 +29,6 @@ if TYPE_CHECKING:
 
 _PAGE = 1000
 """The number of keys that one request of :meth:`EtcdBackend.lock_names` reads."""
-
-_TOGETHER = 100
-"""The number of locks in one transaction. etcd allows 128 operations by default."""
-
-_Target = TypeVar("_Target", Hold, Claim)
-_Response = TypeVar("_Response")
 
 
 class EtcdBackend(Backend):
@@ -50,14 +39,18 @@ class EtcdBackend(Backend):
     )
     waiters_per_queue: int = 16  # each request reads the whole queue
 
-    def __init__(self, connections: Connections, settings: BackendSettings) -> None:
+    def __init__(self, connections: Connections, settings: BackendSettings, client_id: str) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = settings.lock_delay_seconds
         self.max_lease_seconds: float = float("inf")
         self._namespace = checked_namespace(settings.namespace)
         self.connections: Connections = connections
         self.session: Final[EtcdSession] = EtcdSession(
-            connections, self._namespace, self.request_timeout_seconds, self.lock_delay_seconds
+            connections,
+            self._namespace,
+            client_id,
+            self.request_timeout_seconds,
+            self.lock_delay_seconds,
         )
 
     # --- the operations of many locks
@@ -68,8 +61,10 @@ class EtcdBackend(Backend):
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
-        round_ = _Round(self.session, timeout_seconds)
-        return [round_.response_or_error(round_.keep_alive, claim) for claim in claims]
+        try:
+            return list(polling.keep_alive(self.session, claims, timeout_seconds))
+        except FencedLockError as error:
+            return [error] * len(claims)
 
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
@@ -79,14 +74,13 @@ class EtcdBackend(Backend):
         return [round_.response_or_error(renew, hold) for hold in holds]
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
-        some = holds[:_TOGETHER]
-        if len(some) < _TOGETHER or any(
-            claim_state_of(each).unanswered or each.successor or len(claim_state_of(each).marks) > 1
-            for each in some
+        some = holds[:MAX_OPERATIONS]
+        if len(some) < MAX_OPERATIONS or any(
+            each.successor or len(each.slots) > 1 for each in some
         ):
             return super().release_some(holds, timeout_seconds)
-        classes = messages()
-        releases = [_lock_of(hold).release_request(hold) for hold in some]
+        classes = messages()  # This wakes no waiters. Their next polls find the locks free.
+        releases = [lock_of(hold).release_request(hold) for hold in some]
         request = classes.TxnRequest(
             success=[classes.RequestOp(request_txn=each) for each in releases]
         )
@@ -110,7 +104,11 @@ class EtcdBackend(Backend):
             start = response.kvs[-1].key + b"\0"
 
     def forgets_at(self, target: Claim | Hold, since: float) -> float:
-        lease = claim_state_of(target).maybe_lease
+        state = claim_state_of(target)
+        waiter_lease = state.waiter_lease
+        if not (state.is_granted or waiter_lease is None or waiter_lease.is_over(now_seconds())):
+            return float("inf")  # other waiters may keep that lease alive
+        lease = state.maybe_lease
         if lease is None:
             return since + target.lease_seconds
         if self.lock_delay_seconds and isinstance(target, Hold):
@@ -153,9 +151,8 @@ class EtcdBackend(Backend):
         assert isinstance(parent, EtcdBackend)
         self.session.inherit(parent.session)
 
-    # The watcher opens its stream in the background, so the timeout is not used.
-    def listen(self, listener: Listener, timeout_seconds: float) -> None:  # noqa: ARG002
-        self.session.watcher.open(listener)
+    def listen(self, listener: Listener, timeout_seconds: float) -> None:
+        self.session.inbox.open(listener, timeout_seconds)
 
     def was_disconnected(self) -> bool:
         return self.session.was_disconnected()
@@ -171,9 +168,9 @@ class EtcdBackend(Backend):
 
 
 class _Round:
-    """The renewals or keepalives that are sent together. Only one thread uses a round.
+    """The renewals that are sent together. Only one thread uses a round.
 
-    Claims and holds that are tied to the same lease share one renewal of the lease, or its error.
+    Holds that are tied to the same lease share one renewal of the lease, or its error.
     """
 
     def __init__(self, session: EtcdSession, timeout_seconds: float) -> None:
@@ -182,30 +179,18 @@ class _Round:
         self._failed: dict[Lease, FencedLockError] = {}
 
     def response_or_error(
-        self, send: Callable[[_Target], _Response], target: _Target
-    ) -> _Response | Exception:
-        """Return the response to one renewal or keepalive, or its error."""
+        self, renew: Callable[[Hold], RenewResponse], hold: Hold
+    ) -> RenewResponse | Exception:
+        """Return the response to one renewal, or its error."""
         try:
-            return send(target)
+            return renew(hold)
         except FencedLockError as error:
             return error
-
-    def keep_alive(self, claim: Claim) -> ClaimResponse:
-        """Keep the place of a waiting claim alive."""
-        state = claim_state_of(claim)
-        bound = _lock_of(claim)
-        if state.maybe_lease is None:
-            return Gone()
-        self._refresh(state.lease)
-        place_key = bound.keys.place_of(claim.id, state.place_number)
-        if not self._still_has(state, place_key, state.place_revision):
-            return Gone()
-        return bound.waiting(claim.recheck_at)
 
     def renew(self, hold: Hold) -> RenewResponse:
         """Renew a hold, and write its last operation if the server has not confirmed it yet."""
         leases = self._session.leases
-        with _lock_of(hold).changing:
+        with lock_of(hold).changing:
             lease = claim_state_of(hold).lease
             # The lengths differ if an earlier change of the lease length got no response.
             if lease.length != leases.length(hold.lease_seconds):
@@ -216,7 +201,7 @@ class _Round:
     def renew_exactly(self, hold: Hold) -> RenewResponse:
         """Renew a hold for the full length of its lease, counted from now."""
         leases = self._session.leases
-        with _lock_of(hold).changing:
+        with lock_of(hold).changing:
             asked_at = now_seconds()
             lease = leases.obtain(hold.lease_seconds, self._seconds_left())
             if lease.asked_at < asked_at:
@@ -225,13 +210,11 @@ class _Round:
 
     def _renewed(self, hold: Hold, lease: Lease) -> RenewResponse:
         state = claim_state_of(hold)
-        bound = _lock_of(hold)
-        if bound.is_superseded(hold):
-            return NotOurs()
+        bound = lock_of(hold)
         if hold.operation != state.written_operation or lease is not state.lease:
             ours = not lease.gone and bound.write(hold, lease, self._seconds_left())
         else:
-            ours = self._still_has(state, bound.hold_key(state), state.revision)
+            ours = self._still_exists(hold)
         # The deadline is that of the lease to which the key is known to be tied.
         return Renewed(state.lease.deadline) if ours else NotOurs()
 
@@ -249,8 +232,10 @@ class _Round:
             self._failed[lease] = error
             raise
 
-    def _still_has(self, state: EtcdClaimState, key: bytes, revision: int) -> bool:
-        """Return True if the key still exists, and was not deleted and created again."""
+    def _still_exists(self, hold: Hold) -> bool:
+        """Return True if the hold's entry still exists. No other claim uses its key meanwhile."""
+        state = claim_state_of(hold)
+        key = state.key
         lease = state.lease
         if lease.gone:
             return False
@@ -261,12 +246,9 @@ class _Round:
         response = self._session.connections.call(
             RANGE, messages().RangeRequest(key=key), self._seconds_left()
         )
-        return bool(response.kvs) and response.kvs[0].create_revision == revision
+        return (
+            bool(response.kvs) and response.kvs[0].create_revision == state.granted_entry.created_at
+        )
 
     def _seconds_left(self) -> float:
         return self._give_up_at - now_seconds()
-
-
-def _lock_of(target: Claim | Hold) -> EtcdLock:
-    assert isinstance(target.bound, EtcdLock)
-    return target.bound

@@ -3,166 +3,126 @@
 from __future__ import annotations
 
 import itertools
-import time
 
+from fencedlock._backends.etcd.entries import Entry
 from fencedlock._backends.etcd.leases import Lease
+from fencedlock._backends.etcd.waiter_leases import WaiterLease
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._platform.interrupts import make_mutex
 
 
 class EtcdClaimState:
-    """The lease of a claim or its hold, and the keys that were created for the claim.
+    """The entry of a claim or its hold, and the leases that the entry may be tied to.
 
-    The object has no mutex. Only this module assigns to the fields. The *requester* below is the
-    thread that sends the claim's current request for the lock. There is one at a time.
-
-    - ``unanswered``, ``place_revision``, ``permit_key``, ``marks``, ``revision``, ``asked_ms``,
-      ``since`` and ``operation_offset``: the requester, up to the grant, with no guard.
-    - ``maybe_lease`` and ``written_operation``: the requester up to the grant, with no guard.
-      Afterwards the thread that renews the hold, in :meth:`wrote`, under ``EtcdLock.changing``.
-    - ``place_number``: the requester reserves or abandons it, with no guard. The thread that
-      completes the grant, release or withdrawal resets it, under the mutex of :class:`Places`.
-    - ``withdrawals``: each thread that withdraws the claim, under the mutex of :class:`Places`.
-
-    The heartbeat and a withdrawing thread may read the fields while a request is in progress.
-    ``Claiming.send`` explains why a withdrawal cannot overlook such a request. The module ``keys``
-    defines place, mark, floor and tombstone.
+    The object has no mutex. Up to the grant, the fields are changed by the thread that sends the
+    claim's requests, except that the sender of keepalives sets ``polled_at`` and ``due_since``.
+    After the grant, ``maybe_lease`` and ``written_operation`` change under ``EtcdLock.changing``.
     """
 
-    __slots__ = (
-        "asked_ms",
-        "marks",
-        "maybe_lease",
-        "operation_offset",
-        "permit_key",
-        "place_number",
-        "place_revision",
-        "revision",
-        "since",
-        "unanswered",
-        "withdrawals",
-        "written_operation",
-    )
+    # The defaults are class attributes, because every acquisition creates a state.
+
+    maybe_lease: Lease | None = None
+    """The lease for the hold, or None before the first request."""
+    waiter_lease: WaiterLease | None = None
+    """The lease that was last used for the waiting entry."""
+    key: bytes = b""
+    """The key of the claim's entry, whether or not it exists."""
+    entry: Entry | None = None
+    """The entry as it was last read, up to the grant. None if it did not exist."""
+    join_in_flight: bool = False
+    """True while a request that creates the entry has no response, and may still be executed."""
+    predecessor: bytes = b""
+    """The key of the entry directly ahead, which a waiter for an exclusive lock polls."""
+    successor: Entry | None = None
+    """The waiter that was directly behind an exclusive holder when that holder entered."""
+    polled_at: float = 0.0
+    """When a keepalive last read the queue for the claim."""
+    due_since: float = 0.0
+    """When a keepalive first found that the claimant should send a request, or 0."""
+    is_granted: bool = False
+    since: float = 0.0
+    """A local time by which the entry had been tied to the lease of the hold."""
+    written_operation: int = 0
+    """The last operation of the hold that the server has confirmed."""
 
     def __init__(self) -> None:
-        self.maybe_lease: Lease | None = None
-        """The lease that the claim's keys are tied to, or None before the first request."""
-        self.unanswered: bool = False
-        """True if a request that may grant the claim got no response, and may still be executed."""
-        self.place_number: int = 0
-        """The number in the key of the claim's place in the queue, or 0 while it needs none."""
-        self.place_revision: int = 0
-        """The ``create_revision`` of the claim's place in the queue, or 0 without a place."""
-        self.permit_key: bytes = b""
-        """The key of the hold on a shared lock. Empty for an exclusive lock."""
-        self.marks: list[bytes] = []
-        """The keys that the grant of a shared lock writes, and that only a release deletes."""
-        self.revision: int = 0
-        """The ``create_revision`` of the hold's key, or 0 until the claim is granted.
+        self._name: list[bytes] = []
+        """The name of the entry until it is given back. Only one thread can pop it."""
 
-        This revision is also the token, unless the floor of the lock was raised.
-        """
-        self.asked_ms: int = 0
-        """The time of the last request for the lock, in milliseconds since 1970.
-
-        It is written into the hold's key, so that an inspection can show when the hold began.
-        """
-        self.since: float = 0.0
-        """A local time by which the key of the place or of the hold had been created."""
-        self.operation_offset: int = 0
-        """What is added to the hold's operation numbers in the stored value.
-
-        A claim that attaches a detached hold has to continue the numbering of the earlier owners.
-        """
-        self.written_operation: int = 0
-        """The last operation of the hold that the server has confirmed."""
-        self.withdrawals: int = 0
-        """How many withdrawals of the claim have begun.
-
-        After Ctrl-C, a second withdrawal may begin while the first is still in progress.
-        """
+    @property
+    def unanswered(self) -> bool:
+        """True if the server may have an entry that only a withdrawal would remove."""
+        return self.join_in_flight or (self.entry is not None and not self.is_granted)
 
     @property
     def lease(self) -> Lease:
-        """The lease that the claim's keys are tied to. It exists from the first request on."""
+        """The lease for the hold. It exists from the first request on."""
         assert self.maybe_lease is not None
         return self.maybe_lease
 
+    @property
+    def granted_entry(self) -> Entry:
+        """The entry as it was at the grant."""
+        assert self.entry is not None
+        return self.entry
+
     def use_lease(self, lease: Lease) -> None:
-        """Use this lease from now on. The keys that were tied to the previous lease are gone."""
+        """Use this lease for the hold."""
         self.maybe_lease = lease
-        self.place_revision = 0
-        self.revision = 0
-        self.since = 0.0
-        self.written_operation = 0
 
-    # --- requests
+    def use_waiter_lease(self, lease: WaiterLease) -> None:
+        """Use this lease while the claim waits."""
+        self.waiter_lease = lease
 
-    def stamp(self) -> int:
-        """Record the wall-clock time of a request for the lock, and return it in milliseconds."""
-        self.asked_ms = time.time_ns() // 1_000_000
-        return self.asked_ms
+    def take_name(self, names: EntryNames, prefix: bytes) -> None:
+        """Choose a key. The previous name is not given back, because another entry has it."""
+        name = names.take()
+        self._name = [name]
+        self.key = prefix + name
 
-    def begin_request(self) -> bool:
-        """Record that a request that may grant the claim is about to be sent.
+    def give_name_back(self, names: EntryNames) -> None:
+        """Let another claim use the name, because the entry is gone. Safe to repeat."""
+        try:
+            names.give_back(self._name.pop())
+        except IndexError:
+            return
 
-        Return the previous value of :attr:`unanswered`, for :meth:`end_request`. If the request
-        raises an exception, it counts as unanswered for good.
-        """
-        was_unanswered = self.unanswered
-        self.unanswered = True
-        return was_unanswered
+    def drop_key(self, names: EntryNames) -> None:
+        """Give back the key of a claim that has no entry, and may never be withdrawn."""
+        self.key = b""
+        self.give_name_back(names)
 
-    def end_request(self, *, others_unanswered: bool) -> None:
-        """Record that the request got its response, or was not sent after all.
+    def begin_join(self) -> None:
+        """Record that a request which creates the entry is about to be sent."""
+        self.join_in_flight = True
 
-        ``others_unanswered`` is True if an earlier request, or another attempt of this request, may
-        still be executed.
-        """
-        self.unanswered = others_unanswered
+    def end_join(self) -> None:
+        """Record that no such request can be executed any more. Call :meth:`saw` first."""
+        self.join_in_flight = False
 
-    # --- the place in the queue
+    def saw(self, entry: Entry | None) -> None:
+        """Record the claim's entry in the latest response."""
+        self.entry = entry
+        self.due_since = 0.0
 
-    def reserve_place_number(self, places: Places) -> None:
-        """Take a number for the claim's place, unless the claim has a number already."""
-        if not self.place_number:
-            self.place_number = places.take()
+    def waits_behind(self, predecessor: bytes) -> None:
+        """Record the key of the entry directly ahead."""
+        self.predecessor = predecessor
 
-    def abandon_place_number(self) -> None:
-        """Drop the number without giving it back, because another process uses the same key."""
-        self.place_number = 0
+    def polled(self, now: float, *, is_due: bool) -> None:
+        """Record the result of a poll."""
+        self.polled_at = now
+        self.due_since = (self.due_since or now) if is_due else 0.0
 
-    def record_place(self, revision: int, now: float) -> None:
-        """Record that the claim has a place, which was created at this revision."""
-        self.place_revision = revision
+    def record_grant(self, entry: Entry, successor: Entry | None, now: float) -> None:
+        """Record that the claim holds the lock with this entry."""
+        self.key = entry.key
+        self.entry = entry
+        self.successor = successor
         self.since = now
-
-    def record_existing_place(self, revision: int) -> None:
-        """Record that the place that an earlier request has created still exists."""
-        self.place_revision = revision
-
-    # --- the hold
-
-    def use_permit_key(self, key: bytes) -> None:
-        """Record the key that a grant of the shared lock will create."""
-        self.permit_key = key
-
-    def record_marks(self, marks: list[bytes]) -> None:
-        """Record the marks that the grant may write, which a release or withdrawal deletes."""
-        self.marks = marks
-
-    def record_attach(self, operation: int, since_ms: int) -> None:
-        """Record the operation that attaches a detached hold, and when that hold began."""
-        self.operation_offset = operation
-        self.asked_ms = since_ms
-
-    def record_grant(self, revision: int, now: float) -> None:
-        """Record that the key of the hold was created at this revision."""
-        self.revision = revision
-        self.since = now
+        self.is_granted = True
 
     def record_write(self, operation: int, lease: Lease) -> None:
-        """Record that the hold's key contains this operation, and is tied to this lease."""
+        """Record that the entry contains this operation, and is tied to this lease."""
         self.maybe_lease = lease
         self.written_operation = max(self.written_operation, operation)
 
@@ -174,45 +134,26 @@ def claim_state_of(target: Claim | Hold) -> EtcdClaimState:
     return state
 
 
-class Places:
-    """Hands out the numbers for the keys of a client's places in queues, and reuses them.
+class EntryNames:
+    """Hands out the names of a client's entries, and reuses them.
 
     etcd's index keeps a deleted key until the next compaction, so a new key for each claim would
-    make every read of a queue slower. A number is reused only after all requests about it got their
-    responses, so that no delayed request can affect the place of another claim.
-
-    Any thread may call the methods. The reentrant ``_mutex`` makes counting a withdrawal and giving
-    a number back exclude each other. :meth:`take` changes ``_free`` and ``_numbers`` without the
-    mutex, because each of its steps is atomic.
+    make every read of a queue slower. A delayed request cannot affect the next entry with the same
+    name, because it compares a revision. Any thread may call the methods, whose steps are atomic.
     """
 
-    def __init__(self) -> None:
-        self._free: list[int] = []
+    def __init__(self, client: bytes) -> None:
+        self._client = client
+        self._free: list[bytes] = []
         self._numbers = itertools.count(1)
-        self._mutex = make_mutex()
 
-    def take(self) -> int:
-        """Return a number that no other claim uses."""
+    def take(self) -> bytes:
+        """Return a name that no other claim of this client uses."""
         try:
             return self._free.pop()
         except IndexError:
-            return next(self._numbers)
+            return b"%b-%d" % (self._client, next(self._numbers))
 
-    def begin_withdrawal(self, state: EtcdClaimState) -> int:
-        """Record that a withdrawal begins. Return the number of the place that it deletes, or 0."""
-        with self._mutex:
-            state.withdrawals += 1
-            return state.place_number
-
-    def give_back(self, state: EtcdClaimState, *, own_withdrawals: int) -> None:
-        """Make the claim's place number available again.
-
-        The caller must know that the place is gone, and that none of its own requests about the
-        place is in flight. ``own_withdrawals`` is how many withdrawals the caller has completed. If
-        any other withdrawal has begun, it may still delete the place, so the number is not reused.
-        """
-        with self._mutex:
-            if state.place_number and state.withdrawals == own_withdrawals:
-                number = state.place_number
-                state.place_number = 0
-                self._free.append(number)
+    def give_back(self, name: bytes) -> None:
+        """Make a name available again."""
+        self._free.append(name)

@@ -51,7 +51,7 @@ def _factory(connect: Callable[[], Connections], settings: BackendSettings) -> B
     # Not at the top, because accepts() is also called for the clients of other backends.
     from fencedlock._backends.etcd.backend import EtcdBackend
 
-    return lambda _client_id: EtcdBackend(connect(), settings)
+    return lambda client_id: EtcdBackend(connect(), settings, client_id)
 
 
 def settings_of(address: Address, password: Password | None = None) -> Settings:

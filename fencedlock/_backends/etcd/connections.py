@@ -339,6 +339,18 @@ class Connections:
 
         return self._try_all(attempt, timeout_seconds, 1).response
 
+    def keep_alive_once(self, lease_id: int, timeout_seconds: float) -> bool:
+        """Renew a lease that no hold relies on, in one call. Return False if the lease is gone.
+
+        Raises the same errors as :meth:`call`.
+        """
+        request = messages().LeaseKeepAliveRequest(ID=lease_id)
+
+        def attempt(index: int, seconds: float) -> int:
+            return self._renewed_seconds(index, request, now_seconds() + seconds)
+
+        return self._try_all(attempt, timeout_seconds, 1).response > 0
+
     def _renewed_seconds(self, index: int, request: Message, give_up_at: float) -> int:
         """Send a LeaseKeepAliveRequest, and return the new term. Raises gRPC's errors.
 

@@ -15,9 +15,8 @@ from __future__ import annotations
 import math
 
 from fencedlock._backends.etcd.connections import LEASE_REVOKE, RANGE, Connections, LeaseGoneError
-from fencedlock._backends.etcd.keys import Expiry, expiry_of
+from fencedlock._backends.etcd.entries import Entry, Expiry, Queue
 from fencedlock._backends.etcd.member_clock import ClockReading
-from fencedlock._backends.etcd.message_types import KeyValue, ResponseHeader
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendMisconfiguredError
@@ -39,20 +38,20 @@ class Expiries:
         self._connections = connections
         self._reading: ClockReading | None = None
 
-    def after(self, seconds: float, header: ResponseHeader, give_up_at: float) -> Expiry | None:
+    def after(self, seconds: float, term: int, give_up_at: float) -> Expiry | None:
         """Return the expiry of a hold that ends this long from now, or None without a clock.
 
-        ``header`` is that of a response from the time when the hold's lease was granted, or later.
+        ``term`` is the Raft term of a response from when the hold's lease was granted, or later.
         """
         reading = self._read_clock(give_up_at)
         if reading is None:
             return None
         ends_at = reading.latest(now_seconds() + seconds)
-        return Expiry(header.raft_term, math.ceil(ends_at * 1000))
+        return Expiry(term, math.ceil(ends_at * 1000))
 
-    def seconds_left(self, holder: KeyValue | None, give_up_at: float) -> float:
+    def seconds_left(self, holder: Entry, give_up_at: float) -> float:
         """Return the time until the hold's expiry. It is infinite if there is none, or no clock."""
-        expiry = None if holder is None else expiry_of(holder.value)
+        expiry = holder.value.expiry
         if expiry is None:
             return math.inf
         reading = self._read_clock(give_up_at)
@@ -60,14 +59,13 @@ class Expiries:
             return math.inf
         return max(0.0, expiry.ends_ms / 1000 - reading.earliest(now_seconds()))
 
-    def end_if_overdue(
-        self, holder: KeyValue | None, header: ResponseHeader, give_up_at: float
-    ) -> bool:
-        """End the hold in this response if it is overdue. Return True if the response is outdated.
+    def end_if_overdue(self, queue: Queue, give_up_at: float) -> bool:
+        """End the hold in this queue if it is overdue. Return True if the queue is outdated.
 
         If somebody has attached the hold in the meantime, it has another lease, and does not end.
         """
-        if holder is None or not is_lease_restarted(holder, header):
+        holder = queue.first
+        if holder is None or not is_lease_restarted(holder, queue.term):
             return False
         if self.seconds_left(holder, give_up_at) > 0:
             return False
@@ -82,10 +80,10 @@ class Expiries:
             return False  # a user who may only read can still inspect the lock
         return True
 
-    def _has_changed(self, holder: KeyValue, give_up_at: float) -> bool:
+    def _has_changed(self, holder: Entry, give_up_at: float) -> bool:
         request = messages().RangeRequest(key=holder.key)
         found = self._connections.call(RANGE, request, give_up_at - now_seconds()).kvs
-        return not found or found[0].mod_revision != holder.mod_revision
+        return not found or found[0].mod_revision != holder.modified_at
 
     def _read_clock(self, give_up_at: float) -> ClockReading | None:
         reading = self._reading
@@ -101,7 +99,7 @@ class Expiries:
         return reading
 
 
-def is_lease_restarted(holder: KeyValue, header: ResponseHeader) -> bool:
+def is_lease_restarted(holder: Entry, term: int) -> bool:
     """Return True if the hold has an expiry, and etcd has elected a leader since it was written."""
-    expiry = expiry_of(holder.value)
-    return expiry is not None and expiry.term != header.raft_term
+    expiry = holder.value.expiry
+    return expiry is not None and expiry.term != term

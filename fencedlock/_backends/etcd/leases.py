@@ -2,8 +2,8 @@
 
 etcd deletes the keys that are *tied* to a lease when the lease ends, which frees the locks of a
 dead client. A lease for each hold would cost an extra request for each acquisition. A client
-therefore has one lease for each lease length in use, which all its claims and holds of that length
-share. Their keepalives and renewals keep the lease alive.
+therefore has one lease for each lease length in use, which all its holds of that length share.
+Their renewals keep the lease alive. Waiters have other leases, in ``waiter_leases.py``.
 
 A new hold gets only what is left of the lease, so the lease is renewed first if less than
 :data:`MIN_FRACTION` remains. After its local deadline a lease is never used again, even if the
@@ -55,11 +55,8 @@ MARK_SECONDS = 90 * 24 * 3600
 From this mark, the next holder learns that the hold was abandoned.
 """
 
-TOMBSTONE_SECONDS = 24 * 3600
-"""The minimum time for which the tombstone of a claim is kept.
-
-A claim leaves a tombstone if it ends while one of its requests may still be in flight.
-"""
+CUTOFF_SECONDS = 24 * 3600
+"""The minimum time for which a client's cutoff is kept, which stops its delayed joins."""
 
 
 class Lease:
@@ -187,7 +184,7 @@ class Leases:
 
         A lease may outlive its local deadline on the server, because a new leader, also after a
         restart, gives every lease a full term from the time of its election. Until the lease ends,
-        other clients would wait for holds and places that this client has given up.
+        other clients would wait for holds that this client has given up.
         """
         for lease in list(self._by_length.values()):
             if not lease.gone and now >= lease.deadline:

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any, Final
 
-from fencedlock._backends.etcd.message_types import (
-    Compare,
-    KeyValue,
-    Operation,
-)
+from fencedlock._backends.etcd.message_types import Compare, Operation
 
 _PACKAGE = "fencedlock.etcd"
 
@@ -84,6 +81,9 @@ VERSION, CREATE, MOD, VALUE, LEASE = range(5)
 PUT, DELETE = range(2)
 """The values of ``Event.type``."""
 
+NO_DELETE = 1
+"""The filter of a watch that leaves out deletions."""
+
 OLDEST_FIRST: Final = {"sort_order": 1, "sort_target": 2}
 """The fields of a RangeRequest that sort by ``create_revision``, ascending."""
 
@@ -141,8 +141,11 @@ def _file(descriptor_pb2: Any) -> Any:
     return file
 
 
-MAX_REWRITTEN = 64
-"""How many places one transaction rewrites. etcd allows 128 operations."""
+MAX_OPERATIONS = 100
+"""How many operations one transaction gets. etcd allows 128 by default."""
+
+_GROUP_SIZE = 32
+"""How many operations go into one nested transaction. The limit is for all levels together."""
 
 
 def put(key: bytes, value: bytes = b"", lease_id: int = 0) -> Operation:
@@ -151,13 +154,24 @@ def put(key: bytes, value: bytes = b"", lease_id: int = 0) -> Operation:
     return classes.RequestOp(request_put=classes.PutRequest(key=key, value=value, lease=lease_id))
 
 
-def rewrite(kv: KeyValue, value: bytes) -> Operation:
-    """Return the operation that writes a key that was read, unless it has changed or is gone."""
-    classes = messages()
-    request = classes.TxnRequest(
-        compare=[modified_at(kv.mod_revision, kv.key)], success=[put(kv.key, value, kv.lease)]
-    )
-    return classes.RequestOp(request_txn=request)
+def when(
+    conditions: Iterable[Compare], then: Iterable[Operation], otherwise: Iterable[Operation] = ()
+) -> Operation:
+    """Return a nested transaction. etcd evaluates all conditions before it runs any operation."""
+    operation = messages().RequestOp()
+    request = operation.request_txn
+    request.compare.extend(conditions)
+    request.success.extend(then)
+    request.failure.extend(otherwise)
+    return operation
+
+
+def grouped(operations: list[Operation]) -> list[Operation]:
+    """Return the operations, in nested transactions if they are too many for one transaction."""
+    if len(operations) <= _GROUP_SIZE:
+        return operations
+    starts = range(0, len(operations), _GROUP_SIZE)
+    return [when([], operations[start : start + _GROUP_SIZE]) for start in starts]
 
 
 def get(key: bytes, range_end: bytes = b"") -> Operation:
@@ -182,3 +196,34 @@ def created_at(revision: int, key: bytes, range_end: bytes = b"") -> Compare:
 def modified_at(revision: int, key: bytes) -> Compare:
     """Return the condition that a key was last written at this revision."""
     return messages().Compare(result=EQUAL, target=MOD, key=key, mod_revision=revision)
+
+
+def unmodified_since(revision: int, key: bytes, range_end: bytes = b"") -> Compare:
+    """Return the condition that no existing key of the range was written after this revision."""
+    return messages().Compare(
+        result=LESS, target=MOD, key=key, range_end=range_end, mod_revision=revision + 1
+    )
+
+
+def none_created_since(revision: int, key: bytes, range_end: bytes) -> Compare:
+    """Return the condition that no existing key of the range was created after this revision."""
+    return messages().Compare(
+        result=LESS, target=CREATE, key=key, range_end=range_end, create_revision=revision + 1
+    )
+
+
+def none_created_before(revision: int, key: bytes, range_end: bytes) -> Compare:
+    """Return the condition that the range has keys, and that none is older than this revision."""
+    return messages().Compare(
+        result=GREATER, target=CREATE, key=key, range_end=range_end, create_revision=revision - 1
+    )
+
+
+def has_version(version: int, key: bytes) -> Compare:
+    """Return the condition that a key was written so many times since its creation."""
+    return messages().Compare(result=EQUAL, target=VERSION, key=key, version=version)
+
+
+def has_lower_value(value: bytes, key: bytes) -> Compare:
+    """Return the condition that a key exists, and that its value sorts before this value."""
+    return messages().Compare(result=LESS, target=VALUE, key=key, value=value)

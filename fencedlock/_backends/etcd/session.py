@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from fencedlock._backends.etcd.claim_state import Places
+from fencedlock._backends.etcd.claim_state import EntryNames
 from fencedlock._backends.etcd.connections import Connections
 from fencedlock._backends.etcd.expiries import Expiries
+from fencedlock._backends.etcd.inbox import Inbox
 from fencedlock._backends.etcd.leases import Leases
 from fencedlock._backends.etcd.message_types import TxnResponse
-from fencedlock._backends.etcd.watcher import Watcher
+from fencedlock._backends.etcd.waiter_leases import WaiterLeases
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendMisconfiguredError
 
@@ -18,7 +19,7 @@ CLOSING_SECONDS = 1.0
 
 
 class EtcdSession:
-    """The connections, leases, queue places and watcher of one client.
+    """The connections, leases, entry names and inbox of one client.
 
     Any thread may update :attr:`highest_revision` and :attr:`disconnected_at`, without a mutex. If
     two threads race, the older value may win, which at worst makes a later check less strict.
@@ -28,6 +29,7 @@ class EtcdSession:
         self,
         connections: Connections,
         namespace: str,
+        client_id: str,
         request_timeout_seconds: float,
         lock_delay_seconds: float,
     ) -> None:
@@ -35,8 +37,11 @@ class EtcdSession:
         self.connections: Final[Connections] = connections
         self.leases: Final[Leases] = Leases(connections, namespace, lock_delay_seconds)
         self.expiries: Final[Expiries] = Expiries(connections)
-        self.places: Final[Places] = Places()
-        self.watcher: Final[Watcher] = Watcher(connections, request_timeout_seconds)
+        self.client: Final[bytes] = client_id.partition("_")[0].encode()
+        """The random part of the client's id, which identifies the client in keys."""
+        self.waiter_leases: Final[WaiterLeases] = WaiterLeases(connections)
+        self.names: Final[EntryNames] = EntryNames(self.client)
+        self.inbox: Final[Inbox] = Inbox(connections, namespace, self.client)
         self.disconnected_at: float = 0.0
         """The local time at which a broken connection was last noticed. A lease that was renewed
         before that time may be gone.
@@ -75,21 +80,17 @@ class EtcdSession:
 
     def maintain(self, now: float) -> float | None:
         """Do the periodic work that is due. Return the local time of the next call, or None."""
-        due_times = (
-            self.watcher.maintain(now),
-            self.leases.maintain(now),
-            self.connections.maintain(now),
-        )
+        due_times = (self.leases.maintain(now), self.connections.maintain(now))
         return min([due for due in due_times if due is not None], default=None)
 
     def close(self, timeout_seconds: float) -> None:
-        """Revoke the leases if there is time, close the connections, and stop the watcher."""
+        """Revoke the leases if there is time, close the connections, and close the inbox."""
         if timeout_seconds > 0:
             self.leases.revoke_all(
                 min(self.request_timeout_seconds, CLOSING_SECONDS, timeout_seconds)
             )
         self.connections.close()
-        self.watcher.close(timeout_seconds)
+        self.inbox.close(timeout_seconds)
 
 
 def _has_put(response: TxnResponse) -> bool:

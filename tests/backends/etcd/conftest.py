@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
+from fencedlock._backends.etcd import acquiring, polling, waiter_leases
+from fencedlock._backends.etcd.inbox import Inbox
+from fencedlock._backends.etcd.message_types import WatchResponse
+from fencedlock._backends.etcd.session import EtcdSession
+from fencedlock._core.claims import Claim
+from fencedlock._core.responses import Waiting
 from tests.support.etcd_servers import EtcdCluster, EtcdServer
 from tests.support.fixture_types import NewEtcd
 
@@ -39,3 +45,36 @@ def cluster(server_kind: str, tmp_path: Path) -> Iterator[EtcdCluster]:
     cluster = EtcdCluster(tmp_path, server_kind).start()
     yield cluster
     cluster.kill()
+
+
+@pytest.fixture
+def long_waiter_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the waiters of this process keep their places, even if a busy machine starves them."""
+    monkeypatch.setattr(waiter_leases, "WAITER_TTL_SECONDS", 600)
+    monkeypatch.setattr(waiter_leases, "GIVE_UP_SECONDS", 600)
+    monkeypatch.setattr(polling, "WAITER_TTL_SECONDS", 600)
+
+
+@pytest.fixture
+def no_polls(long_waiter_leases: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let only messages wake the waiters of this process, while their inboxes are open."""
+
+    def keep_alive(_session: EtcdSession, claims: Sequence[Claim], _: float) -> list[Waiting]:
+        return [acquiring.waiting(is_notified=True, position=each.position) for each in claims]
+
+    monkeypatch.setattr(polling, "keep_alive", keep_alive)
+    monkeypatch.setattr(acquiring, "RECHECK_SECONDS", 600)
+
+
+@pytest.fixture
+def received(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """Gets the id of the claim for each message that arrives in an inbox of this process."""
+    claim_ids: list[bytes] = []
+    receive = Inbox._receive
+
+    def record(inbox: Inbox, response: WatchResponse) -> None:
+        claim_ids.extend([event.kv.value for event in response.events])
+        receive(inbox, response)
+
+    monkeypatch.setattr(Inbox, "_receive", record)
+    return claim_ids

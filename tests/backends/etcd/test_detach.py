@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, RANGE, LeaseGoneError
+from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, LeaseGoneError
 from fencedlock._backends.etcd.messages import messages
+from tests.backends.etcd.internals import entries_of
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 
@@ -19,18 +20,17 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 
 def test_attaching_ends_the_lease_of_the_detached_hold(
-    client: fencedlock.Client, name: str
+    backend: EtcdServer, client: fencedlock.Client, name: str
 ) -> None:
     connections: Any = client._state.backend.connections  # type: ignore[attr-defined]
     lock = client.RLock(name)
     lock.acquire()
     for _ in range(3):
         secret = lock.detach(ttl=600)
-        key = client._state.backend.bind_lock(name).keys.holder  # type: ignore[attr-defined]
-        (kv,) = connections.call(RANGE, messages().RangeRequest(key=key), 5).kvs
+        (entry,) = entries_of(backend, name)
         lock.attach(secret)
         with pytest.raises(LeaseGoneError):
-            request = messages().LeaseTimeToLiveRequest(ID=kv.lease)
+            request = messages().LeaseTimeToLiveRequest(ID=entry.lease)
             if connections.call(LEASE_TIME_TO_LIVE, request, 5).TTL < 0:
                 raise LeaseGoneError("it has ended")
     lock.release()

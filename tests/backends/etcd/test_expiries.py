@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import subprocess
 import sys
 import time
@@ -20,10 +19,10 @@ import fencedlock.asyncio
 from fencedlock import Client, FencingToken
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.keys import lock_keys
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._cli import main
 from fencedlock.fencing.etcd import EtcdFence
+from tests.backends.etcd.internals import entries_of, write_entry
 from tests.support.etcd_servers import EtcdCluster, EtcdServer
 from tests.support.fixture_types import Connect, NewEtcd
 from tests.support.waiting import eventually, reaches
@@ -202,16 +201,10 @@ def test_the_wall_clocks_of_clients_do_not_end_a_lock(
 
 def falsify(server: EtcdServer, name: str, *, has_lease: bool = True, **fields: int) -> None:
     """Replace fields in the expiry of a hold, as if time had passed or a leader was elected."""
-    key = lock_keys("fencedlock", name).holder
-    with closing(server.connections()) as connections:
-        (holder,) = connections.call(calls.RANGE, messages().RangeRequest(key=key), 60).kvs
-        value = holder.value.decode()
-        for field, number in fields.items():
-            value, count = re.subn(rf" {field}=\d+", f" {field}={number}", value)
-            assert count == 1, value
-        lease_id = holder.lease if has_lease else 0
-        request = messages().PutRequest(key=key, value=value.encode(), lease=lease_id)
-        connections.call(calls.PUT, request, 60)
+    (holder,) = entries_of(server, name)
+    assert holder.value.expiry is not None
+    value = holder.value._replace(expiry=holder.value.expiry._replace(**fields))
+    write_entry(server, holder.key, value, holder.lease if has_lease else 0)
 
 
 def test_the_clock_of_etcd_counts_only_after_an_election(
@@ -219,15 +212,15 @@ def test_the_clock_of_etcd_counts_only_after_an_election(
 ) -> None:
     client = connect(backend.url)
     keep(client, name, 600)
-    falsify(backend, name, ends=int(time.time() + 100) * 1000)
+    falsify(backend, name, ends_ms=int(time.time() + 100) * 1000)
     assert client.inspect(name).remaining > 400
     falsify(backend, name, term=0)
     assert 0 < client.inspect(name).remaining < 100 + LATE_SECONDS
-    falsify(backend, name, ends=1)
+    falsify(backend, name, ends_ms=1)
     assert can_acquire(client.Lock(name), blocking=False)
 
     keep(client, f"{name}/2", 600)
-    falsify(backend, f"{name}/2", ends=1)
+    falsify(backend, f"{name}/2", ends_ms=1)
     assert not client.Lock(f"{name}/2").acquire(blocking=False)
 
 
@@ -237,7 +230,7 @@ def test_a_semaphore_that_expects_no_holders_ends_an_overdue_lock(
     semaphore = connect(backend.url).Semaphore(name, 2)
     assert can_acquire(semaphore)
     keep(connect(backend.url), name, 600)
-    falsify(backend, name, term=0, ends=1)
+    falsify(backend, name, term=0, ends_ms=1)
     assert can_acquire(semaphore, blocking=False)
 
 
@@ -246,7 +239,7 @@ def test_a_key_without_its_lease_is_not_revoked_forever(
 ) -> None:
     client = connect(backend.url)
     keep(client, name, 600)
-    falsify(backend, name, has_lease=False, term=0, ends=1)
+    falsify(backend, name, has_lease=False, term=0, ends_ms=1)
     assert not client.Lock(name).acquire(blocking=False)
     assert client.force_release(name)
 
@@ -257,7 +250,7 @@ def test_a_user_who_may_only_read_can_inspect_an_overdue_lock(
 ) -> None:
     server = start()
     keep(connect(server.url), "report", 600)
-    falsify(server, "report", term=0, ends=1)
+    falsify(server, "report", term=0, ends_ms=1)
     server.ctl("user", "add", "root:sesame")
     server.ctl("user", "grant-role", "root", "root")
     server.ctl("role", "add", "reader")
@@ -280,7 +273,7 @@ def test_an_attach_that_is_undone_leaves_an_expiry(
     info = client.inspect(name)
     assert info.detached
     assert 100 < info.remaining <= 300
-    falsify(backend, name, ends=1)
+    falsify(backend, name, ends_ms=1)
     assert not client.inspect(name).locked
     with pytest.raises(fencedlock.LockLostError):
         lock.release()

@@ -14,16 +14,12 @@ import pytest
 import fencedlock
 from fencedlock import FencingToken
 from fencedlock._api.handle import handle_of
-from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.keys import lock_keys
-from fencedlock._backends.etcd.messages import messages
+from tests.backends.etcd.internals import add_dead_waiters, entries_of
 from tests.support.etcd_proxy import Call, EtcdProxy
 from tests.support.etcd_servers import EtcdServer, any_etcd
 from tests.support.fixture_types import Connect, NewContender, NewEtcd
 from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 from tests.support.waiting import eventually
-
-M = messages()
 
 
 @pytest.fixture
@@ -75,16 +71,13 @@ def test_a_waiter_whose_place_had_no_response_is_served(
         remote._state.listen(5)
     waiter = contender("thread", remote)
     with client.FairLock(name):
-        lost = iter([LOSE_REPLY])
+        lost = iter([None, LOSE_REPLY])  # The first request has no lease to wait under.
         wire.rule = lambda request: next(lost, None) if wire.is_call(request, "acquire") else None
         waiter.tell("acquire", name)
-        wire.wait_for(
-            lambda: sum(wire.is_call(request, "acquire") for request in wire.requests) > 2
-        )
+        wire.wait_for(lambda: any(wire.is_call(request, "withdraw") for request in wire.requests))
         eventually(lambda: client.inspect(name).waiters)
-        released = time.monotonic()
-    assert waiter.answer() is True
-    assert time.monotonic() - released < 2
+    assert waiter.answer(20) is True  # earlier than it would ask again by itself
+    assert client.inspect(name).waiters == ()
 
 
 def test_a_late_packet_finds_its_claim_buried_though_the_hold_has_moved_to_another_lease(
@@ -147,15 +140,7 @@ def test_a_lease_that_is_not_granted_costs_no_hold_on_another_one(
     assert stuck.answer() is True
 
 
-def put_dead_places(backend: EtcdServer, name: str, count: int) -> None:
-    connections = backend.connections()
-    lease = connections.call(calls.LEASE_GRANT, M.LeaseGrantRequest(TTL=20), 10).ID
-    for number in range(count):
-        key = lock_keys("fencedlock", name).queue + b"dead/1/%d" % number
-        connections.call(calls.PUT, M.PutRequest(key=key, value=b"x", lease=lease), 10)
-    connections.close()
-
-
+@pytest.mark.usefixtures("long_waiter_leases")
 def test_a_newcomer_does_not_overtake_who_waits_behind_the_dead(
     backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
@@ -166,7 +151,7 @@ def test_a_newcomer_does_not_overtake_who_waits_behind_the_dead(
             order.append(label)
 
     with client.FairLock(name):
-        put_dead_places(backend, name, 3)
+        lease_id = add_dead_waiters(backend, name, 3)
         patient = threading.Thread(
             target=enter, args=("patient", connect(backend.url).FairLock(name))
         )
@@ -176,19 +161,23 @@ def test_a_newcomer_does_not_overtake_who_waits_behind_the_dead(
         target=enter, args=("newcomer", connect(backend.url).FairLock(name))
     )
     newcomer.start()
+    eventually(lambda: len(client.inspect(name).waiters) == 5)
+    backend.ctl("lease", "revoke", f"{lease_id:x}")
     patient.join(60)
     newcomer.join(60)
     assert order == ["patient", "newcomer"]
 
 
-def test_one_try_takes_a_free_lock_from_the_dead(
+def test_a_try_fails_until_the_lease_of_dead_waiters_ends(
     backend: EtcdServer, client: fencedlock.Client, name: str
 ) -> None:
-    put_dead_places(backend, name, 2)
+    lease_id = add_dead_waiters(backend, name, 2)
     lock = client.RLock(name)
+    assert lock.acquire(blocking=False) is False
+    assert not lock.locked()
+    backend.ctl("lease", "revoke", f"{lease_id:x}")
     assert lock.acquire(blocking=False) is True
-    lock.release()
-    assert lock.acquire(timeout=0) is True
+    assert not lock.abandoned
     lock.release()
 
 
@@ -312,19 +301,18 @@ def test_a_grant_that_came_under_an_older_lease_is_tied_to_the_present_one(
     waiter = threading.Thread(target=take)
     waiter.start()
     connections = backend.connections()
-    request = M.RangeRequest(key=lock_keys("fencedlock", name).holder)
-    (first,) = eventually(lambda: connections.call(calls.RANGE, request, 5).kvs)
+    (first,) = eventually(lambda: entries_of(backend, name))
     until = time.monotonic() + 3
     # Keep the old lease alive on the server, as a restart would.
     while time.monotonic() < until:
-        connections.keep_alive(first.lease, request.key, 5)
+        connections.keep_alive(first.lease, first.key, 5)
         time.sleep(0.2)
     wire.rule = lambda request: None
     while not taken.wait(0.1):
-        connections.keep_alive(first.lease, request.key, 5)
-    (kv,) = connections.call(calls.RANGE, request, 5).kvs
+        connections.keep_alive(first.lease, first.key, 5)
+    (entry,) = entries_of(backend, name)
     (hold,) = handle_of(lock).settings.entry.holds.values()
-    assert kv.lease == hold.claim.backend_state.lease.id != first.lease
+    assert entry.lease == hold.claim.backend_state.lease.id != first.lease
     let_go.set()
     waiter.join()
     connections.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import threading
 import time
@@ -19,10 +18,11 @@ import fencedlock
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.claim_state import claim_state_of
+from fencedlock._backends.etcd.entries import Entry
 from fencedlock._backends.etcd.keys import lock_keys
-from fencedlock._backends.etcd.lock import EtcdLock
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._platform.clock import now_seconds
+from tests.backends.etcd.internals import entries_of, session_of
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer, find_etcd
 from tests.support.fixture_types import Connect, NewContender, NewEtcd
@@ -40,7 +40,7 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 def revoke_leases_of(client: fencedlock.Client, backend: EtcdServer) -> None:
     """Revoke the client's leases on the server, without notifying the client."""
-    for lease in client._state.backend.session.leases._by_length.values():  # type: ignore[attr-defined]
+    for lease in session_of(client).leases._by_length.values():
         backend.ctl("lease", "revoke", f"{lease.id:x}")
 
 
@@ -63,21 +63,20 @@ class TestLeases:
         with lock as again:
             assert again > later
 
+    @pytest.mark.usefixtures("long_waiter_leases")
     def test_a_waiter_whose_lease_was_revoked_queues_again(
         self, backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
     ) -> None:
-        def places() -> set[int]:
-            queue = lock_keys("fencedlock", name).queue.decode()
-            found = json.loads(backend.ctl("get", "--prefix", queue, "--write-out=json"))
-            return {place["create_revision"] for place in found.get("kvs", ())}
+        def waiters() -> list[Entry]:
+            return entries_of(backend, name)[1:]
 
-        waiting = connect(backend.url, ttl=3)
-        waiter = threading.Thread(target=visit, args=(waiting.FairLock(name),))
+        waiter = threading.Thread(target=visit, args=(connect(backend.url).FairLock(name),))
         with client.FairLock(name):
             waiter.start()
-            before = eventually(places)
-            revoke_leases_of(waiting, backend)
-            eventually(lambda: places() - before)  # The queue may be empty too briefly to see it.
+            (before,) = eventually(waiters)
+            backend.ctl("lease", "revoke", f"{before.lease:x}")
+            (after,) = eventually(waiters)
+            assert after.created_at > before.created_at
         waiter.join(60)
         assert not waiter.is_alive()
 
@@ -183,66 +182,7 @@ def test_a_compaction_during_a_wait_costs_nothing(
     assert waiters[1 - waiters.index(first)].answer() is True
 
 
-def test_a_watch_that_the_server_cancels_is_opened_anew(
-    client: fencedlock.Client, contender: NewContender, name: str
-) -> None:
-    """The server cancels a watch, for example, if a compaction overtakes a slow watcher."""
-    waiter = contender("thread", client)
-    watcher = client._state.backend.session.watcher  # type: ignore[attr-defined]
-    with client.FairLock(name):
-        waiter.tell("acquire", name)
-        bound = client._state.entry(name).bound
-        assert isinstance(bound, EtcdLock)
-        eventually(lambda: watcher.follows(bound.keys))
-        watch, stream = watcher._watches[bound.keys.queue], watcher._responses
-        watcher._send(M.WatchRequest(cancel_request=M.WatchCancelRequest(watch_id=watch.id)))
-        eventually(lambda: watcher._responses is not stream and watcher.follows(bound.keys))
-        released = time.monotonic()
-    assert waiter.answer() is True
-    assert time.monotonic() - released < 5
-
-
-def test_others_hear_who_leaves_the_queue_and_who_stood_before_them(
-    backend: EtcdServer,
-    connect: Connect,
-    client: fencedlock.Client,
-    contender: NewContender,
-    name: str,
-) -> None:
-    """Claims that join the queue are not watched, so that they wake nobody.
-
-    Claims that leave it are watched. Otherwise the others would wait for their turns.
-    """
-    holder, other = connect(backend.url, ttl=10), connect(backend.url, ttl=10)
-    bound, watcher = client._state.entry(name).bound, client._state.backend.session.watcher  # type: ignore[attr-defined]
-    assert isinstance(bound, EtcdLock)
-
-    def queued_clients() -> list[str]:
-        watch = watcher._watches.get(bound.keys.queue)
-        return (
-            []
-            if watch is None or not watch.queue.revision
-            else [place.partition("/")[0] for place in watch.queue._places]
-        )
-
-    for _ in range(3):  # all rounds use the same watch
-        waiter = contender("thread", client)
-        with holder.FairLock(name):
-            cancellation = fencedlock.Cancellation()
-            leaver = threading.Thread(
-                target=wait_until_cancelled, args=(other.FairLock(name), cancellation)
-            )
-            leaver.start()
-            eventually(lambda: len(client.inspect(name).waiters) == 1)
-            waiter.tell("acquire", name)
-            eventually(lambda: queued_clients() == [other.id, client.id])
-            cancellation.cancel()
-            eventually(lambda: queued_clients() == [client.id])
-            leaver.join()
-        assert waiter.answer() is True
-        waiter.ask("release", name)
-
-
+@pytest.mark.usefixtures("long_waiter_leases")
 def test_places_use_the_same_key_again(
     backend: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
@@ -263,19 +203,29 @@ def test_places_use_the_same_key_again(
         with client.FairLock(name):
             waiter.start()
             eventually(lambda: client.inspect(name).waiters)
-            assert waiting.FairLock(name).acquire(timeout=0.01) is False
+            cancellation = fencedlock.Cancellation()
+            leaver = threading.Thread(
+                target=wait_until_cancelled, args=(waiting.FairLock(name), cancellation)
+            )
+            leaver.start()
+            eventually(lambda: len(client.inspect(name).waiters) == 2)
+            cancellation.cancel()
+            leaver.join()
+            eventually(lambda: len(client.inspect(name).waiters) == 1)
         waiter.join()
     after = places().header.revision
     seen = [
         (kv.key, kv.create_revision)
         for revision in range(before, after + 1)
         for kv in places(revision).kvs
+        if kv.key.startswith(keys.queue + session_of(waiting).client)
     ]
     connections.close()
     assert len(set(seen)) == 10
     assert len({key for key, _ in seen}) == 2
 
 
+@pytest.mark.usefixtures("long_waiter_leases")
 def test_a_withdrawal_that_was_sent_twice_leaves_the_next_place_alone(
     backend: EtcdServer,
     client: fencedlock.Client,
@@ -299,8 +249,15 @@ def test_a_withdrawal_that_was_sent_twice_leaves_the_next_place_alone(
                     if proxies[0].is_call(request, "withdraw") and not any(p.held for p in proxies)
                     else None
                 )
-            assert remote.FairLock(name).acquire(timeout=0.1) is False
-            (slow,) = [proxy for proxy in proxies if proxy.held]
+            cancellation = fencedlock.Cancellation()
+            leaver = threading.Thread(
+                target=wait_until_cancelled, args=(remote.FairLock(name), cancellation)
+            )
+            leaver.start()
+            eventually(lambda: client.inspect(name).waiters)
+            cancellation.cancel()
+            leaver.join()
+            (slow,) = eventually(lambda: [proxy for proxy in proxies if proxy.held])
             eventually(lambda: client.inspect(name).waiters == ())
             waiter.tell("acquire", name)
             (place,) = eventually(lambda: client.inspect(name).waiters)
@@ -331,11 +288,12 @@ class TestUsers:
         with waiting.RLock("y"):
             pass
         clients = [each._state.backend.connections for each in (client, waiting)]  # type: ignore[attr-defined]
-        tokens = [each._auth_token for each in clients]
         waiter.tell("acquire", "x")
         eventually(lambda: lock.info().waiters)
+        clients[1]._auth_token = "expired.1"  # the polls of the waiter keep its real token valid
+        tokens = [each._auth_token for each in clients]
         # Authentication tokens last for a second unless they are used. Renewals are sent every 10
-        # seconds, or every 3.3 seconds.
+        # seconds.
         until = time.monotonic() + 11
         while time.monotonic() < until:
             lock.ensure_held()
@@ -396,8 +354,9 @@ CROWD = 300
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("long_waiter_leases")
 @pytest.mark.timeout(400)  # enough even if eight busy processes run at the same time
-def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection(
+def test_hundreds_of_waiting_claims_need_one_stream_two_leases_and_one_connection(
     backend: EtcdServer, connect: Connect, contender: NewContender, name: str
 ) -> None:
     holding = contender("process", connect(backend.url, ttl=60))
@@ -407,7 +366,6 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
     assert connections_to(backend.port) == 0
     leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
-    watcher = crowd._state.backend.session.watcher  # type: ignore[attr-defined]
     before = threading.active_count()
     old_limit = threading.stack_size(256 * 1024)
     waiters = [threading.Thread(target=visit, args=(crowd.FairLock(each),)) for each in names]
@@ -415,17 +373,15 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
     for waiter in waiters:
         waiter.start()
     eventually(
-        lambda: (
-            len(watcher._watches) == CROWD
-            and all(watch.queue.revision for watch in watcher._watches.values())
-        ),
-        200,
+        lambda: sum(claim.has_queued for claim in crowd._state.registered_claims()) == CROWD, 200
     )
+    eventually(lambda: session_of(crowd).inbox.is_open)
     # On a busy machine a late response has the channel replaced, and the old one lives on a while.
     eventually(lambda: connections_to(backend.port) == 1)
     assert len(crowd._state.backend.connections._channels) == 1  # type: ignore[attr-defined]
-    assert len(crowd._state.backend.connections._streams) == 1  # type: ignore[attr-defined]
-    assert len(set(backend.ctl("lease", "list").split()[3:]) - leases) == 1
+    eventually(lambda: len(session_of(crowd).connections._streams) == 1)
+    # One lease is for the waiting entries, and one for the holds that they will become.
+    assert len(set(backend.ctl("lease", "list").split()[3:]) - leases) == 2
 
     def ours() -> set[str]:
         return {
@@ -435,8 +391,9 @@ def test_hundreds_of_waiting_claims_need_one_stream_one_lease_and_one_connection
         }
 
     # The heartbeat's thread starts with the first renewal.
-    eventually(lambda: ours() == {"fencedlock-watcher", "fencedlock-heartbeat"})
-    assert threading.active_count() - len(waiters) - before <= 4  # gRPC has two for the stream
+    eventually(lambda: ours() == {"fencedlock-inbox", "fencedlock-heartbeat"})
+    # gRPC has two threads for the stream, and more while a lease is being renewed.
+    eventually(lambda: threading.active_count() - len(waiters) - before <= 4)
     for each in names:
         holding.ask("release", each)
     for waiter in waiters:
@@ -560,36 +517,9 @@ def test_what_depends_on_a_lease_is_not_forgotten_while_a_renewal_may_still_succ
         lock.release()
 
 
-def test_nobody_is_passed_over_between_two_streams_of_events(
-    client: fencedlock.Client,
-    backend: EtcdServer,
-    connect: Connect,
-    name: str,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """By what was known before, a lock may seem free, and its waiters dead."""
-    waiting: Any = connect(backend.url, ttl=10)
-    watcher, keys = (
-        waiting._state.backend.session.watcher,
-        waiting._state.backend.bind_lock(name).keys,
-    )
-    with client.RLock(name):
-        waiter = threading.Thread(target=visit, args=(waiting.FairLock(name),))
-        waiter.start()
-        eventually(lambda: watcher.follows(keys))
-        again = threading.Event()
-        monkeypatch.setattr(watcher, "_read_until_cut", lambda: again.wait(60))
-        watcher._responses.cancel()
-        eventually(lambda: not watcher.follows(keys))
-        monkeypatch.undo()
-        again.set()
-    waiter.join(60)
-    assert not waiter.is_alive()
-
-
 def test_foreign_keys_hide_no_lock(etcd_server: EtcdServer, connect: Connect) -> None:
     client = connect(etcd_server.url, namespace="foreign")
-    for key in ("/holder", "/queue/1", "a/holder"):
+    for key in ("/mark", "/queue/1", "a/mark", "b/queue/1"):
         etcd_server.ctl("put", f"foreign/locks/{key}", "nonsense")
     with client.RLock("x"):
         assert [info.name for info in client.locks()] == ["x"]
@@ -610,18 +540,16 @@ def test_behind_a_grpc_proxy(
         try:
             client = connect(f"etcd://{address}")
             eventually(partial(reaches, client), 60)
-            backend: Any = client._state.backend
-            other = contender("thread", client)
+            remote = connect(f"etcd://{address}")
+            other = contender("thread", remote)
             for lock in (client.FairLock(f"{name}/{number}") for number in range(2)):
                 with lock:
                     lock.renew()
                     queue_up(client, lock.name, other)
-                    eventually(
-                        partial(backend.session.watcher.follows, backend.bind_lock(lock.name).keys),
-                        20,
-                    )
+                    eventually(lambda: session_of(remote).inbox.is_open, 20)
                 assert other.answer(20)
                 other.ask("release", lock.name)
+            remote.close()
             client.close()
         finally:
             process.kill()

@@ -1,162 +1,146 @@
-"""When a client asks for a free lock. The tests are pure: they use only events, and no server."""
+"""Which waiters of a queue may enter. The tests are pure, and need no server."""
 
 from __future__ import annotations
 
-from fencedlock._backends.etcd.queues import LockQueue
-from fencedlock._backends.etcd.turns import GRACE_SECONDS, SUSPICION_SECONDS
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fencedlock._backends.etcd.entries import THIS_WRITE, Entry, EntryValue, Queue
+from fencedlock._backends.etcd.keys import lock_keys
+from fencedlock._core.shared_locks import READ, WRITE, Limit, PermitRequest
+
+KEYS = lock_keys("ns", "x")
+READER = PermitRequest(READ)
+WRITER = PermitRequest(WRITE)
 
 
-def make_queue(*claim_ids: str, held: bool = True, ours: str = "") -> LockQueue:
-    made = LockQueue()
-    made.read(10, held=held, claim_ids=claim_ids, now=0.0)
-    for claim_id in ours:
-        made.wait(claim_id)
-    return made
+def permits(count: int, limit: int) -> PermitRequest:
+    return PermitRequest(count, Limit(limit))
 
 
-def test_the_head_is_called_when_the_lock_is_free() -> None:
-    queue = make_queue("a", "b", ours="ab")
-    assert queue.next(1.0) == (None, None)
-    queue.freed(1.0)
-    assert queue.next(1.0).claim_id == "a"
-    assert not queue.may_pass_over("a")
+def waiter(owner: str, request: PermitRequest | None = None) -> EntryValue:
+    return EntryValue(0, owner, request, None, None, 1, 0, None, "host/1/1")
 
 
-def test_it_is_called_again_when_nothing_came_of_it() -> None:
-    queue = make_queue("a", held=False, ours="a")
-    assert queue.next(1.0) == ("a", 1.0 + GRACE_SECONDS)
-    assert queue.next(1.1) == (None, 1.0 + GRACE_SECONDS)
-    assert queue.next(1.0 + GRACE_SECONDS).claim_id == "a"
-    queue.left("a", 11)
-    queue.placed("a", 12, [], are_all=True)
-    assert queue.next(1.1 + GRACE_SECONDS).claim_id == "a"
+def holder(owner: str, request: PermitRequest | None = None) -> EntryValue:
+    """Return a holder whose hold does not count as long-running, however slow the test is."""
+    since_ms = int(time.time() + 3600) * 1000
+    return waiter(owner, request)._replace(entered_at=THIS_WRITE, since_ms=since_ms)
 
 
-def test_a_head_of_another_client_has_its_time_and_is_suspected_then() -> None:
-    queue = make_queue("x", "y", "a", ours="a")
-    queue.freed(5.0)
-    assert queue.next(5.0) == (None, 5.0 + 2 * GRACE_SECONDS)
-    assert not queue.may_pass_over("a")
-    assert queue.next(5.0 + 2 * GRACE_SECONDS).claim_id == "a"
-    assert queue.may_pass_over("a")
-    queue.held_by("a", 11)
-    queue.give_up("a")
-    queue.placed("a2", 12, ["x", "y"], are_all=True)
-    queue.wait("a2")
-    queue.freed(9.0)
-    assert queue.next(9.0).claim_id == "a2", (
-        "a claim that has missed a turn is not waited for again"
-    )
+def queue_of(*values: EntryValue | None) -> Queue:
+    """Return a queue with these entries, oldest first. None stands for a key of Go's ``Mutex``."""
+    kvs: list[Any] = [
+        SimpleNamespace(
+            key=KEYS.queue + b"%d" % (99 - revision),  # the keys sort in the opposite order
+            value=b"" if value is None else value.encode(),
+            create_revision=revision,
+            mod_revision=revision,
+            lease=1,
+        )
+        for revision, value in enumerate(values, 1)
+    ]
+    return Queue(KEYS, reversed(kvs), None)
 
 
-def test_who_was_passed_over_by_others_is_suspected_too() -> None:
-    queue = make_queue("dead", "x", "a", ours="a")
-    queue.freed(1.0)
-    queue.held_by("x", 11)
-    queue.freed(2.0)
-    assert queue.next(2.0).claim_id == "a"
+def owners(entries: list[Entry]) -> str:
+    return " ".join([each.value.owner for each in entries])
 
 
-def test_a_response_that_is_older_than_events_is_understood_with_them() -> None:
-    queue = make_queue("x", ours="a")
-    queue.held_by("x", 12)
-    queue.left("y", 14)
-    queue.placed("a", 11, ["x", "y"], are_all=True)
-    queue.freed(2.0)
-    assert queue.next(2.0).claim_id == "a", "x and y have left since then"
-    queue.placed("a", 10, ["x", "y"], are_all=True)
-    assert queue.next(2.0 + GRACE_SECONDS).claim_id == "a", "it is older than what was read"
+def admitted(*values: EntryValue | None) -> str:
+    return owners(queue_of(*values).admitted())
 
 
-def test_a_response_that_is_newer_than_what_is_read_afterwards_counts() -> None:
-    queue = LockQueue()
-    for revision, ahead in [(11, ["x"]), (15, ["x", "b", "y"]), (13, ["x", "b"])]:
-        queue.placed(f"a{revision}", revision, ahead, are_all=True)
-    queue.wait("a15")
-    queue.read(12, held=True, claim_ids=["x", "a11"], now=0.0)
-    queue.held_by("x", 16)
-    queue.held_by("b", 18)
-    queue.freed(1.0)
-    assert queue.next(1.0) == (None, 1.0 + GRACE_SECONDS), "y is before a15"
-    queue.held_by("y", 20)
-    queue.freed(2.0)
-    assert queue.next(2.0).claim_id == "a15"
+def test_an_exclusive_lock_admits_its_oldest_entry() -> None:
+    assert admitted() == ""
+    assert admitted(waiter("a"), waiter("b")) == "a"
+    assert admitted(holder("a"), waiter("b")) == ""
 
 
-def test_all_is_read_anew_when_too_much_has_happened_since_a_response() -> None:
-    queue = make_queue("x", ours="a")
-    for number in range(100):
-        queue.left(f"y{number}", 20 + number)
-    assert not queue.placed("a", 30, ["x"], are_all=True)
-    assert queue.placed("a", 80, ["x"], are_all=True)
+def test_a_key_without_a_value_holds_the_lock_as_soon_as_it_is_the_oldest() -> None:
+    assert admitted(None, waiter("a")) == ""
+    assert owners(queue_of(None, waiter("a")).holders) == "foreign"
+    assert admitted(waiter("a"), None) == "a"
+    assert queue_of(waiter("a"), None).holders == []
 
 
-def test_nobody_is_passed_over_while_not_all_are_known() -> None:
-    queue = make_queue(ours="a")
-    queue.placed("a", 11, ["dead"], are_all=False)
-    queue.freed(1.0)
-    assert queue.next(1.0 + GRACE_SECONDS).claim_id == "a"
-    assert not queue.may_pass_over("a")
-    queue.placed("a", 12, ["dead"], are_all=True)
-    assert queue.may_pass_over("a")
+def test_permits_are_admitted_up_to_the_limit() -> None:
+    one = permits(1, 3)
+    assert admitted(holder("a", one), *[waiter(each, one) for each in "bcd"]) == "b c"
 
 
-def test_our_own_waiters_keep_their_places_behind_more_than_we_are_told_of() -> None:
-    queue = make_queue("x", "a", ours="ab")
-    queue.placed("b", 12, ["x"], are_all=False)
-    queue.held_by("x", 13)
-    queue.freed(2.0)
-    assert queue.next(2.0).claim_id == "a"
-    queue.held_by("a", 15)
-    queue.give_up("a")
-    queue.freed(3.0)
-    assert queue.next(3.0).claim_id == "b"
+def test_a_waiter_without_room_stops_smaller_ones_behind_it() -> None:
+    one, three = permits(1, 3), permits(3, 3)
+    assert admitted(holder("a", one), waiter("b", three), waiter("c", one)) == ""
 
 
-def test_nothing_is_said_while_nothing_is_known() -> None:
-    queue = make_queue("a", held=False, ours="a")
-    queue.forget()
-    assert queue.next(1.0) == (None, None)
-    assert not queue.may_pass_over("a")
-    queue.read(20, held=False, claim_ids=["x", "a"], now=3.0)
-    assert queue.next(3.0) == (None, 3.0 + GRACE_SECONDS)
-    assert queue.next(3.0 + GRACE_SECONDS).claim_id == "a"
+def test_a_younger_holder_counts() -> None:
+    assert admitted(waiter("a", permits(1, 1)), holder("b", permits(1, 2))) == ""
+    assert admitted(waiter("a", WRITER), holder("b", READER)) == ""
 
 
-def test_the_claims_of_one_process_have_one_turn_together() -> None:
-    """They die together, too."""
-    queue = make_queue("dead/1/x", "dead/2/y", "dead/3/z", "other/1/x", "a", held=False)
-    queue.wait("a")
-    assert queue.next(0.0) == (None, 2 * GRACE_SECONDS)
+def test_a_larger_limit_overtakes_only_a_waiter_that_older_holders_keep_out() -> None:
+    small, large = permits(1, 1), permits(1, 3)
+    assert admitted(holder("a", small), waiter("b", small), waiter("c", large)) == "c"
+    younger = holder("b", large)
+    assert admitted(waiter("a", small), younger, waiter("c", large)) == ""
+    long_running = younger._replace(since_ms=0)
+    assert admitted(waiter("a", small), long_running, waiter("c", large)) == "c"
 
 
-def test_whose_turn_comes_after_that_of_the_dead_has_its_whole_time() -> None:
-    queue = make_queue("dead/1/x", "a", "b", held=False, ours="a")
-    assert queue.next(5.0).claim_id == "a"
-    queue.give_up("a")
-    queue.left("a", 11)
-    queue.wait("c")
-    queue.placed("c", 12, ["dead/1/x", "b"], are_all=True)
-    assert queue.next(5.0) == (None, 5.0 + GRACE_SECONDS), "b had no turn before"
+def test_readers_are_admitted_together_up_to_the_next_writer() -> None:
+    behind = [waiter("b", READER), waiter("c", READER), waiter("d", WRITER), waiter("e", READER)]
+    assert admitted(*behind) == "b c"
+    assert admitted(holder("a", READER), *behind) == "b c"
+    assert admitted(holder("a", WRITER), *behind) == ""
+    assert admitted(waiter("a", WRITER), *behind) == "a"
 
 
-def test_a_hold_whose_event_is_under_way_is_nobody_s_turn() -> None:
-    queue = make_queue("x", "a", held=False, ours="a")
-    queue.heard_of_hold(11)
-    assert queue.next(60.0) == (None, None)
-    queue.heard_of_hold(9)
-    queue.freed(61.0)
-    assert queue.next(61.0) == (None, 61.0 + GRACE_SECONDS)
+@pytest.mark.parametrize("held", [READER, WRITER], ids=["reader", "writer"])
+def test_a_reader_skips_the_queue_only_if_its_sponsor_holds_the_lock(held: PermitRequest) -> None:
+    ahead = [holder("a", held), waiter("b", WRITER)]
+    assert admitted(*ahead, waiter("c", READER._replace(sponsor="a"))) == "c"
+    assert admitted(*ahead, waiter("c", READER._replace(sponsor="b"))) == ""
 
 
-def test_who_was_slow_once_gets_another_turn_after_a_while() -> None:
-    queue = make_queue("slow", "a", held=False, ours="a")
-    assert queue.next(GRACE_SECONDS).claim_id == "a"
-    for at in (1.0, SUSPICION_SECONDS):
-        queue.freed(at)
-        assert queue.next(at).claim_id == "a"
-    queue.freed(SUSPICION_SECONDS + GRACE_SECONDS)
-    assert queue.next(SUSPICION_SECONDS + GRACE_SECONDS) == (
-        None,
-        SUSPICION_SECONDS + 2 * GRACE_SECONDS,
-    )
+@pytest.mark.parametrize("other", [waiter("b"), waiter("b", READER), None])
+def test_nobody_passes_another_kind_of_lock(other: EntryValue | None) -> None:
+    one = permits(1, 5)
+    assert admitted(holder("a", one), other, waiter("c", one)) == ""
+
+
+def test_a_newcomer_is_treated_as_the_last() -> None:
+    one = permits(1, 2)
+    newcomer = Entry(KEYS.queue + b"new", 50, 50, 1, waiter("new", one))
+    assert owners(queue_of().admitted(newcomer)) == "new"
+    assert owners(queue_of(waiter("a", one)).admitted(newcomer)) == "a new"
+    assert owners(queue_of(holder("a", one), waiter("b", one)).admitted(newcomer)) == "b"
+
+
+def test_a_removal_wakes_only_the_waiters_that_it_has_admitted() -> None:
+    def removed(value: EntryValue, revision: int) -> Entry:
+        return Entry(KEYS.queue + b"removed", revision, revision, 1, value)
+
+    exclusive = queue_of(waiter("b"), waiter("c"))
+    assert owners(exclusive.admitted_by_removal(removed(holder("a"), 0))) == "b"
+    assert owners(exclusive.admitted_by_removal(removed(waiter("d"), 50))) == ""
+    one = permits(1, 2)
+    shared = queue_of(*[waiter(each, one) for each in "bcd"])
+    assert owners(shared.admitted_by_removal(removed(holder("a", one), 0))) == "c"
+
+
+@given(st.lists(st.integers(1, 5), max_size=8), st.integers(0, 8))
+def test_with_one_limit_a_waiter_is_admitted_if_it_fits_beside_all_older_entries(
+    weights: list[int], holders: int
+) -> None:
+    fitting = [number for number in range(len(weights)) if sum(weights[: number + 1]) <= 5]
+    values = [
+        (holder if number in fitting[:holders] else waiter)(str(number), permits(weight, 5))
+        for number, weight in enumerate(weights)
+    ]
+    assert admitted(*values).split() == [str(number) for number in fitting[holders:]]

@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
-from fencedlock._backends.etcd.claiming import Claiming
+from fencedlock._backends.etcd.acquiring import ClaimRequest
+from fencedlock._backends.etcd.entries import Queue
+from tests.backends.etcd.internals import session_of
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
@@ -19,17 +21,18 @@ def test_a_reader_s_token_is_above_a_writer_that_came_and_went(
     etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = (connect(etcd_server.url).RWLock(name) for _ in "12")
-    send = Claiming.send
+    send = ClaimRequest._send_join
     written = []
 
-    def late(*arguments: Any) -> Any:
-        monkeypatch.undo()
-        theirs.read.release()
-        written.append(visit(theirs.write).value)
-        return send(*arguments)
+    def late(request: ClaimRequest, queue: Queue, *arguments: Any) -> Any:
+        if queue.holders:  # the claim has decided to share the token of the other reader
+            monkeypatch.undo()
+            theirs.read.release()
+            written.append(visit(theirs.write).value)
+        return send(request, queue, *arguments)
 
     theirs.read.acquire()
-    monkeypatch.setattr(Claiming, "send", late)
+    monkeypatch.setattr(ClaimRequest, "_send_join", late)
     assert visit(ours.read).value > written[0]
 
 
@@ -41,20 +44,19 @@ def test_a_slow_client_does_not_starve(
     slow, fast = connect(etcd_server.url), connect(etcd_server.url)
     ours: Any = slow.Semaphore(name, 100) if kind == "semaphore" else slow.RWLock(name).write
     theirs: Any = fast.Semaphore(name, 100) if kind == "semaphore" else fast.RWLock(name).read
-    slow_backend: Any = slow._state.backend
-    send = Claiming.send
+    send = ClaimRequest._send
     done = threading.Event()
 
-    def late(claiming: Claiming, *arguments: Any) -> Any:
-        time.sleep(0.4 * (claiming.session is slow_backend.session))
-        return send(claiming, *arguments)
+    def late(request: ClaimRequest, *arguments: Any, **options: Any) -> Any:
+        time.sleep(0.4 * (request._session is session_of(slow)))
+        return send(request, *arguments, **options)
 
     def hammer() -> None:
         while not done.is_set():
             with theirs:
                 time.sleep(0.02)
 
-    monkeypatch.setattr(Claiming, "send", late)
+    monkeypatch.setattr(ClaimRequest, "_send", late)
     with ThreadPoolExecutor() as threads:
         others = [threads.submit(hammer) for _ in range(4)]
         try:

@@ -11,52 +11,85 @@ from hypothesis import strategies as st
 
 from fencedlock import BackendError, ConfigurationError
 from fencedlock._backends.etcd.connect import settings_of
+from fencedlock._backends.etcd.entries import EntryValue, Expiry, read_value
 from fencedlock._backends.etcd.keys import (
     FloorHistory,
-    HolderValue,
     after,
-    first_values_of,
-    holder_value,
     lock_keys,
     locks_prefix,
     name_of,
-    read_holder,
 )
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._backends.urls import parsed
+from fencedlock._core.shared_locks import WRITE, Allocation, Limit, PermitRequest
 
 names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=50)
+numbers = st.integers(0, 2**63)
+operations = st.integers(0, 10**10 - 1)
+claim_ids = st.text("0123456789abcdef_-./", min_size=1, max_size=20)
+requests = st.builds(
+    PermitRequest, st.integers(WRITE, 1000), st.builds(Limit, numbers), st.just("") | claim_ids
+)
+allocations = st.builds(Allocation, numbers, numbers, st.lists(numbers, max_size=3).map(tuple))
+values = st.builds(
+    EntryValue,
+    operation=operations,
+    owner=claim_ids,
+    request=st.none() | requests,
+    entered_at=st.none() | numbers,
+    allocation=st.none() | allocations,
+    depth=st.integers(1, 1000),
+    since_ms=numbers,
+    expiry=st.none() | st.builds(Expiry, numbers, numbers),
+    holder=st.just("") | names,
+)
 
 
 @given(names, names)
 def test_two_names_never_share_a_key_and_prefixes_are_kept(one: str, two: str) -> None:
     keys = lock_keys("ns", one)
-    assert keys.floor < keys.grant < keys.holder < keys.queue < keys.queue_end <= keys.withdrawn
-    assert name_of("ns", keys.holder) == name_of("ns", keys.place_of("a/1/1", 2)) == one
-    assert name_of("ns", keys.grant) is None
+    entry = keys.queue + b"client-1"
+    # One range from the floor to the end of the queue reads all keys except the cutoffs.
+    assert keys.cutoff_of(b"client") < keys.floor < keys.mark < keys.mark_of(9) < keys.mark_of(10)
+    assert keys.mark_of(10) < keys.queue < entry < keys.queue_end
+    assert name_of("ns", entry) == one
+    for key in (keys.cutoff_of(b"client"), keys.floor, keys.mark, keys.mark_of(0)):
+        assert name_of("ns", key) is None
     if one != two:
         assert keys != lock_keys("ns", two)
         own = locks_prefix("ns", two) + b"/"
-        assert not keys.holder.startswith(own)
+        assert not entry.startswith(own)
     start = locks_prefix("ns", one)
-    assert start <= lock_keys("ns", one + two).holder < after(start)
+    assert start <= lock_keys("ns", one + two).queue < after(start)
 
 
-@given(st.integers(0, 10**9), st.integers(0, 10**9), st.integers(1, 1000))
-def test_a_later_operation_has_a_greater_value(one: int, two: int, depth: int) -> None:
-    values = [holder_value(operation, "c/1/1", depth, "host/1/1", 7) for operation in (one, two)]
-    assert (values[0] < values[1]) == (one < two)
-    assert read_holder(values[0]) == HolderValue(one, "c/1/1", depth, "host/1/1", 7)
-    first, last = first_values_of("c/1/1")
-    assert (first < values[0] < last) == (one == 0)
-    assert not first < holder_value(0, "c/1/11", depth, "h", 7) < last
+@given(values)
+def test_a_value_is_read_as_it_was_written(value: EntryValue) -> None:
+    assert read_value(value.encode()) == value
 
 
-@pytest.mark.parametrize("value", [b"", b"x", b"1 2 x 4", b"\xff \xff 1 x"])
-def test_a_holder_that_is_none(value: bytes) -> None:
-    with pytest.raises(BackendError):
-        read_holder(value)
+@given(values, values)
+def test_a_later_operation_has_a_greater_value(one: EntryValue, two: EntryValue) -> None:
+    """A write of a hold compares the stored value with the number of its own operation."""
+    assert (one.encode() < b"%010d" % two.operation) == (one.operation < two.operation)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"",
+        b"x",
+        b"0000000000 c/1/1 - - - 1 0 - \xff",
+        b"0000000000 c/1/1 1 - - 1 0 - host",
+        b"0000000000 c/1/1 - x - 1 0 - host",
+        b"0000000000 c/1/1 - 5 x 1 0 - host",
+        b"0000000000 c/1/1 - 5 - 1 0 1,2,3 host",
+    ],
+)
+def test_a_malformed_value_is_an_error(value: bytes) -> None:
+    with pytest.raises(BackendError, match="has a value that fencedlock did not write"):
+        read_value(value)
 
 
 @given(st.lists(st.integers(1, 10**15), max_size=4), st.integers(1, 1000))
@@ -77,7 +110,6 @@ def test_floors_keep_the_tokens_of_holds_and_raise_the_next(
     tokens.append((revision, floors.token_of(revision)))
     for granted_at, token in tokens:
         assert floors.token_of(granted_at) == token
-        assert floors.revision_of(token) == granted_at
     assert [token for _, token in tokens] == sorted({token for _, token in tokens})
 
 

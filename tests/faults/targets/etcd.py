@@ -64,7 +64,6 @@ class EtcdTarget(Target):
             self.lease_seconds,
             expiry_seconds=self.expiry_seconds,
             precision_seconds=1.0,
-            grace_seconds=0.2,
         )
 
     def _make_members(self, kind: str) -> list[EtcdServer]:

@@ -1,0 +1,309 @@
+"""How a claim joins the queue of a lock, enters, and withdraws.
+
+Each transaction ends by reading the queue, and the next step depends only on what was read. It
+therefore does not matter whether a transaction has succeeded, or an earlier copy of it.
+
+A request may be executed long after its sender has given up. Every write of an existing entry
+compares a revision of that entry, so a late copy has no effect. A join has no revision to compare.
+It requires instead that the client's *cutoff* key has not been written since the join was sent.
+After a join without a response, the client writes that key before it does anything else.
+"""
+
+from __future__ import annotations
+
+import time
+
+from fencedlock._backends.etcd.claim_state import claim_state_of
+from fencedlock._backends.etcd.connections import LeaseGoneError
+from fencedlock._backends.etcd.entries import THIS_WRITE, Entry, EntryValue, Queue
+from fencedlock._backends.etcd.grants import Plan, follows_abandoned_hold, marks_of, plan_for
+from fencedlock._backends.etcd.leases import CUTOFF_SECONDS, MARK_SECONDS
+from fencedlock._backends.etcd.message_types import Operation, TxnResponse
+from fencedlock._backends.etcd.messages import (
+    created_at,
+    grouped,
+    modified_at,
+    none_created_before,
+    none_created_since,
+    put,
+    unmodified_since,
+    when,
+)
+from fencedlock._backends.etcd.queueing import QueueRequests
+from fencedlock._backends.etcd.waiter_leases import JOIN_SECONDS, WAITER_TTL_SECONDS, WaiterLease
+from fencedlock._core.claims import Claim, client_id_of
+from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
+from fencedlock._core.shared_locks import refusal
+from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError, BackendUnavailableError
+
+RECHECK_SECONDS = 30.0
+"""The interval at which a claimant sends a request although nothing has woken it."""
+
+MAX_STEPS = 10
+"""The number of transactions after which a request also ends because of its timeout.
+
+Each step of a claim fails only if another claim has made a step, so further steps are rare.
+"""
+
+
+class ClaimRequest:
+    """One call of ``BoundLock.acquire``, which may need several transactions.
+
+    Args:
+        requests: The lock.
+        claim: The claim, which already has a lease for its hold.
+        join: Whether the claim waits in the queue if the lock is not free.
+        give_up_at: When to stop waiting for the server.
+    """
+
+    def __init__(
+        self, requests: QueueRequests, claim: Claim, *, join: bool, give_up_at: float
+    ) -> None:
+        self._requests = requests
+        self._session = requests.session
+        self._keys = requests.keys
+        self._claim = claim
+        self._state = claim_state_of(claim)
+        self._join = join
+        self._give_up_at = give_up_at
+        self._joins = 0
+        """How many transactions of this call have tried to create the entry."""
+
+    def run(self) -> ClaimResponse:
+        """Send transactions until the claim holds the lock, waits, or has found the lock busy."""
+        outcome: Queue | ClaimResponse = self._first_step()
+        steps = 1
+        while isinstance(outcome, Queue):
+            if steps > MAX_STEPS and now_seconds() >= self._give_up_at:
+                raise BackendUnavailableError(
+                    "the lock's queue changed faster than this client could follow. Check that "
+                    "etcd is not overloaded"
+                )
+            outcome = self._next_step(outcome)
+            steps += 1
+        return outcome
+
+    def _first_step(self) -> Queue | ClaimResponse:
+        state = self._state
+        if state.join_in_flight:
+            return self._cut_off_joins()
+        if state.entry is None:
+            if not state.key:
+                state.take_name(self._session.names, self._keys.queue)
+            # A free lock must not pay for the lease of waiters, so it is used only if it is ready.
+            lease = self._session.waiter_leases.fresh(self._claim, JOIN_SECONDS)
+            return self._send_join(Queue(self._keys, (), None), lease if self._join else None)
+        if self._claim.shared is None and not state.entry.holds:
+            return self._enter(state.entry, Plan(None, []))  # most likely it was woken
+        return self._seen(self._requests.read(self._give_up_at))
+
+    def _next_step(self, queue: Queue) -> Queue | ClaimResponse:
+        entry = self._state.entry
+        if self._state.join_in_flight:
+            return self._cut_off_joins()
+        if entry is not None and entry.holds:
+            if entry.lease == self._state.lease.id:
+                return grant_of(self._claim, entry, queue)
+            # An earlier request has entered, under a lease that has expired by the local clock.
+            return self._seen(self._requests.remove_unused(entry, self._give_up_at))
+        if self._session.expiries.end_if_overdue(queue, self._give_up_at):
+            return self._seen(self._requests.read(self._give_up_at))
+        self._report_holders(queue)
+        return self._step_outside(queue) if entry is None else self._step_in_queue(entry, queue)
+
+    def _step_outside(self, queue: Queue) -> Queue | ClaimResponse:
+        """Take the next step for a claim that has no entry."""
+        if queue.find(self._state.key) is not None:
+            # Processes that were restored from the same snapshot choose the same names.
+            self._state.take_name(self._session.names, self._keys.queue)
+        newcomer = self._newcomer(queue)
+        has_room = newcomer in queue.admitted(newcomer)
+        if not (has_room or self._join):
+            self._state.drop_key(self._session.names)
+            return Busy(self._claim.holder_id)
+        # A claim that has lost a race takes a place, so that later claims leave room for it.
+        has_lost_race = self._joins > 1 and self._claim.shared is not None
+        lease = self._waiter_lease() if self._join or has_lost_race else None
+        return self._send_join(queue if has_room else Queue(self._keys, (), None), lease)
+
+    def _step_in_queue(self, entry: Entry, queue: Queue) -> Queue | ClaimResponse:
+        """Take the next step for a claim whose entry waits."""
+        admitted = queue.admitted()
+        if entry in admitted:
+            return self._enter(entry, plan_for(entry, queue, admitted))
+        if not self._join:
+            return self._seen(self._requests.remove_unused(entry, self._give_up_at))
+        lease = self._waiter_lease()
+        value = self._waiting_value()
+        if entry.lease != lease.id or entry.value.limit != value.limit:
+            rewrite = put(entry.key, value.encode(), lease.id)
+            return self._send([when([modified_at(entry.modified_at, entry.key)], [rewrite])])
+        ahead = queue.position_of(entry)
+        if self._claim.shared is None:
+            self._state.waits_behind(queue.key_at(ahead - 1))
+        position = max(0, ahead - len(queue.holders))
+        return waiting(is_notified=self._session.inbox.is_open, position=position)
+
+    # --- transactions
+
+    def _send_join(self, queue: Queue, lease: WaiterLease | None) -> Queue | Gone:
+        """Enter if nobody has joined since this queue was read, or else wait under this lease."""
+        state = self._state
+        keys = self._keys
+        newcomer = self._newcomer(queue)
+        plan = plan_for(newcomer, queue, queue.admitted(newcomer))
+        is_last = none_created_since(queue.revision, keys.queue, keys.queue_end)
+        append = []
+        if lease is not None:
+            state.use_waiter_lease(lease)
+            append.append(put(state.key, newcomer.value.encode(), lease.id))
+        enter_or_append = when([is_last, *plan.conditions], self._grant_writes(plan), append)
+        cutoff = keys.cutoff_of(self._session.client)
+        is_in_time = unmodified_since(self._session.highest_revision, cutoff)
+        join = when([is_in_time, created_at(0, state.key)], [enter_or_append])
+        # This thread sets the flag and then reads ``closed``. A withdrawing thread works in the
+        # opposite order, so either nothing is sent, or the withdrawal writes the cutoff.
+        state.begin_join()
+        if self._claim.closed:
+            state.end_join()
+            return Gone()
+        self._joins += 1
+        return self._send([join], ends_join=True)
+
+    def _enter(self, entry: Entry, plan: Plan) -> Queue:
+        """Turn the waiting entry into a holder."""
+        keys = self._keys
+        conditions = [modified_at(entry.modified_at, entry.key), *plan.conditions]
+        if self._claim.shared is None:  # it may not have read the queue since it was woken
+            conditions.append(none_created_before(entry.created_at, keys.queue, keys.queue_end))
+        return self._send([when(conditions, self._grant_writes(plan))])
+
+    def _cut_off_joins(self) -> Queue:
+        at_least = self._session.highest_revision
+        response = cut_off_joins(self._requests, self._give_up_at)
+        queue = self._seen(self._requests.queue_in(response))
+        self._state.end_join()
+        self._session.saw_revision(response, at_least)
+        return queue
+
+    def _send(self, operations: list[Operation], *, ends_join: bool = False) -> Queue:
+        at_least = self._session.highest_revision
+        response, sent = self._requests.send(operations, self._give_up_at)
+        queue = self._seen(self._requests.queue_in(response))
+        if ends_join and sent == 1:  # otherwise another copy may still be executed
+            self._state.end_join()
+        self._session.saw_revision(response, at_least)
+        return queue
+
+    def _seen(self, queue: Queue) -> Queue:
+        self._state.saw(own_entry(self._claim, queue))
+        return queue
+
+    # --- values
+
+    def _waiting_value(self) -> EntryValue:
+        claim = self._claim
+        request = None if claim.shared is None else claim.shared.request
+        return EntryValue(0, claim.id, request, None, None, 1, 0, None, claim.owner.holder)
+
+    def _newcomer(self, queue: Queue) -> Entry:
+        """Return the entry that the claim would have if it joined this queue."""
+        revision = queue.revision + 1
+        return Entry(self._state.key, revision, revision, 0, self._waiting_value())
+
+    def _grant_writes(self, plan: Plan) -> list[Operation]:
+        value = self._waiting_value()._replace(
+            entered_at=THIS_WRITE, allocation=plan.allocation, since_ms=time.time_ns() // 1_000_000
+        )
+        mark_lease = self._session.leases.shared_id(MARK_SECONDS, self._give_up_at - now_seconds())
+        marks = [put(key, b"", mark_lease) for key in marks_of(self._keys, value)]
+        return [put(self._state.key, value.encode(), self._state.lease.id), *grouped(marks)]
+
+    def _waiter_lease(self) -> WaiterLease:
+        lease = self._session.waiter_leases.obtain(self._claim, self._give_up_at)
+        self._state.use_waiter_lease(lease)
+        return lease
+
+    def _report_holders(self, queue: Queue) -> None:
+        """Tell the claim whom it waits for. Raises ConfigurationError for another kind of lock."""
+        claim = self._claim
+        if queue.kind is not None and queue.kind != claim.kind:
+            raise refusal(claim.bound.name, claim.kind, queue.kind)
+        # If one of these processes ends, the claim takes over. See ``_runtime/takeover.py``.
+        blockers = [each for each in (*queue.holders, queue.first) if each is not None]
+        claim.saw_holder(",".join(sorted({client_id_of(each.value.owner) for each in blockers})))
+        if claim.shared is not None and queue.holders:
+            claim.shared.saw_limit(queue.holders[-1].value.limit)
+
+
+def own_entry(claim: Claim, queue: Queue) -> Entry | None:
+    """Return the claim's entry in this queue. Its key may have gone to another claim."""
+    entry = queue.find(claim_state_of(claim).key)
+    return entry if entry is not None and entry.value.owner == claim.id else None
+
+
+def grant_of(claim: Claim, entry: Entry, queue: Queue) -> Grant:
+    """Record that the claim holds the lock with this entry, and return the grant."""
+    state = claim_state_of(claim)
+    grant = queue.grant_of(entry)
+    successor = None
+    if claim.shared is None:
+        successor = queue.second
+    else:
+        assert entry.value.allocation is not None
+        claim.shared.allot(grant, entry.value.allocation)
+    now = now_seconds()
+    state.record_grant(entry, successor, now)
+    is_brief = not state.lease.is_recently_renewed(now)
+    return grant, state.lease.deadline, follows_abandoned_hold(entry, queue), is_brief
+
+
+def waiting(*, is_notified: bool, position: int, is_due: bool = False) -> Waiting:
+    """Return the response for a claim that waits under a recently renewed lease.
+
+    Keepalives poll for the claim. A process that gets no notifications may be unable to start
+    threads, so there the claimant also polls, and renews the lease.
+    """
+    now = now_seconds()
+    recheck_seconds = RECHECK_SECONDS if is_notified else WAITER_TTL_SECONDS / 2
+    recheck_at = now if is_due else now + recheck_seconds
+    return Waiting(now, 0, recheck_at, ttl_seconds=WAITER_TTL_SECONDS, position=position)
+
+
+def cut_off_joins(requests: QueueRequests, give_up_at: float) -> TxnResponse:
+    """Make the joins that this client has sent so far fail, and read the queue after that."""
+    session = requests.session
+    key = requests.keys.cutoff_of(session.client)
+    lease_id = session.leases.shared_id(CUTOFF_SECONDS, give_up_at - now_seconds())
+    try:
+        response = requests.send([put(key, b"", lease_id)], give_up_at).response
+    except LeaseGoneError:  # etcd has restarted without its data
+        session.leases.forget_shared()
+        lease_id = session.leases.shared_id(CUTOFF_SECONDS, give_up_at - now_seconds())
+        response = requests.send([put(key, b"", lease_id)], give_up_at).response
+    return response
+
+
+def withdraw(requests: QueueRequests, claim: Claim, give_up_at: float) -> None:
+    """Remove the entry of a closed claim. Its claimant may still be waiting for a response."""
+    state = claim_state_of(claim)
+    if not state.join_in_flight:
+        _remove_own(requests, claim, state.entry, give_up_at)
+    else:
+        try:
+            queue = requests.queue_in(cut_off_joins(requests, give_up_at))
+        except BackendUnavailableError:
+            raise
+        except BackendError:  # An etcd that is out of space still accepts deletions.
+            _remove_own(requests, claim, own_entry(claim, requests.read(give_up_at)), give_up_at)
+            raise
+        _remove_own(requests, claim, own_entry(claim, queue), give_up_at)
+    state.give_name_back(requests.session.names)
+
+
+def _remove_own(
+    requests: QueueRequests, claim: Claim, entry: Entry | None, give_up_at: float
+) -> None:
+    while entry is not None:  # a request that was in flight may have changed the entry
+        entry = own_entry(claim, requests.remove_unused(entry, give_up_at))

@@ -1,0 +1,92 @@
+"""The requests that read a lock's queue and remove entries from it, for all kinds of claim."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from fencedlock._backends.etcd.connections import RANGE, TXN, Counted
+from fencedlock._backends.etcd.entries import Entry, Queue
+from fencedlock._backends.etcd.grants import marks_of
+from fencedlock._backends.etcd.keys import LockKeys
+from fencedlock._backends.etcd.message_types import Operation, TxnResponse
+from fencedlock._backends.etcd.messages import (
+    MAX_OPERATIONS,
+    delete,
+    get,
+    grouped,
+    has_version,
+    messages,
+    modified_at,
+    when,
+)
+from fencedlock._backends.etcd.session import EtcdSession
+from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError
+
+
+class QueueRequests:
+    """Sends the requests about one queue. The fields never change."""
+
+    __slots__ = ("keys", "read_operation", "session")
+
+    def __init__(self, session: EtcdSession, keys: LockKeys) -> None:
+        self.session: Final[EtcdSession] = session
+        self.keys: Final[LockKeys] = keys
+        self.read_operation: Final[Operation] = get(keys.floor, keys.queue_end)
+        """Reads the floor, the marks and the entries."""
+
+    def read(self, give_up_at: float) -> Queue:
+        """Read the queue. An overdue hold ends first."""
+        request = self.read_operation.request_range
+        while True:
+            response = self.session.connections.call(RANGE, request, give_up_at - now_seconds())
+            queue = Queue(self.keys, response.kvs, response.header)
+            if not self.session.expiries.end_if_overdue(queue, give_up_at):
+                return queue
+
+    def send(self, operations: Iterable[Operation], give_up_at: float) -> Counted[TxnResponse]:
+        """Run these operations and then read the queue, in one transaction."""
+        request = messages().TxnRequest(success=[*operations, self.read_operation])
+        return self.session.connections.call_counted(TXN, request, give_up_at - now_seconds())
+
+    def queue_in(self, response: TxnResponse) -> Queue:
+        """Return the queue that the last operation of a transaction has read."""
+        return Queue(self.keys, response.responses[-1].response_range.kvs, response.header)
+
+    def remove_unused(self, entry: Entry, give_up_at: float) -> Queue:
+        """Delete a waiter, or a holder that has not used its grant, unless it has changed.
+
+        A mark that existed before the grant belongs to an earlier, abandoned hold, and stays.
+        """
+        marks = marks_of(self.keys, entry.value) if entry.holds else []
+        own_marks = grouped([when([has_version(1, mark)], [delete(mark)]) for mark in marks])
+        is_unchanged = modified_at(entry.modified_at, entry.key)
+        removal = when([is_unchanged], [delete(entry.key), *own_marks])
+        queue = self.queue_in(self.send([removal], give_up_at).response)
+        self.wake_after_removal(entry, queue, give_up_at)
+        return queue
+
+    def wake_after_removal(self, removed: Entry, queue: Queue, give_up_at: float) -> None:
+        """Wake the waiters that the removal has admitted. If that fails, their polls find out."""
+        inbox = self.session.inbox
+        with suppress(BackendError):
+            operations = []
+            for waiter in queue.admitted_by_removal(removed):
+                if inbox.needs_message(waiter):
+                    operations.append(self.wake_operation(waiter))
+                else:
+                    inbox.wake_here(waiter)
+            for start in range(0, len(operations), MAX_OPERATIONS):
+                request = messages().TxnRequest(success=operations[start : start + MAX_OPERATIONS])
+                self.session.connections.call(TXN, request, give_up_at - now_seconds())
+
+    def wake_operation(self, waiter: Entry, otherwise: Iterable[Operation] = ()) -> Operation:
+        """Return the operation that sends a message to a waiter, if the waiter has not changed.
+
+        Its lease then exists too. A message that is tied to an ended lease would fail the whole
+        transaction.
+        """
+        is_unchanged = modified_at(waiter.modified_at, waiter.key)
+        return when([is_unchanged], [self.session.inbox.message_to(waiter)], otherwise)

@@ -1,0 +1,93 @@
+"""The short leases of waiting entries, which remove the waiters of a dead client from the queues.
+
+These leases do not matter for safety. A waiter enters only through a transaction that finds its
+entry, and that moves the entry to the lease for holds. A waiter whose lease has ended joins again.
+"""
+
+from __future__ import annotations
+
+from fencedlock._backends.etcd.connections import LEASE_GRANT, Connections, call_under
+from fencedlock._backends.etcd.messages import messages
+from fencedlock._core.claims import Claim, client_id_of
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import make_mutex
+
+WAITER_TTL_SECONDS = 2
+"""The length of the leases, which is the shortest that etcd grants with its default settings."""
+
+RECENT_SECONDS = WAITER_TTL_SECONDS / 4
+"""For how long after a renewal the requests and keepalives of waiters do not renew it again."""
+
+JOIN_SECONDS = WAITER_TTL_SECONDS * 2 / 3
+"""For how long after a renewal a claim joins under the lease first, and renews it afterwards."""
+
+GIVE_UP_SECONDS = 10.0
+"""After this time without a renewal, a lease is never renewed again.
+
+It is longer than the lease, because etcd restarts all leases after an election. Waiters therefore
+keep their places during a failover.
+"""
+
+
+class WaiterLease:
+    """One short lease. Any thread may call the methods, and ``_is_over`` is never cleared."""
+
+    def __init__(self, lease_id: int, renewed_at: float) -> None:
+        self.id: int = lease_id
+        self.renewed_at: float = renewed_at
+        self._is_over = False
+
+    def is_over(self, now: float) -> bool:
+        """Return True if nobody will renew the lease, so that its entries need no withdrawal."""
+        if now >= self.renewed_at + GIVE_UP_SECONDS:
+            self._is_over = True
+        return self._is_over
+
+
+class WaiterLeases:
+    """One short lease for the threads of a client, and one for each of its event loops.
+
+    A blocked event loop sends no keepalives, so its waiters leave the queues even if other loops
+    and threads keep waiting. ``_by_sender`` and ``renewed_at`` change under the reentrant mutex.
+    """
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+        self._by_sender: dict[str, WaiterLease] = {}
+        self._mutex = make_mutex()
+
+    def fresh(self, claim: Claim, max_age_seconds: float) -> WaiterLease | None:
+        """Return the lease for this claim if it was renewed recently enough. No I/O."""
+        lease = self._by_sender.get(client_id_of(claim.id))
+        now = now_seconds()
+        if lease is None or lease.is_over(now) or now >= lease.renewed_at + max_age_seconds:
+            return None
+        return lease
+
+    def obtain(
+        self, claim: Claim, give_up_at: float, max_age_seconds: float = RECENT_SECONDS
+    ) -> WaiterLease:
+        """Return the lease for this claim, renewed or replaced if needed. Raises BackendError."""
+
+        def renew_or_replace() -> WaiterLease:
+            return self.fresh(claim, max_age_seconds) or self._renew(claim, give_up_at)
+
+        return self.fresh(claim, max_age_seconds) or call_under(
+            self._mutex, give_up_at - now_seconds(), "the renewal of a lease", renew_or_replace
+        )
+
+    def _renew(self, claim: Claim, give_up_at: float) -> WaiterLease:
+        sender = client_id_of(claim.id)
+        lease = self._by_sender.get(sender)
+        now = now_seconds()
+        is_usable = lease is not None and not lease.is_over(now)
+        if lease and is_usable and self._connections.keep_alive_once(lease.id, give_up_at - now):
+            lease.renewed_at = now
+            return lease
+        now = now_seconds()
+        request = messages().LeaseGrantRequest(TTL=WAITER_TTL_SECONDS)
+        lease = WaiterLease(self._connections.call(LEASE_GRANT, request, give_up_at - now).ID, now)
+        known = self._by_sender.copy()
+        in_use = {other: each for other, each in known.items() if not each.is_over(now)}
+        self._by_sender = in_use | {sender: lease}
+        return lease

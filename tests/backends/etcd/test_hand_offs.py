@@ -1,0 +1,258 @@
+"""The lock reaches the next waiter, although messages are lost or other waiters are stuck."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock._api.handle import handle_of
+from fencedlock._backends.etcd import acquiring
+from fencedlock._backends.etcd.claim_state import claim_state_of
+from fencedlock._backends.etcd.connections import TXN
+from fencedlock._backends.etcd.inbox import Inbox
+from fencedlock._backends.etcd.message_types import WatchResponse
+from fencedlock._backends.etcd.messages import delete, messages
+from fencedlock._platform import liveness
+from tests.backends.etcd.internals import (
+    add_dead_waiters,
+    entries_of,
+    grant_lease,
+    session_of,
+    write_entry,
+)
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect, NewContender, NewEtcd
+from tests.support.waiting import eventually, queue_up
+
+
+@pytest.fixture
+def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
+    return connect(backend.url, ttl=600)
+
+
+@pytest.fixture
+def remote(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
+    """Another client, whose waiters are woken by messages."""
+    return connect(backend.url, ttl=600)
+
+
+@pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
+def test_a_killed_waiter_on_this_host_is_removed_and_has_abandoned_nothing(
+    backend: EtcdServer, client: fencedlock.Client, contender: NewContender, name: str
+) -> None:
+    doomed, survivor = contender("process", client), contender("thread", client)
+    with client.FairLock(name):
+        queue_up(client, name, doomed)
+        (entry,) = eventually(lambda: entries_of(backend, name)[1:])
+        doomed.freeze()
+        # With this lease, only a takeover can remove the entry before the test ends.
+        write_entry(backend, entry.key, entry.value, grant_lease(backend, 600))
+        queue_up(client, name, survivor)
+    doomed.kill()  # the release has already sent its message to this waiter
+    assert survivor.answer() is True
+    assert survivor.ask("abandoned", name) is False
+    assert client.inspect(name).waiters == ()
+    survivor.ask("release", name)
+
+
+def test_a_blocked_event_loop_does_not_block_a_thread_of_its_client(
+    client: fencedlock.Client, remote: fencedlock.Client, contender: NewContender, name: str
+) -> None:
+    is_blocked, may_continue = threading.Event(), threading.Event()
+
+    async def take() -> int:
+        async with fencedlock.asyncio.FairLock(name, client=remote) as token:
+            return int(token)
+
+    async def wait_and_block() -> int:
+        task = asyncio.create_task(take())
+        await asyncio.to_thread(eventually, lambda: client.inspect(name).waiters)
+        is_blocked.set()
+        may_continue.wait(120)
+        return await task
+
+    thread = contender("thread", remote)
+    with ThreadPoolExecutor() as threads:
+        try:
+            with client.FairLock(name):
+                token_of_task = threads.submit(asyncio.run, wait_and_block())
+                assert is_blocked.wait(60)
+                thread.tell("acquire", name)
+                ours = f"{remote.id}/"
+                eventually(
+                    lambda: any(
+                        each.owner.startswith(ours) for each in client.inspect(name).waiters
+                    )
+                )
+            assert thread.answer() is True
+            assert not thread.ask("abandoned", name)
+            token = int(thread.ask("token", name))
+            thread.ask("release", name)
+        finally:
+            may_continue.set()
+        assert token_of_task.result(60) > token
+
+
+@pytest.mark.parametrize("kind", ["FairLock", "Semaphore", "RWLock"])
+@pytest.mark.parametrize("inbox", ["closed", "losing messages"])
+def test_a_waiter_that_gets_no_messages_polls(
+    kind: str,
+    inbox: str,
+    client: fencedlock.Client,
+    remote: fencedlock.Client,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def lock_of(client: fencedlock.Client) -> Any:
+        lock = getattr(client, kind)(name)
+        return getattr(lock, "write", lock)
+
+    def take() -> None:
+        with lock_of(remote):
+            pass
+
+    def lose_messages(inbox: Inbox, response: WatchResponse) -> None:
+        if not response.events:
+            receive(inbox, response)
+
+    receive = Inbox._receive
+    monkeypatch.setattr(acquiring, "RECHECK_SECONDS", 600)
+    if inbox == "closed":
+        session_of(remote).inbox.close(60)
+    else:
+        monkeypatch.setattr(Inbox, "_receive", lose_messages)
+        remote._state.listen(60)
+    for _ in range(2):
+        waiter = threading.Thread(target=take, daemon=True)
+        with lock_of(client):
+            waiter.start()
+            eventually(lambda: client.inspect(name).waiters)
+        waiter.join(60)
+        assert not waiter.is_alive()
+    assert session_of(remote).inbox.is_open == (inbox != "closed")
+
+
+@pytest.mark.usefixtures("no_polls")
+def test_a_watch_that_the_server_cancels_is_opened_anew(
+    backend: EtcdServer,
+    client: fencedlock.Client,
+    remote: fencedlock.Client,
+    contender: NewContender,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The server cancels a watch, for example, if a compaction overtakes a slow watcher."""
+    waiter, inbox = contender("thread", remote), session_of(remote).inbox
+    receive = inbox._receive
+    cancellations = [messages().WatchResponse(canceled=True)]
+
+    def cancel_instead(response: WatchResponse) -> None:
+        receive(cancellations.pop() if response.events and cancellations else response)
+
+    monkeypatch.setattr(inbox, "_receive", cancel_instead)
+    remote._state.listen(60)
+    eventually(lambda: inbox.is_open)
+    stream = inbox._responses
+    backend.ctl("put", f"fencedlock/inbox/{session_of(remote).client.decode()}-0", "")
+    eventually(lambda: inbox._responses is not stream and inbox.is_open)
+    with client.FairLock(name):
+        queue_up(client, name, waiter)
+    assert waiter.answer() is True
+    waiter.ask("release", name)
+
+
+@pytest.mark.usefixtures("no_polls")
+def test_a_release_wakes_the_next_waiter_if_the_known_successor_has_left(
+    backend: EtcdServer,
+    client: fencedlock.Client,
+    remote: fencedlock.Client,
+    contender: NewContender,
+    name: str,
+) -> None:
+    second, last = contender("thread", client), contender("thread", remote)
+    remote._state.listen(60)
+    with client.FairLock(name):
+        queue_up(client, name, second)
+        lease_id = add_dead_waiters(backend, name, 1)
+        queue_up(client, name, last)
+    assert second.answer() is True
+    backend.ctl("lease", "revoke", f"{lease_id:x}")
+    second.ask("release", name)
+    assert last.answer() is True
+    last.ask("release", name)
+
+
+@pytest.mark.usefixtures("long_waiter_leases")
+def test_a_release_with_a_known_waiter_succeeds_when_etcd_is_out_of_space(
+    start: NewEtcd, connect: Connect
+) -> None:
+    """An etcd with issue 13429 refuses all transactions, so there the release is retried later."""
+    server = start(quota_backend_bytes="1000000")
+    client = connect(server.url, ttl=600, socket_timeout=60)
+    first, lock = client.Lock("x"), connect(server.url, ttl=600, socket_timeout=60).FairLock("x")
+    first.acquire()
+    with ThreadPoolExecutor(1) as thread:
+        acquired = thread.submit(lock.acquire, timeout=60)
+        eventually(lambda: client.inspect("x").waiters)
+        lease_id = add_dead_waiters(server, "x", 1)
+        first.release()
+        assert acquired.result()
+        hold = thread.submit(handle_of(lock).own_hold).result()
+        assert claim_state_of(hold).successor is not None
+        server.fill()
+        thread.submit(lock.release).result()
+    if not refuses_deletions(server):
+        assert [each.lease for each in entries_of(server, "x")] == [lease_id]
+    server.make_room()
+    eventually(lambda: [each.lease for each in entries_of(server, "x")] == [lease_id])
+    server.ctl("lease", "revoke", f"{lease_id:x}")
+    with lock:
+        assert not lock.abandoned
+
+
+def refuses_deletions(server: EtcdServer) -> bool:
+    with closing(server.connections()) as connections:
+        try:
+            connections.call(TXN, messages().TxnRequest(success=[delete(b"x")]), 60)
+        except fencedlock.BackendError:
+            return True
+    return False
+
+
+@pytest.mark.usefixtures("long_waiter_leases")
+def test_a_release_whose_message_is_refused_is_sent_again_without_it(
+    backend: EtcdServer,
+    client: fencedlock.Client,
+    remote: fencedlock.Client,
+    contender: NewContender,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Whether a full etcd refuses a nested write depends on its version, so this simulates it."""
+    connections = session_of(remote).connections
+    call = connections.call_counted
+    refused = []
+
+    def refuse_messages(method: Any, request: Any, *arguments: Any, **options: Any) -> Any:
+        if b"/inbox/" in request.SerializeToString():
+            refused.append(request)
+            raise fencedlock.BackendError("etcdserver: mvcc: database space exceeded")
+        return call(method, request, *arguments, **options)
+
+    second = contender("thread", remote)
+    with client.FairLock(name):
+        queue_up(client, name, second)
+        lease_id = add_dead_waiters(backend, name, 1)
+    assert second.answer() is True
+    monkeypatch.setattr(connections, "call_counted", refuse_messages)
+    second.ask("release", name)
+    assert refused
+    assert [each.lease for each in entries_of(backend, name)] == [lease_id]
+    backend.ctl("lease", "revoke", f"{lease_id:x}")
