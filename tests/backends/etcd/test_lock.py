@@ -342,12 +342,13 @@ class TestUsers:
         assert client.force_release("x") is not None
 
 
-def connections_to(port: int) -> int:
-    """Return the number of open TCP connections of this process to this port."""
-    return sum(
-        each.status == psutil.CONN_ESTABLISHED and each.raddr.port == port
+def connections_to(port: int) -> set[int]:
+    """Return the local ports of this process's open TCP connections to this port."""
+    return {
+        each.laddr.port
         for each in psutil.Process().net_connections("tcp")
-    )
+        if each.status == psutil.CONN_ESTABLISHED and each.raddr.port == port
+    }
 
 
 CROWD = 300
@@ -363,7 +364,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_two_leases_and_one_connectio
     names = [f"{name}/{number}" for number in range(CROWD)]
     for each in names:
         assert holding.ask("acquire", each)
-    assert connections_to(backend.port) == 0
+    of_other_tests = connections_to(backend.port)  # they share the server and this process
     leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
     before = threading.active_count()
@@ -377,7 +378,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_two_leases_and_one_connectio
     )
     eventually(lambda: session_of(crowd).inbox.is_open)
     # On a busy machine a late response has the channel replaced, and the old one lives on a while.
-    eventually(lambda: connections_to(backend.port) == 1)
+    eventually(lambda: len(connections_to(backend.port) - of_other_tests) == 1)
     assert len(crowd._state.backend.connections._channels) == 1  # type: ignore[attr-defined]
     eventually(lambda: len(session_of(crowd).connections._streams) == 1)
     # One lease is for the waiting entries, and one for the holds that they will become.
