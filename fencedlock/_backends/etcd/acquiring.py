@@ -29,7 +29,7 @@ from fencedlock._backends.etcd.messages import (
     unmodified_since,
     when,
 )
-from fencedlock._backends.etcd.queueing import QueueRequests
+from fencedlock._backends.etcd.queueing import QueueRequests, rewrite
 from fencedlock._backends.etcd.waiter_leases import JOIN_SECONDS, WAITER_TTL_SECONDS, WaiterLease
 from fencedlock._core.claims import Claim, client_id_of
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
@@ -104,7 +104,7 @@ class ClaimRequest:
             return self._cut_off_joins()
         if entry is not None and entry.holds:
             if entry.lease == self._state.lease.id:
-                return grant_of(self._claim, entry, queue)
+                return accept_grant(self._claim, entry, queue)
             # An earlier request has entered, under a lease that has expired by the local clock.
             return self._seen(self._requests.remove_unused(entry, self._give_up_at))
         if self._session.expiries.end_if_overdue(queue, self._give_up_at):
@@ -137,8 +137,7 @@ class ClaimRequest:
         lease = self._waiter_lease()
         value = self._waiting_value()
         if entry.lease != lease.id or entry.value.limit != value.limit:
-            rewrite = put(entry.key, value.encode(), lease.id)
-            return self._send([when([modified_at(entry.modified_at, entry.key)], [rewrite])])
+            return self._send([rewrite(entry, value, lease.id)])
         ahead = queue.position_of(entry)
         if self._claim.shared is None:
             self._state.waits_behind(queue.key_at(ahead - 1))
@@ -243,7 +242,7 @@ def own_entry(claim: Claim, queue: Queue) -> Entry | None:
     return entry if entry is not None and entry.value.owner == claim.id else None
 
 
-def grant_of(claim: Claim, entry: Entry, queue: Queue) -> Grant:
+def accept_grant(claim: Claim, entry: Entry, queue: Queue) -> Grant:
     """Record that the claim holds the lock with this entry, and return the grant."""
     state = claim_state_of(claim)
     grant = queue.grant_of(entry)
@@ -275,14 +274,16 @@ def cut_off_joins(requests: QueueRequests, give_up_at: float) -> TxnResponse:
     """Make the joins that this client has sent so far fail, and read the queue after that."""
     session = requests.session
     key = requests.keys.cutoff_of(session.client)
-    lease_id = session.leases.shared_id(CUTOFF_SECONDS, give_up_at - now_seconds())
+
+    def write_cutoff() -> TxnResponse:
+        lease_id = session.leases.shared_id(CUTOFF_SECONDS, give_up_at - now_seconds())
+        return requests.send([put(key, b"", lease_id)], give_up_at).response
+
     try:
-        response = requests.send([put(key, b"", lease_id)], give_up_at).response
+        return write_cutoff()
     except LeaseGoneError:  # etcd has restarted without its data
         session.leases.forget_shared()
-        lease_id = session.leases.shared_id(CUTOFF_SECONDS, give_up_at - now_seconds())
-        response = requests.send([put(key, b"", lease_id)], give_up_at).response
-    return response
+        return write_cutoff()
 
 
 def withdraw(requests: QueueRequests, claim: Claim, give_up_at: float) -> None:

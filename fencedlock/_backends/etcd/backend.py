@@ -79,7 +79,8 @@ class EtcdBackend(Backend):
             each.successor or len(each.slots) > 1 for each in some
         ):
             return super().release_some(holds, timeout_seconds)
-        classes = messages()  # This wakes no waiters. Their next polls find the locks free.
+        classes = messages()
+        # These releases wake no waiters. Their next polls find the locks free.
         releases = [lock_of(hold).release_request(hold) for hold in some]
         request = classes.TxnRequest(
             success=[classes.RequestOp(request_txn=each) for each in releases]
@@ -106,7 +107,8 @@ class EtcdBackend(Backend):
     def forgets_at(self, target: Claim | Hold, since: float) -> float:
         state = claim_state_of(target)
         waiter_lease = state.waiter_lease
-        if not (state.is_granted or waiter_lease is None or waiter_lease.is_over(now_seconds())):
+        may_be_waiting = not state.is_granted
+        if may_be_waiting and waiter_lease is not None and not waiter_lease.is_over(now_seconds()):
             return float("inf")  # other waiters may keep that lease alive
         lease = state.maybe_lease
         if lease is None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import Final
 
-from fencedlock._backends.etcd.acquiring import ClaimRequest, grant_of, withdraw
+from fencedlock._backends.etcd.acquiring import ClaimRequest, accept_grant, withdraw
 from fencedlock._backends.etcd.claim_state import EtcdClaimState, claim_state_of
 from fencedlock._backends.etcd.connections import RANGE, TXN, Counted, LeaseGoneError
 from fencedlock._backends.etcd.entries import Entry, EntryValue, Queue
@@ -35,7 +35,7 @@ from fencedlock._backends.etcd.messages import (
     put,
     when,
 )
-from fencedlock._backends.etcd.queueing import QueueRequests
+from fencedlock._backends.etcd.queueing import QueueRequests, rewrite
 from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._core.claims import KEPT, LOST, Claim, Hold
 from fencedlock._core.failures import record_attempt
@@ -234,14 +234,14 @@ class EtcdLock:
                 lease = leases.create_separate(claim.lease_seconds, give_up_at - now_seconds())
                 state.use_lease(lease)
             if entry.value.owner == claim.id and entry.lease == lease.id:
-                return grant_of(claim, entry, queue)
+                return accept_grant(claim, entry, queue)
             value = _later_value(entry, 1)
             value = value._replace(owner=claim.id, holder=claim.owner.holder, expiry=None)
             queue = self._overwrite(entry, value, lease, give_up_at)
             attached = queue.first
             if attached is not None and attached.lease == lease.id:
                 leases.end(entry.lease, give_up_at - now_seconds())
-                return grant_of(claim, attached, queue)
+                return accept_grant(claim, attached, queue)
         return Gone()
 
     def _detach_again(self, claim: Claim, give_up_at: float) -> None:
@@ -257,8 +257,7 @@ class EtcdLock:
 
     def _overwrite(self, entry: Entry, value: EntryValue, lease: Lease, give_up_at: float) -> Queue:
         """Write an entry unless it has changed since it was read, and return the queue."""
-        is_unchanged = modified_at(entry.modified_at, entry.key)
-        write = when([is_unchanged], [put(entry.key, value.encode(), lease.id)])
+        write = rewrite(entry, value, lease.id)
         return self.requests.queue_in(self.requests.send([write], give_up_at).response)
 
     # --- inspection and repair

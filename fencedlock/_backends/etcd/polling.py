@@ -47,13 +47,16 @@ def keep_alive(
     # After the end of the lease, a response from a silent member would be useless.
     give_up_at = now_seconds() + min(timeout_seconds, WAITER_TTL_SECONDS)
     leases = [session.waiter_leases.obtain(each, give_up_at) for each in claims]
+    # Renewing the leases for holds now keeps that request out of the hand-off.
     for seconds in {each.lease_seconds for each in claims}:
-        session.leases.obtain(seconds, give_up_at - now_seconds())  # so that a hand-off need not
+        session.leases.obtain(seconds, give_up_at - now_seconds())
     polled = heapq.nsmallest(MAX_POLLS, claims, key=lambda each: claim_state_of(each).polled_at)
     ranges = {claim: _ranges_for(claim) for claim in polled}
     wanted = list(dict.fromkeys([each for own in ranges.values() for each in own]))
     readings = _read(session, wanted, give_up_at)
-    queues = {own: _queue_of(claim, own, readings) for claim, own in ranges.items()}
+    # The claims on one shared lock read the same range, so their queue is built only once.
+    claim_by_ranges = {own: claim for claim, own in ranges.items()}
+    queues = {own: _queue_of(claim, own, readings) for own, claim in claim_by_ranges.items()}
     admitted = {own: {each.value.owner for each in queues[own].admitted()} for own in queues}
     responses: list[ClaimResponse] = []
     for claim, lease in zip(claims, leases, strict=True):

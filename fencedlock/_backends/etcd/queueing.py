@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from fencedlock._backends.etcd.connections import RANGE, TXN, Counted
-from fencedlock._backends.etcd.entries import Entry, Queue
+from fencedlock._backends.etcd.entries import Entry, EntryValue, Queue
 from fencedlock._backends.etcd.grants import marks_of
 from fencedlock._backends.etcd.keys import LockKeys
 from fencedlock._backends.etcd.message_types import Operation, TxnResponse
@@ -19,6 +19,7 @@ from fencedlock._backends.etcd.messages import (
     has_version,
     messages,
     modified_at,
+    put,
     when,
 )
 from fencedlock._backends.etcd.session import EtcdSession
@@ -90,3 +91,9 @@ class QueueRequests:
         """
         is_unchanged = modified_at(waiter.modified_at, waiter.key)
         return when([is_unchanged], [self.session.inbox.message_to(waiter)], otherwise)
+
+
+def rewrite(entry: Entry, value: EntryValue, lease_id: int) -> Operation:
+    """Return the operation that writes an entry, unless it has changed since it was read."""
+    is_unchanged = modified_at(entry.modified_at, entry.key)
+    return when([is_unchanged], [put(entry.key, value.encode(), lease_id)])
