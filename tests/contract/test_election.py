@@ -34,6 +34,7 @@ from fencedlock._platform import liveness
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.testing import lose
+from tests.backends.etcd.internals import session_of
 from tests.support.any_server import for_release
 from tests.support.contenders import processes
 from tests.support.fixture_types import Connect, NewEtcd, NewRedis, NewServer
@@ -404,10 +405,14 @@ def test_a_candidate_outlasts_a_full_etcd_during_a_change_of_leader(
     leader = connect(server.url)
     term = leader.Election(name).campaign()
     token = term.token
-    ours = candidate(connect(server.url))
+    client = connect(server.url, ttl=60)
+    ours = candidate(client)
     running = ours.start()
     eventually(lambda: leader.inspect(name).waiters)
+    lease = session_of(client).leases.obtain(60, timeout_seconds=60)
     server.fill()
+    # A full etcd may accept the nested writes of a grant, but it always refuses a new lease.
+    server.ctl("lease", "revoke", f"{lease.id:x}")
     leader.close()  # revokes its lease, which even a full etcd allows
     eventually(lambda: "retrying" in caplog.text or running.done())
     server.make_room()
