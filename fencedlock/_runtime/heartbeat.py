@@ -16,7 +16,7 @@ from functools import partial
 from typing import TypeVar
 
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
+from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import ClaimResponse, Renewed
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker
@@ -28,7 +28,7 @@ from fencedlock._runtime.loss import (
     renewal_failed,
     renewal_succeeded,
     report_deadline_passed,
-    report_lost,
+    report_not_renewed,
     report_owner_ended,
 )
 from fencedlock._runtime.owners import Dropped
@@ -252,7 +252,7 @@ class Heartbeat:
             elif isinstance(response, Exception):
                 self._retry_renewal(hold, response, now)
             else:
-                report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+                report_not_renewed(state, hold)
         self._fail_overdue(responses)
 
     def _renewable(self, due: list[Hold]) -> list[Hold]:

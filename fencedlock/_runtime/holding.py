@@ -25,6 +25,7 @@ from fencedlock._runtime.loss import (
     raise_if_lost,
     renewal_succeeded,
     report_lost,
+    report_not_renewed,
     report_safe,
 )
 from fencedlock._runtime.owners import TaskOwner
@@ -361,5 +362,5 @@ def _send_renewal(
         finally:
             del response  # avoids a reference cycle through the traceback
     else:
-        report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+        report_not_renewed(state, hold)
         raise lost_error(hold)

@@ -114,6 +114,18 @@ def report_deadline_passed(state: ClientState, hold: Hold, now: float) -> None:
     report_lost(state, hold, LeaseEvent.DEADLINE_PASSED, reason)
 
 
+def report_not_renewed(state: ClientState, hold: Hold) -> None:
+    """Report that the backend has refused a renewal.
+
+    After the deadline, a refusal says nothing about the server: the etcd backend does not even ask.
+    """
+    now = now_seconds()
+    if now >= hold.deadline:
+        report_deadline_passed(state, hold, now)
+    else:
+        report_lost(state, hold, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+
+
 def report_owner_ended(state: ClientState, hold: Hold) -> None:
     """Report that the owner of a hold has ended without releasing it."""
     kind = hold.owner.kind

@@ -12,8 +12,9 @@ import pytest
 
 import fencedlock
 from fencedlock._api.handle import handle_of
-from fencedlock._core.leases import NOT_OURS_REASON
-from fencedlock._core.responses import Renewed
+from fencedlock._core.claims import Hold
+from fencedlock._core.leases import EXPIRED_REASON, NOT_OURS_REASON
+from fencedlock._core.responses import NotOurs, Renewed
 from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect, NewContender, NewRedis, NewServer
 from tests.support.proxy import LOSE, Proxy
@@ -187,6 +188,28 @@ class TestDownWhileHolding:
                 == [("x", "its lease expired before it could be renewed", "fencedlock-callbacks")]
             )
         )
+
+    @pytest.mark.parametrize("is_manual", [False, True])
+    def test_a_lease_that_ends_as_its_renewal_begins_is_reported_as_expired(
+        self,
+        is_manual: bool,
+        new_server: NewServer,
+        connect: Connect,
+        monkeypatch: pytest.MonkeyPatch,
+    ) -> None:
+        reasons: list[str] = []
+        client = connect(new_server().url, ttl=2)
+        lock = client.RLock("x", on_lost=lambda lock, reason: reasons.append(reason))
+
+        def renew_too_late(backend: Any, holds: list[Hold], *_: Any, **__: Any) -> list[NotOurs]:
+            """Respond like the etcd backend, which does not renew a lease after its deadline."""
+            eventually(lambda: now_seconds() >= holds[0].deadline)
+            return [NotOurs()]
+
+        monkeypatch.setattr(type(client._state.backend), "renew", renew_too_late)
+        with pytest.raises(fencedlock.LockLostError), lock:
+            lock.renew() if is_manual else lock.lost.wait(60)
+        assert eventually(lambda: reasons) == [EXPIRED_REASON]
 
     def test_the_error_of_the_body_is_not_replaced(
         self, new_server: NewServer, connect: Connect
