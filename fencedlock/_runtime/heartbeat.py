@@ -260,7 +260,10 @@ class Heartbeat:
         now = now_seconds()
         holds = []
         for hold in due:
-            if not hold.is_active():
+            if hold.state is LeaseState.RELEASED and now < hold.deadline:
+                # The release discards the hold when it ends. Closing the client waits for that.
+                self._scheduler.add(hold, hold.deadline - now)
+            elif not hold.is_active():
                 self._scheduler.discard(hold)
             elif not hold.owner.alive():
                 report_owner_ended(self._state, hold)

@@ -143,10 +143,14 @@ class Scheduler:
             self._expect(check_at)  # the thread may have planned its sleep between the two steps
 
     def add(self, target: Hold | Claim, interval_seconds: float) -> None:
-        """Schedule a renewal or keepalive after this interval, replacing any earlier plan."""
+        """Schedule a renewal or keepalive after this interval, replacing any earlier plan.
+
+        A hold that has been discarded is not added again. A hold that is being released stays.
+        """
         due = now_seconds() + interval_seconds
         with self._mutex:
-            if not target.is_active():
+            is_hold = isinstance(target, Hold)
+            if not (self._schedules.has(target) if is_hold else target.is_active()):
                 self.discard(target)
                 return
             self._schedules.plan(target, interval_seconds, due)

@@ -61,6 +61,11 @@ class Schedules(Generic[_Target]):
         self._dequeue(target)
         self._intervals.pop(target, None)
 
+    def has(self, target: _Target) -> bool:
+        """Return True if the target is scheduled. Removing it then needs the mutex."""
+        self._settle()
+        return target in self._intervals
+
     def interval_of(self, target: _Target) -> float | None:
         """Return the interval of the target's latest queue, or None if it has not been in one."""
         return self._intervals.get(target)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,7 +17,7 @@ import pytest
 import fencedlock.asyncio
 from fencedlock import Client, FencedLockError
 from fencedlock._core import claims
-from fencedlock._runtime import acquiring, blocking, holding, local_queues, withdrawing
+from fencedlock._runtime import acquiring, blocking, holding, lifecycle, local_queues, withdrawing
 from fencedlock.asyncio import _operations as operations
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
@@ -119,3 +120,28 @@ def test_closing_at_each_line_leaves_nothing_on_postgresql(
 ) -> None:
     """Tasks are left out. They call the backend in threads, as they do on etcd."""
     test_closing_at_each_line_leaves_nothing(in_threads, backend, connect, name, monkeypatch)
+
+
+def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
+    backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = connect(backend.url, ttl=600)
+    scheduler = client._state.scheduler
+    closer = threading.Thread(target=client.close)
+    round_has_ended, closer_waits = threading.Event(), threading.Event()
+    send_release = blocking._send_release
+
+    def send_after_closing_began(settings: Any, hold: claims.Hold) -> Any:
+        scheduler.add(hold, 0.0)
+        scheduler.clean_up("a marker", lambda _: round_has_ended.set(), lambda: math.inf)
+        assert round_has_ended.wait(60)
+        closer.start()
+        eventually(lambda: closer_waits.is_set() or not closer.is_alive())
+        return send_release(settings, hold)
+
+    monkeypatch.setattr(lifecycle, "time", SimpleNamespace(sleep=lambda _: closer_waits.set()))
+    monkeypatch.setattr(blocking, "_send_release", send_after_closing_began)
+    with client.RLock(name):
+        pass
+    closer.join()
+    assert not connect(backend.url).inspect(name).locked
