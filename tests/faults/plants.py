@@ -38,7 +38,7 @@ class Plant:
     """The kind of servers that it needs. Any Redis will do if it is empty."""
     threads: int = 2
     sql: tuple[str, str] = ("", "")
-    """A part of PostgreSQL's ``schema.sql``, and its wrong replacement."""
+    """A part of PostgreSQL's SQL, and its wrong replacement."""
 
     def ddl(self) -> str:
         """Return the SQL that a run installs in PostgreSQL before any client connects."""

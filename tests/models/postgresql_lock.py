@@ -217,7 +217,7 @@ class Model:
                 world = _change(world, who, polls=True)
         return world._replace(owner=NOBODY) if self.without == "durable" else world
 
-    # --- the functions of schema.sql
+    # --- the SQL functions
 
     def _acquire(self, world: World, who: int) -> World:
         if world.owner == who:  # A repeated request writes again, and so waits for the standby.

@@ -2,7 +2,7 @@
 
 Read it in this order:
 
-- ``schema.sql`` is the protocol: the tables, and one function for each operation.
+- ``sql/`` is the protocol: the tables, and one function for each operation.
 - ``lock.py`` and ``backend.py`` call those functions, for one lock and for many.
 - ``server.py`` sends a call, retries it, and creates the schema at first use.
 - ``pool.py`` and ``connection.py`` provide the connections, and ``refusals.py`` explains errors.

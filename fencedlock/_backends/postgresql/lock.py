@@ -1,4 +1,4 @@
-"""The operations on one lock in PostgreSQL: the calls of the functions in ``schema.sql``."""
+"""The operations on one lock in PostgreSQL: the calls of the functions in ``sql/``."""
 
 from __future__ import annotations
 

@@ -11,7 +11,20 @@ GRANTS = (
 )
 """The privileges that a role needs if it does not own the schema."""
 
-_SCRIPT = (resources.files(__package__) / "schema.sql").read_text("ascii")
+_FILES = (
+    "tables.sql",
+    "transactions.sql",
+    "names.sql",
+    "blockers.sql",
+    "queue.sql",
+    "exclusive.sql",
+    "operations.sql",
+    "fence.sql",
+)
+
+_SCRIPT = "\n".join(
+    [(resources.files(__package__) / "sql" / file).read_text("ascii") for file in _FILES]
+)
 
 DDL: str = f"""\
 DO $fencedlock$
@@ -24,7 +37,7 @@ SET LOCAL search_path = pg_catalog, pg_temp;
 PERFORM set_config('search_path', own_path, true);  -- for the rest of a migration
 END $fencedlock$;
 """
-"""``schema.sql`` as one statement, which is safe to run repeatedly.
+"""The files in ``sql/`` as one statement, which is safe to run repeatedly.
 
 One statement is atomic in psql too, and is all that SQLAlchemy's driver for asyncpg can send.
 """

@@ -229,7 +229,7 @@ class Server:
     def _follow_up(self, connection: Connection, values: list[str], until: float) -> list[str]:
         """Do what the operations have left to the client. Return their values without that part.
 
-        The top of ``schema.sql`` describes the follow-ups.
+        The top of ``sql/tables.sql`` describes the follow-ups.
         """
         replies = []
         to_notify = []

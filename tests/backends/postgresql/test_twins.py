@@ -1,4 +1,4 @@
-"""The fast paths in schema.sql do what the general code does, on generated rows."""
+"""The fast paths in operations.sql do what the general code does, on generated rows."""
 
 from __future__ import annotations
 

@@ -1,0 +1,161 @@
+-- The row of a name: its tokens, how it is stored, and when it is removed.
+
+-- Returns the least next token after one that was issued at p_at_us. Tokens follow the clock, so
+-- they do not repeat even if the server has lost its latest grants. After the clock was set back,
+-- they rise at half its speed, until the clock has caught up.
+CREATE OR REPLACE FUNCTION fencedlock.token_by_clock_v1(
+    p_token bigint, p_at_us bigint, p_now_us bigint, p_ahead_us bigint
+) RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF p_token < p_now_us + p_ahead_us THEN
+        RETURN p_now_us + p_ahead_us;
+    END IF;
+    RETURN p_token + greatest(p_now_us - p_at_us, 0) / 2;
+END $$;
+
+-- Returns the row of a lock. All its fields are NULL if there is none.
+CREATE OR REPLACE FUNCTION fencedlock.load_v1(p_key text, p_now_us bigint)
+RETURNS fencedlock.locks LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    l fencedlock.locks;
+BEGIN
+    SELECT * INTO l FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1;
+    IF l.claim IS NOT NULL AND l.until_us > p_now_us + l.lease_us THEN
+        -- The clock was set back. That must not prolong the hold of a process that has died.
+        l.until_us := p_now_us + l.lease_us;
+        PERFORM fencedlock.save_v1(l);
+    END IF;
+    RETURN l;
+END $$;
+
+-- Stores the row of a lock. Raises lock_not_available if somebody else has locked the row. The
+-- caller holds the mutex, so that is no other operation, and there is no telling when it ends.
+CREATE OR REPLACE FUNCTION fencedlock.save_v1(l fencedlock.locks) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF l.grants < 100 THEN
+        -- This sets no key column, so a check with an older snapshot still passes after a renewal.
+        UPDATE fencedlock.locks SET
+            grants = l.grants, token = l.token, claim = l.claim,
+            holder = l.holder, since_us = l.since_us, until_us = l.until_us, lease_us = l.lease_us,
+            depth = l.depth, operation = l.operation, abandoned = l.abandoned,
+            queue_from = l.queue_from, tombstones_until_us = l.tombstones_until_us,
+            granted_in = l.granted_in
+        WHERE ctid = (
+            SELECT ctid FROM fencedlock.locks WHERE key = l.key AND era = l.era
+            FOR NO KEY UPDATE NOWAIT
+        );
+        RETURN;
+    END IF;
+    -- While any session keeps a snapshot open, each read has to pass all old versions of a row.
+    -- A new row starts without them. Only a grant gets here, and it has locked the old row.
+    DELETE FROM fencedlock.locks WHERE key = l.key AND era = l.era;
+    l.era := greatest(l.era + 1, fencedlock.now_v1());
+    l.grants := 0;
+    INSERT INTO fencedlock.locks SELECT l.*;
+END $$;
+
+-- Inserts and returns the row of a name that has none.
+CREATE OR REPLACE FUNCTION fencedlock.insert_v1(p_key text, p_long_name text)
+RETURNS fencedlock.locks LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    l fencedlock.locks;
+    now_us bigint := fencedlock.now_v1();
+    sweep fencedlock.sweeps;
+BEGIN
+    SELECT * INTO sweep FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1;
+    IF sweep.high_water >= now_us THEN
+        sweep.high_water := fencedlock.token_by_clock_v1(
+            sweep.high_water, sweep.raised_us, now_us, 0
+        );
+    END IF;
+    INSERT INTO fencedlock.locks (key, era, long_name, floor, until_us)
+    VALUES (p_key, now_us, p_long_name, coalesce(sweep.high_water, 0), now_us)
+    RETURNING * INTO l;
+    RETURN l;
+END $$;
+
+-- If it is due, examines the next 200 names and removes the idle ones.
+CREATE OR REPLACE FUNCTION fencedlock.sweep_v1() RETURNS trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    now_us bigint := fencedlock.now_v1();
+    sweep fencedlock.sweeps;
+    l fencedlock.locks;
+    examined integer := 0;
+BEGIN
+    SELECT * INTO sweep FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1;
+    -- A sweep is never planned for more than a minute ahead, unless the clock was set back.
+    IF sweep.due_us BETWEEN now_us AND now_us + 60000000
+        OR NOT pg_try_advisory_xact_lock(fencedlock.mutex_v1('sweep'))
+    THEN
+        RETURN NULL;
+    END IF;
+    DELETE FROM fencedlock.sweeps
+    WHERE due_us = (
+        SELECT due_us FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1 FOR UPDATE SKIP LOCKED
+    )
+    RETURNING * INTO sweep;
+    IF NOT FOUND THEN
+        IF EXISTS (SELECT FROM fencedlock.sweeps) THEN
+            RETURN NULL;  -- Somebody has locked the row.
+        END IF;
+        sweep := ROW(0, '', 0, 0);
+    END IF;
+    FOR l IN
+        SELECT * FROM fencedlock.locks WHERE key > sweep.after_key
+        ORDER BY key LIMIT 200
+    LOOP
+        examined := examined + 1;
+        sweep.after_key := l.key;
+        CONTINUE WHEN NOT fencedlock.is_idle_v1(l, now_us);
+        CONTINUE WHEN NOT pg_try_advisory_xact_lock(fencedlock.mutex_v1(l.key));
+        CONTINUE WHEN NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key));
+        SELECT * INTO l FROM fencedlock.locks WHERE key = l.key AND era = l.era
+        FOR UPDATE SKIP LOCKED;
+        CONTINUE WHEN NOT FOUND OR NOT fencedlock.is_idle_v1(l, now_us);
+        CONTINUE WHEN EXISTS (
+            SELECT FROM fencedlock.waiters WHERE key = l.key AND until_us > now_us
+        );
+        DELETE FROM fencedlock.waiters WHERE key = l.key;
+        DELETE FROM fencedlock.locks WHERE key = l.key AND era = l.era;
+        IF l.token > sweep.high_water THEN
+            sweep.high_water := l.token;
+            sweep.raised_us := now_us;
+        END IF;
+    END LOOP;
+    IF examined < 200 THEN  -- the end of the table: start again in a minute
+        sweep.after_key := '';
+        sweep.due_us := now_us + 60000000;
+    ELSE
+        sweep.due_us := now_us + 20000;
+    END IF;
+    INSERT INTO fencedlock.sweeps SELECT sweep.*;
+    RETURN NULL;
+END $$;
+
+-- The sweep runs whenever a row is inserted, so it keeps up with the new names. It takes mutexes
+-- out of order, so it is deferred to the commit, when its transaction waits for no other mutex.
+DO $$ BEGIN
+    PERFORM FROM pg_trigger WHERE tgrelid = 'fencedlock.locks'::regclass AND tgname = 'sweep';
+    IF NOT FOUND THEN
+        CREATE CONSTRAINT TRIGGER sweep AFTER INSERT ON fencedlock.locks
+        INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fencedlock.sweep_v1();
+    END IF;
+END $$;
+
+-- A name is idle ten minutes after its release. If its last hold was abandoned, the next holder
+-- should learn that, so it stays for a week. A name whose floor was raised above the clock stays.
+CREATE OR REPLACE FUNCTION fencedlock.is_idle_v1(l fencedlock.locks, p_now_us bigint)
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    idle_us bigint := p_now_us - l.until_us;
+BEGIN
+    IF l.claim IS NULL THEN
+        idle_us := abs(idle_us);  -- It may have been released while the clock was ahead.
+    END IF;
+    RETURN l.ahead_us = 0 AND idle_us > CASE
+        WHEN coalesce(l.claim <> 'kept', l.abandoned) THEN 604800000000
+        ELSE 600000000
+    END;
+END $$;

@@ -1,0 +1,369 @@
+-- The functions that a client calls.
+--
+-- A session that compiles one of these functions already waits for a table that somebody has
+-- locked, before begin_v1 has run. Their SET clause keeps such sessions from piling up.
+
+-- Requests the lock. A repeated request gets the same grant, or keeps the same place in the queue.
+-- p_mode:  'try' does not join the queue. 'join' does. 'stay' keeps a place, but never takes one.
+--          'attach' takes over the hold of the owner p_detached.
+-- p_checked_in: a transaction in which the claimant has checked an earlier token of the lock, or 0.
+-- Returns: granted <now_us> <token> <lease_us> <abandoned>
+--          waiting <now_us> <rest of the lease, or 0> <poll interval, or 0> [<owner>]
+--          busy <now_us> [<owner>] | gone <now_us> | late <now_us>
+CREATE OR REPLACE FUNCTION fencedlock.acquire_v1(
+    p_key text, p_long_name text, p_claim text, p_holder text, p_mode text, p_detached text,
+    p_lease_us bigint, p_floor bigint, p_is_durable boolean, p_waiter_ttl_us bigint,
+    p_bell bigint, p_min_poll_us bigint, p_deadline_us bigint, p_checked_in bigint DEFAULT 0
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks;
+    own fencedlock.waiters;
+    first fencedlock.waiters;
+    is_held boolean;
+    own_transaction bigint;
+    new_token bigint;
+    follow_up text;
+    poll_us bigint := 0;
+    turn_end_us bigint;
+BEGIN
+    IF now_us > p_deadline_us THEN
+        RETURN 'late ' || now_us;
+    END IF;
+    -- The ordinary grant is a fast twin of grant_v1, for a released lock whose clock is not behind.
+    IF p_mode IN ('try', 'join') THEN
+        UPDATE fencedlock.locks SET
+            token = now_us + ahead_us,
+            claim = p_claim, holder = p_holder, since_us = now_us, until_us = now_us + p_lease_us,
+            lease_us = p_lease_us, depth = 1, operation = 0, grants = grants + 1, granted_in = NULL
+        WHERE ctid = (
+            SELECT ctid FROM fencedlock.locks
+            WHERE ctid = (
+                SELECT ctid FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1
+            ) AND claim IS NULL AND NOT abandoned AND queue_from IS NULL
+                AND tombstones_until_us < now_us AND grants < 99
+                AND greatest(token, floor, p_floor) < now_us + ahead_us
+            FOR UPDATE SKIP LOCKED
+        ) AND pg_try_advisory_xact_lock(fencedlock.gate_v1(p_key))
+        RETURNING token INTO new_token;
+        IF FOUND THEN
+            IF p_is_durable THEN
+                PERFORM fencedlock.make_durable_v1();
+            END IF;
+            RETURN concat_ws(' ', 'granted', now_us, new_token, p_lease_us, 0);
+        END IF;
+    END IF;
+
+    l := fencedlock.load_v1(p_key, now_us);
+    is_held := l.claim IS NOT NULL AND l.until_us > now_us;
+    IF l.claim = p_claim THEN
+        p_lease_us := greatest(p_lease_us, l.until_us - now_us);
+        PERFORM fencedlock.set_lease_v1(l, p_lease_us, p_is_durable);
+        RETURN concat_ws(' ', 'granted', now_us, l.token, p_lease_us, l.abandoned::integer);
+    END IF;
+    IF l.queue_from IS NOT NULL OR l.tombstones_until_us >= now_us THEN
+        SELECT * INTO own FROM fencedlock.waiters WHERE claim = p_claim;
+        IF FOUND AND own.ticket IS NULL THEN
+            RETURN 'gone ' || now_us;
+        END IF;
+    END IF;
+    IF p_mode = 'attach' AND is_held AND l.claim = p_detached THEN
+        l.claim := p_claim;
+        l.holder := p_holder;
+        follow_up := fencedlock.set_lease_v1(l, p_lease_us, p_is_durable);
+        RETURN concat_ws(
+            chr(9),
+            concat_ws(' ', 'granted', now_us, l.token, p_lease_us, l.abandoned::integer),
+            follow_up
+        );
+    END IF;
+    IF p_mode IN ('attach', 'stay') AND own.ticket IS NULL THEN
+        RETURN 'gone ' || now_us;
+    END IF;
+    IF l.key IS NULL THEN
+        l := fencedlock.insert_v1(p_key, p_long_name);
+    END IF;
+
+    -- A claimant whose own transaction blocks the lock goes first, because the queue waits for it.
+    IF NOT is_held AND p_checked_in > 0 AND fencedlock.is_only_blocker_v1(l, p_checked_in) THEN
+        own_transaction := p_checked_in;
+    ELSIF NOT is_held AND own.ticket IS DISTINCT FROM l.queue_from THEN
+        first := fencedlock.first_waiter_v1(l, p_claim);
+    END IF;
+    IF NOT is_held AND coalesce(first.claim, p_claim) = p_claim THEN
+        l := fencedlock.grant_v1(
+            l, p_claim, p_holder, now_us, p_lease_us, p_floor, p_is_durable, own_transaction
+        );
+        IF l.claim = p_claim THEN
+            IF own.ticket IS NOT NULL THEN
+                PERFORM fencedlock.remove_waiter_v1(p_claim);
+            END IF;
+            l.queue_from := fencedlock.first_ticket_v1(l);
+            PERFORM fencedlock.save_v1(l);
+            RETURN concat_ws(' ', 'granted', now_us, l.token, p_lease_us, l.abandoned::integer);
+        END IF;
+    END IF;
+    IF p_mode = 'try' THEN
+        RETURN concat_ws(' ', 'busy', now_us, CASE WHEN is_held THEN l.claim END);
+    END IF;
+
+    IF own.ticket IS NULL THEN
+        SELECT ticket + 1 INTO own.ticket FROM fencedlock.waiters
+        WHERE key = p_key AND ticket >= l.queue_from ORDER BY ticket DESC LIMIT 1;
+        own.ticket := greatest(own.ticket, l.queue_from, now_us);
+    END IF;
+    IF NOT fencedlock.is_listening_v1(p_bell) THEN
+        p_bell := NULL;
+    END IF;
+    IF p_bell IS NULL OR NOT is_held THEN
+        poll_us := fencedlock.poll_interval_v1(l, own.ticket, p_min_poll_us);
+    END IF;
+    IF p_bell IS NULL THEN
+        turn_end_us := now_us + poll_us + 1000000;
+    END IF;
+    -- Most polls write nothing.
+    IF own.claim IS NULL OR own.bell IS DISTINCT FROM p_bell
+        OR turn_end_us - own.turn_until_us NOT BETWEEN 0 AND 300000
+        OR own.until_us - now_us NOT BETWEEN p_waiter_ttl_us * 9 / 10 AND p_waiter_ttl_us
+    THEN
+        IF own.claim IS NOT NULL THEN  -- as in save_v1
+            PERFORM FROM fencedlock.waiters WHERE claim = p_claim FOR NO KEY UPDATE NOWAIT;
+        END IF;
+        INSERT INTO fencedlock.waiters VALUES (
+            p_claim, p_key, own.ticket, now_us + p_waiter_ttl_us, p_holder, p_waiter_ttl_us, p_bell,
+            turn_end_us
+        ) ON CONFLICT (claim) DO UPDATE SET
+            until_us = excluded.until_us, bell = excluded.bell,
+            turn_until_us = excluded.turn_until_us;
+    END IF;
+    IF l.queue_from IS NULL THEN
+        l.queue_from := own.ticket;
+        PERFORM fencedlock.save_v1(l);
+    END IF;
+    IF NOT is_held THEN
+        RETURN concat_ws(' ', 'waiting', now_us, 0, poll_us);
+    END IF;
+    RETURN concat_ws(' ', 'waiting', now_us, l.until_us - now_us, poll_us, l.claim);
+END $$;
+
+-- Extends a lease and stores the holder's depth. A delayed request of an older operation neither
+-- shortens the lease nor stores its depth.
+-- Returns: renewed <now_us> <lease_us> | lost <now_us> | late <now_us>
+CREATE OR REPLACE FUNCTION fencedlock.renew_v1(
+    p_key text, p_claim text, p_token bigint, p_lease_us bigint, p_operation bigint,
+    p_depth integer, p_is_durable boolean, p_deadline_us bigint
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
+BEGIN
+    IF now_us > p_deadline_us THEN
+        RETURN 'late ' || now_us;
+    END IF;
+    IF (l.claim = p_claim AND l.token = p_token AND l.until_us > now_us) IS NOT TRUE THEN
+        RETURN 'lost ' || now_us;
+    END IF;
+    IF p_operation < l.operation THEN
+        p_lease_us := greatest(p_lease_us, l.until_us - now_us);
+    ELSIF p_operation > l.operation THEN
+        l.operation := p_operation;
+        l.depth := p_depth;
+    END IF;
+    RETURN concat_ws(
+        chr(9),
+        concat_ws(' ', 'renewed', now_us, p_lease_us),
+        fencedlock.set_lease_v1(l, p_lease_us, p_is_durable)
+    );
+END $$;
+
+-- Ends a hold and offers the lock to the next waiter. With a successor, the lock instead stays
+-- closed for p_succession_us, and belongs to that successor with the same token.
+-- p_tombstone_us: until when an unanswered request of the claim may still arrive, or 0.
+-- Returns: released | lost <the highest token that is known to have been released, or 0>
+CREATE OR REPLACE FUNCTION fencedlock.release_v1(
+    p_key text, p_long_name text, p_claim text, p_token bigint, p_tombstone_us bigint,
+    p_successor text, p_succession_us bigint, p_is_durable boolean, p_deadline_us bigint
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks;
+    ended bigint;
+BEGIN
+    -- The ordinary release is a fast twin of free_v1, for a claim without unanswered requests.
+    IF p_tombstone_us = 0 AND p_successor IS NULL THEN
+        UPDATE fencedlock.locks SET claim = NULL, abandoned = false, until_us = now_us
+        WHERE ctid = (
+            SELECT ctid FROM fencedlock.locks
+            WHERE ctid = (
+                SELECT ctid FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1
+            ) AND claim = p_claim AND token = p_token
+            FOR NO KEY UPDATE NOWAIT
+        )
+        RETURNING * INTO l;
+        IF FOUND THEN
+            RETURN concat_ws(chr(9), 'released', fencedlock.offer_v1(l, p_is_durable));
+        END IF;
+    END IF;
+    l := fencedlock.load_v1(p_key, now_us);
+    -- An earlier copy of this request may have done the work, without becoming durable.
+    IF l.claim = p_successor AND l.token = p_token THEN
+        PERFORM fencedlock.confirm_v1() WHERE p_is_durable;
+        RETURN 'released';
+    END IF;
+    IF p_tombstone_us >= now_us THEN
+        l := fencedlock.add_tombstone_v1(l, p_key, p_long_name, p_claim, p_tombstone_us);
+        PERFORM fencedlock.save_v1(l);
+    END IF;
+    IF (l.claim = p_claim AND l.token = p_token) IS NOT TRUE THEN
+        ended := CASE
+            WHEN l.claim = 'kept' THEN l.token
+            WHEN l.abandoned OR l.key IS NULL THEN 0
+            WHEN l.claim IS NULL THEN l.token
+            ELSE l.token - 1
+        END;
+        PERFORM fencedlock.confirm_v1() WHERE p_is_durable AND ended >= p_token;  -- as above
+        RETURN 'lost ' || ended;
+    END IF;
+    -- A client also sends a release with a tombstone for a hold that it knows to be lost.
+    IF l.until_us <= now_us AND (p_tombstone_us > 0 OR p_successor IS NOT NULL) THEN
+        RETURN concat_ws(chr(9), 'lost 0', fencedlock.free_v1(l, true, p_is_durable));
+    END IF;
+    IF p_successor IS NULL THEN
+        RETURN concat_ws(chr(9), 'released', fencedlock.free_v1(l, false, p_is_durable));
+    END IF;
+    l.claim := p_successor;
+    l.depth := 1;
+    l.operation := 0;
+    RETURN concat_ws(chr(9), 'released', fencedlock.set_lease_v1(l, p_succession_us, p_is_durable));
+END $$;
+
+-- Removes the place and the grant of a claim that nobody waits for any more. A hold that the claim
+-- has attached goes back to the owner p_detached. For p_tombstone_us, see release_v1.
+CREATE OR REPLACE FUNCTION fencedlock.withdraw_v1(
+    p_key text, p_long_name text, p_claim text, p_tombstone_us bigint, p_detached text,
+    p_is_durable boolean, p_deadline_us bigint
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
+    follow_up text;
+BEGIN
+    PERFORM fencedlock.remove_waiter_v1(p_claim);
+    IF p_tombstone_us >= fencedlock.now_v1() THEN
+        l := fencedlock.add_tombstone_v1(l, p_key, p_long_name, p_claim, p_tombstone_us);
+    END IF;
+    l.queue_from := fencedlock.first_ticket_v1(l);
+    IF l.claim = p_claim AND p_detached IS NOT NULL THEN
+        l.claim := p_detached;
+        PERFORM fencedlock.save_v1(l);
+        follow_up := fencedlock.offer_v1(l, p_is_durable);
+    ELSIF l.claim = p_claim THEN
+        -- No work was done under this grant, so the next holder learns about the one before it.
+        follow_up := fencedlock.free_v1(l, l.abandoned, p_is_durable);
+    ELSIF l.key IS NOT NULL THEN
+        PERFORM fencedlock.save_v1(l);
+        follow_up := fencedlock.offer_v1(l, false);
+    END IF;
+    RETURN concat_ws(chr(9), 'withdrawn', follow_up);
+END $$;
+
+-- Ends the hold with this token by force. Returns 'done', or 'lost' if it had already ended.
+CREATE OR REPLACE FUNCTION fencedlock.force_release_v1(
+    p_key text, p_token bigint, p_is_durable boolean, p_deadline_us bigint
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
+BEGIN
+    IF l.claim IS NOT NULL AND l.token = p_token AND l.until_us > fencedlock.now_v1() THEN
+        RETURN concat_ws(chr(9), 'done', fencedlock.free_v1(l, true, p_is_durable));
+    END IF;
+    -- An earlier copy of this request may have done the work, without becoming durable.
+    PERFORM fencedlock.confirm_v1() WHERE p_is_durable AND l.claim IS NULL AND l.token = p_token;
+    RETURN 'lost';
+END $$;
+
+-- Terminates the sessions that block a lock, if this is its latest token. They end a moment later.
+-- Returns: none | signalled | prepared | refused <pid> <role>
+CREATE OR REPLACE FUNCTION fencedlock.terminate_blockers_v1(p_key text, p_token bigint) RETURNS text
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    blocker record;
+    reply text := 'none';
+BEGIN
+    FOR blocker IN
+        SELECT pid, usename FROM fencedlock.blockers LEFT JOIN pg_stat_activity USING (pid)
+        WHERE key = p_key AND token = p_token ORDER BY pid
+    LOOP
+        IF blocker.pid IS NULL THEN
+            RETURN 'prepared';
+        END IF;
+        BEGIN
+            PERFORM pg_terminate_backend(blocker.pid);
+        EXCEPTION WHEN insufficient_privilege THEN
+            RETURN concat_ws(' ', 'refused', blocker.pid, blocker.usename);
+        END;
+        reply := 'signalled';
+    END LOOP;
+    RETURN reply;
+END $$;
+
+-- Makes every later token greater than this one. The tokens still follow the clock, at a distance,
+-- so that a token which a crash has made the server forget is not issued again.
+CREATE OR REPLACE FUNCTION fencedlock.raise_floor_v1(
+    p_key text, p_long_name text, p_token bigint, p_deadline_us bigint
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
+BEGIN
+    IF l.key IS NULL THEN
+        l := fencedlock.insert_v1(p_key, p_long_name);
+    END IF;
+    PERFORM fencedlock.make_durable_v1();
+    UPDATE fencedlock.locks SET
+        ahead_us = greatest(ahead_us, p_token + 1 - now_us),
+        floor = greatest(floor, p_token)  -- in case the clock is set back before the next grant
+    WHERE key = l.key AND era = l.era;
+    RETURN 'done';
+END $$;
+
+-- Returns the time, the row of a lock and, if requested, its waiters in order and its blockers.
+CREATE OR REPLACE FUNCTION fencedlock.inspect_v1(p_key text, p_with_details boolean) RETURNS json
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '2s' SET enable_seqscan = off SET jit = off AS $$
+DECLARE
+    l fencedlock.locks;
+    waiters json;
+    blockers json;
+BEGIN
+    SELECT * INTO l FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1;
+    IF p_with_details THEN
+        SELECT json_agg(json_build_array(claim, holder, until_us) ORDER BY ticket) INTO waiters
+        FROM fencedlock.waiters WHERE key = p_key AND ticket >= l.queue_from;
+        SELECT json_agg(
+            json_build_array(
+                pid, usename, application_name, host(client_addr), state,
+                date_part('epoch', xact_start)
+            ) ORDER BY pid
+        ) INTO blockers
+        FROM fencedlock.blockers LEFT JOIN pg_stat_activity USING (pid) WHERE key = p_key;
+    END IF;
+    RETURN json_build_object(
+        'now_us', fencedlock.now_v1(), 'lock', l, 'waiters', waiters, 'blockers', blockers
+    );
+END $$;
+
+-- Returns the names with this prefix that have a holder or a blocker, or may have a waiter.
+CREATE OR REPLACE FUNCTION fencedlock.names_v1(p_prefix text) RETURNS json
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' SET jit = off AS $$
+BEGIN
+    RETURN (
+        SELECT json_agg(coalesce(long_name, key)) FROM fencedlock.locks
+        WHERE starts_with(coalesce(long_name, key), p_prefix) AND (
+            claim IS NOT NULL AND until_us > fencedlock.now_v1()
+            OR queue_from IS NOT NULL
+            OR key IN (SELECT key FROM fencedlock.blockers)
+        )
+    );
+END $$;

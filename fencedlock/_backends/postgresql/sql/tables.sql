@@ -1,0 +1,73 @@
+-- The tables and functions of fencedlock. It is safe to create them again, and in several sessions
+-- at once.
+--
+-- Each operation on a lock is one call of a function, and leaves no state in its session. The names
+-- of the functions end in a version, so that clients of two versions can share the tables. Times
+-- and durations are in microseconds, and times are counted from 1970 by the server's clock.
+--
+-- Nothing depends on the caller's search_path. A function sets its own, or qualifies every name if
+-- it must stay inlinable. schema.py sets the search_path for this script.
+--
+-- A waiter gets the lock only by its own request. A notification just tells it to ask.
+--
+-- A transaction that notifies holds one lock of the whole server until its commit has ended, so it
+-- must never wait for the disk or a standby. An operation that needs both does one of the two, and
+-- leaves the other to its client. It appends these follow-ups to its reply, each after a tab:
+--
+--     confirm         call confirm_v1, which makes the operation durable
+--     notify <claim>  call notify_v1 for this waiter
+--     poll <claim>    this waiter gets no notifications: wake it if it is in your own process
+
+DO $$ BEGIN
+    PERFORM pg_advisory_xact_lock(hashtext('fencedlock'));
+    PERFORM set_config('client_min_messages', 'warning', true);
+    -- CREATE SCHEMA IF NOT EXISTS would need the privilege to create schemas even if it exists.
+    IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'fencedlock') THEN
+        CREATE SCHEMA fencedlock;
+    END IF;
+END $$;
+
+-- One row for each name. The lock is held if the row has a claim and until_us is in the future.
+CREATE TABLE IF NOT EXISTS fencedlock.locks (
+    key text COLLATE "C",
+    era bigint,  -- when the row was inserted; see save_v1
+    long_name text,  -- the whole name, if the key is a shortened form of it
+    grants integer NOT NULL DEFAULT 0,  -- how many grants this row has seen
+    token bigint NOT NULL DEFAULT 0,  -- the last token that was issued, or 0
+    floor bigint NOT NULL DEFAULT 0,  -- tokens exceed this; see insert_v1 and raise_floor_v1
+    ahead_us bigint NOT NULL DEFAULT 0,  -- how far raise_floor_v1 has put tokens ahead of the clock
+    claim text,  -- a claim's id, 'kept', 'lost' or 'detached:<digest>'; NULL after a release
+    holder text,  -- the host, process and thread of the claim
+    since_us bigint NOT NULL DEFAULT 0,  -- when the lock was granted
+    until_us bigint NOT NULL,  -- when the lease ends, or when the lock was released
+    lease_us bigint NOT NULL DEFAULT 0,  -- the full length of the lease
+    depth integer NOT NULL DEFAULT 1,  -- the holder's reentrancy count
+    operation bigint NOT NULL DEFAULT 0,  -- orders the holder's changes of depth and lease_us
+    abandoned boolean NOT NULL DEFAULT false,  -- the hold before this claim was not released
+    queue_from bigint,  -- no waiter has a lower ticket; NULL only if nobody waits
+    tombstones_until_us bigint NOT NULL DEFAULT 0,
+    granted_in bigint,  -- a checked transaction that was open at the grant; see grant_v1
+    PRIMARY KEY (key, era)
+) WITH (fillfactor = 50);  -- leaves room for updates that need no new index entry
+
+-- One row for each waiting claim. A row without a ticket is a tombstone: it refuses the requests of
+-- a claim that has ended, which a network or a pooler may still deliver until until_us.
+CREATE TABLE IF NOT EXISTS fencedlock.waiters (
+    claim text COLLATE "C" PRIMARY KEY,
+    key text COLLATE "C" NOT NULL,
+    ticket bigint,  -- the order of arrival; a time, because a sequence could be reset
+    until_us bigint NOT NULL,  -- when the waiter expires unless it sends a keepalive
+    holder text,
+    ttl_us bigint,  -- how long each keepalive lasts
+    bell bigint,  -- identifies the connection on which its client listens; NULL if it polls
+    turn_until_us bigint,  -- until when a waiter that polls keeps its turn
+    UNIQUE (key, ticket)
+) WITH (fillfactor = 50);
+
+-- One row, with the progress of sweep_v1.
+CREATE TABLE IF NOT EXISTS fencedlock.sweeps (
+    due_us bigint PRIMARY KEY,
+    after_key text COLLATE "C" NOT NULL,
+    high_water bigint NOT NULL,  -- the highest token of all rows that were removed
+    raised_us bigint NOT NULL  -- when high_water was last raised
+);

@@ -1,0 +1,86 @@
+-- The beginning and the commit of an operation.
+
+CREATE OR REPLACE FUNCTION fencedlock.now_v1() RETURNS bigint LANGUAGE sql AS $$
+    SELECT CAST(
+        pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1000000
+        AS bigint
+    )
+$$;
+
+-- The number of the advisory lock that serializes the operations on a name. It is held only until
+-- the end of the operation's own transaction.
+CREATE OR REPLACE FUNCTION fencedlock.mutex_v1(p_key text) RETURNS bigint LANGUAGE sql AS $$
+    SELECT pg_catalog.hashtextextended(p_key COLLATE pg_catalog."C", 1717923427)
+$$;
+
+-- Begins an operation, and waits for the other operations on the same name. Returns the time.
+CREATE OR REPLACE FUNCTION fencedlock.begin_v1(p_key text, p_deadline_us bigint) RETURNS bigint
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    ignored text;  -- an assignment is much faster than PERFORM
+    spent_us bigint := date_part('epoch', clock_timestamp() - statement_timestamp()) * 1000000;
+    patience_ms bigint := (p_deadline_us - fencedlock.now_v1() - spent_us) / 2000;
+BEGIN
+    IF coalesce(current_setting('fencedlock.commit', true), '') = '' THEN
+        -- At a higher level, the snapshot would be older than the mutex.
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            RAISE 'operations on locks need READ COMMITTED' USING ERRCODE = 'FL002';
+        END IF;
+        ignored := set_config('synchronous_commit', 'off', true);  -- until make_durable_v1
+        -- A plan that was made for a tiny table stays in use when the table fills with dead rows.
+        ignored := set_config('enable_seqscan', 'off', true);
+        ignored := set_config('enable_bitmapscan', 'off', true);
+        ignored := set_config('plan_cache_mode', 'force_generic_plan', true);
+    END IF;
+    -- All operations of a request together wait for half of its time. Its client then learns that
+    -- a name is blocked, instead of concluding that the server is down.
+    ignored := set_config('lock_timeout', least(greatest(patience_ms, 1), 60000)::text, true);
+    ignored := pg_advisory_xact_lock(fencedlock.mutex_v1(p_key))::text;
+    RETURN fencedlock.now_v1();
+END $$;
+
+-- Runs one operation of a request that has several. Returns its reply, or 'blocked' if somebody
+-- has locked what the operation needs. The other operations of the request are not affected.
+CREATE OR REPLACE FUNCTION fencedlock.isolate_v1(p_operation text) RETURNS text
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    reply text;
+BEGIN
+    EXECUTE p_operation INTO reply;
+    RETURN reply;
+EXCEPTION WHEN lock_not_available THEN
+    RETURN 'blocked';
+END $$;
+
+-- Makes this transaction wait for the disk, and for the server's synchronous standbys. If it has
+-- notified, the follow-up 'confirm' of that operation does the waiting instead.
+CREATE OR REPLACE FUNCTION fencedlock.make_durable_v1() RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    ignored text;
+BEGIN
+    IF current_setting('fencedlock.commit', true) = 'notifies' THEN
+        RETURN;
+    END IF;
+    ignored := set_config('fencedlock.commit', 'durable', true);
+    -- If the wait for a standby is cancelled, the commit succeeds, and only a warning tells.
+    ignored := set_config('client_min_messages', 'warning', true);
+    SET LOCAL synchronous_commit TO DEFAULT;
+    IF current_setting('synchronous_commit') = 'off' THEN
+        SET LOCAL synchronous_commit TO on;
+    END IF;
+END $$;
+
+-- Makes this transaction wait until all earlier commits are durable. A transaction that has written
+-- nothing does not wait, so this one adds a row and removes it again.
+CREATE OR REPLACE FUNCTION fencedlock.confirm_v1() RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '2s' SET enable_seqscan = off AS $$
+DECLARE
+    added tid;
+BEGIN
+    INSERT INTO fencedlock.waiters (claim, key, until_us) VALUES (txid_current(), '', 0)
+    RETURNING ctid INTO added;
+    DELETE FROM fencedlock.waiters WHERE ctid = added;
+    PERFORM fencedlock.make_durable_v1();
+END $$;
