@@ -27,6 +27,7 @@ from fencedlock._api.client import Client
 from fencedlock._api.handle import handle_of
 from fencedlock._api.locks import FairLock
 from fencedlock._api.permits import MAX_VALUE, PermitHandle
+from fencedlock._api.required_features import RequiredFeature
 from fencedlock._api.semaphore import Permit, Semaphore
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep, in_seconds
@@ -43,6 +44,7 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 _BUSY = ("wait", "skip", "retry")
+_AT_LEAST = "@exclusive(at_least=...)"
 
 
 class LimitOptions(TypedDict, total=False):
@@ -132,10 +134,11 @@ def exclusive(
     Raises:
         ConfigurationError: An argument is invalid, ``name`` refers to a parameter that the function
             does not have, or the function is a generator.
-        ConfigurationError: Raised by a call of the decorated function, if ``at_least`` is used with
-            a quorum of Redis servers. Also raised if another decorator, below this one, hides that
-            the function is a generator or an ``async def`` function. The body of such a function
-            would run only after the lock was released.
+        ConfigurationError: ``at_least`` is used with a quorum of Redis servers. If the client is
+            not known yet, the error is :ref:`raised later <quorum-limitations>`.
+        ConfigurationError: Raised by a call of the decorated function, if another decorator, below
+            this one, hides that the function is a generator or an ``async def`` function. The body
+            of such a function would run only after the lock was released.
 
     Example:
         >>> @fencedlock.exclusive("reports/{day}", busy="skip")
@@ -156,6 +159,8 @@ def exclusive(
     def make(name: str, is_async: bool) -> Any:
         return (_task_lock() if is_async else _ThreadLock)(name, **settings)
 
+    if at_least_seconds:
+        _declare(RequiredFeature(Feature.KEEP, _AT_LEAST, name), client, make)
     return _decorator(name, make, busy, timeout)
 
 
@@ -215,11 +220,11 @@ def limited(
     Raises:
         ConfigurationError: An argument is invalid, ``name`` refers to a parameter that the function
             does not have, or the function is a generator.
-        ConfigurationError: Raised by a call of the decorated function, if the client uses
-            PostgreSQL or a quorum.
-            Also raised if another decorator, below this one, hides that the function is a generator
-            or an ``async def`` function. The body of such a function would run only after the
-            permit was released.
+        ConfigurationError: The client uses a quorum of Redis servers. If the client is not known
+            yet, the error is :ref:`raised later <quorum-limitations>`.
+        ConfigurationError: Raised by a call of the decorated function, if another decorator, below
+            this one, hides that the function is a generator or an ``async def`` function. The body
+            of such a function would run only after the permit was released.
 
     Example:
         >>> @fencedlock.limited("llm/{customer}", 5, timeout=30)
@@ -245,7 +250,14 @@ def limited(
         handle.serves_call = True
         return permit
 
+    _declare(RequiredFeature(Feature.SHARED_LOCKS, "semaphores", name), client, make)
     return _decorator(name, make, busy, timeout)
+
+
+def _declare(required: RequiredFeature, client: Client | None, make: Callable[..., object]) -> None:
+    """Declare a feature for as long as the decorated function, which refers to ``make``, exists."""
+    required.declare(client)
+    vars(make)["required"] = required
 
 
 class _SharedPermit(nullcontext[None]):
@@ -359,7 +371,7 @@ class _Kept(BaseLock):
     def __init__(self, name: str, *, at_least_seconds: float = 0.0, **settings: Any) -> None:
         super().__init__(name, **settings)
         if at_least_seconds:
-            self._handle.require(Feature.KEEP, "@exclusive(at_least=...)")
+            self._handle.require(Feature.KEEP, _AT_LEAST)
         self._at_least_seconds = at_least_seconds
         self._keep_until = 0.0
 

@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
 
+from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.info import LockInfo
 from fencedlock._runtime.client_state import ClientState
 
@@ -57,14 +58,23 @@ class ClientForLock:
 
 
 _find_default_client: Callable[[], BaseClient]
+_default_capabilities: Callable[[], Capabilities | None]
 
 
-def find_default_client_by(finder: Callable[[], BaseClient]) -> None:
-    """Register the function that returns the default client, once, when the package is imported."""
-    global _find_default_client
-    _find_default_client = finder
+def find_default_client_by(
+    find: Callable[[], BaseClient], capabilities: Callable[[], Capabilities | None]
+) -> None:
+    """Register the implementations of the functions below, once, when the package is imported."""
+    global _find_default_client, _default_capabilities
+    _find_default_client = find
+    _default_capabilities = capabilities
 
 
 def find_default_client() -> BaseClient:
     """Return the default client of this process, or raise ConfigurationError if there is none."""
     return _find_default_client()
+
+
+def default_capabilities() -> Capabilities | None:
+    """Return what the default client supports, without creating it. None if that is not known."""
+    return _default_capabilities()

@@ -27,7 +27,7 @@ from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import BlockableLock, Hold
-from fencedlock._core.info import LockInfo, Waiter, grant_of
+from fencedlock._core.info import LockInfo, Waiter, grant_of, tokens_in_use
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
@@ -552,13 +552,16 @@ def _unblock(
     bound: BlockableLock, info: LockInfo, token: int | None, timeout_seconds: float
 ) -> FencingToken | None:
     """Do the work of ``force_release`` for a lock whose blockers can outlast its holder."""
-    last = info.issued
-    is_meant = token is None or int(token) == last
-    if last is None or not is_meant or not (info.locked or info.blockers):
-        return None
-    if not bound.unblock(last, timeout_seconds):
-        return None
-    victims = [who(each.holder) for each in info.holders] + list(map(str, info.blockers))
-    text = "lock %r was taken from %s by force_release() (token %d)"
-    logger.warning(text, info.name, " and ".join(victims), last)
-    return FencingToken(info.name, last)
+    taken = None
+    # The latest token comes first, because a transaction that has locked the row blocks the rest.
+    for meant in reversed(tokens_in_use(info)):
+        holders = [each for each in info.holders if each.token == meant]
+        is_meant = token is None or int(token) == meant
+        if is_meant and bound.unblock(meant, list(map(grant_of, holders)), timeout_seconds):
+            victims = [who(each.holder) for each in holders]
+            victims += [str(each) for each in info.blockers if each.token == meant]
+            text = "lock %r was taken from %s by force_release() (token %d)"
+            logger.warning(text, info.name, " and ".join(victims), meant)
+            slots = holders[0].slots if holders else ()
+            taken = FencingToken(slot_name(info.name, slots[0]) if slots else info.name, meant)
+    return taken

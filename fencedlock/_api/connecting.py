@@ -16,11 +16,13 @@ from typing import Any, TypedDict, Unpack, cast
 from fencedlock._api.base_client import find_default_client_by, realm_of, state_of
 from fencedlock._api.client import Client, Recipe, recipe_of
 from fencedlock._api.django_tests import close_with_test_databases
+from fencedlock._api.required_features import check_required_features
 from fencedlock._api.route import route_of
-from fencedlock._backends.registry import backend_factory
+from fencedlock._backends.registry import backend_factory, capabilities_by_scheme
 from fencedlock._backends.url_objects import unwrapped
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
+from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.checks import (
     MAX_TTL_SECONDS,
     MIN_TTL_SECONDS,
@@ -374,6 +376,9 @@ def configure(
     Raises:
         ConfigurationError: The target or a setting is invalid, or ``exit_on_sigterm=True`` was
             passed outside the main thread.
+        ConfigurationError: The target is a :ref:`quorum <quorum-limitations>`, and an existing
+            semaphore, read-write lock or decorated function without ``client=`` needs a feature
+            that a quorum lacks. The default client does not change.
         TypeError: A keyword argument is unknown.
 
     Example:
@@ -383,6 +388,11 @@ def configure(
     """
     refuse_unknown("configure", settings, [*Settings.__annotations__, "exit_on_sigterm"], {})
     client = connect(target, **settings)
+    try:
+        check_required_features(client)
+    except ConfigurationError:
+        client.close()
+        raise
     if exit_on_sigterm:
         _exit_on_shutdown_signals()
     if target is not None:
@@ -436,7 +446,14 @@ def default_client() -> Client:
         return _become_default((_reconnect or connect)(), _reconnect)
 
 
-find_default_client_by(default_client)
+def _default_capabilities() -> Capabilities | None:
+    client = _default
+    if client is None or (client.closed and _reconnect is None):
+        return capabilities_by_scheme(os.environ.get(URL_VARIABLE, ""))
+    return state_of(client).backend.capabilities
+
+
+find_default_client_by(default_client, _default_capabilities)
 
 
 def default_client_for(lock: str) -> Client:

@@ -358,7 +358,7 @@ class Handle:
 
     def require(self, feature: Feature, what: str) -> None:
         """Raise ConfigurationError if the backend lacks the feature that ``what`` needs."""
-        self.settings.state.backend.capabilities.require(feature, what)
+        self.settings.state.backend.capabilities.require(feature, what, self.name)
 
     def checked_keep(self, keep: float | timedelta) -> float:
         """Return the seconds for ``release(keep=...)``, or raise ConfigurationError."""

@@ -232,6 +232,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
+            If the client is not known yet, see :ref:`quorum-limitations`.
 
     Attributes:
         name: The name of the semaphore.
@@ -365,6 +366,7 @@ class BoundedSemaphore(Semaphore):
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
+            If the client is not known yet, see :ref:`quorum-limitations`.
 
     Example:
         >>> connections = fencedlock.BoundedSemaphore("db/connections", 20)

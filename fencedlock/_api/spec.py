@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple, Protocol, Self, TypedDict
 
 from fencedlock._api.base_client import BaseClient, ClientForLock, state_of
+from fencedlock._api.required_features import RequiredFeature
 from fencedlock._api.route import Route, route_of
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_max_hold, checked_name, checked_ttl
@@ -88,7 +89,7 @@ class LockSpec:
     the binding after the :attr:`route` has moved, under ``STATE_MUTEX``.
 
     Raises:
-        ConfigurationError: An argument is not valid, or the client is closed.
+        ConfigurationError: An argument is not valid, or the client is closed or lacks a feature.
     """
 
     def __init__(
@@ -111,6 +112,11 @@ class LockSpec:
         self.ttl: float | None = None if ttl is None else checked_ttl(ttl)
         self.on_lost: LossCallback | None = on_lost
         self.max_hold: float | None = checked_max_hold(max_hold, self.ttl)
+        self._required: RequiredFeature | None = None
+        if kind.permit_request is not None:
+            what = f"{kind.permit_request.kind}s"
+            self._required = RequiredFeature(Feature.SHARED_LOCKS, what, self.name)
+            self._required.declare(client)
         self.binding: Binding | None = None if client is None else self._binding_to(client)
         self.route: Route | None = route_of(self.name) if client is None else None
 
@@ -132,10 +138,8 @@ class LockSpec:
         state = state_of(client)
         lease_seconds = self.ttl or min(state.ttl, self.max_hold or state.ttl)
         state.raise_if_forgotten(lease_seconds)
-        if self.kind.permit_request is not None:
-            state.backend.capabilities.require(
-                Feature.SHARED_LOCKS, f"{self.kind.permit_request.kind}s"
-            )
+        if self._required is not None:
+            self._required.check(client)
         entry = state.entry(self.name, self.kind.mode)
         return Binding(client, entry, lease_seconds, self.max_hold)
 

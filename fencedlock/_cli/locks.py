@@ -19,7 +19,7 @@ from fencedlock._api.candidacy import LABEL
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
 from fencedlock._core.claims import KEPT
-from fencedlock._core.info import Holder, LockInfo
+from fencedlock._core.info import Holder, LockInfo, tokens_in_use
 from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.terminal import ReadKeys, enable_escapes, keyboard
@@ -139,7 +139,7 @@ def break_(options: argparse.Namespace) -> int:
             )
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 return 1
-        meant = _tokens_in_use(info) if options.token is None else [options.token]
+        meant = tokens_in_use(info) if options.token is None else [options.token]
         broken = [
             token for token in dict.fromkeys(meant) if client.force_release(options.name, token)
         ]
@@ -178,13 +178,6 @@ def wait(options: argparse.Namespace) -> int:
 
 def _is_taken(info: LockInfo) -> bool:
     return info.locked or bool(info.blockers)
-
-
-def _tokens_in_use(info: LockInfo) -> list[int]:
-    """Return the tokens of the holders. A transaction that outlasts its hold has the last token."""
-    if info.blockers and info.issued is not None:
-        return [info.issued]
-    return [each.token for each in info.holders]
 
 
 def _plain(info: LockInfo) -> dict[str, Any]:

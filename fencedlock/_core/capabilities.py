@@ -40,13 +40,16 @@ class Capabilities:
     server: str
     """What error messages call the backend, for example ``"a quorum"``."""
     features: frozenset[Feature]
-    advice: str = "use a single Redis server, Sentinel or etcd"
+    advice: str = "use a single Redis server, Sentinel, etcd or PostgreSQL"
     """What error messages recommend to a user who needs a missing feature."""
 
     def __contains__(self, feature: Feature) -> bool:
         return feature in self.features
 
-    def require(self, feature: Feature, what: str) -> None:
+    def require(self, feature: Feature, what: str, lock: str | None = None) -> None:
         """Raise ConfigurationError if the feature is missing. ``what`` is what the user called."""
         if feature not in self.features:
-            raise ConfigurationError(f"{self.server} does not support {what}: {self.advice}")
+            needed_by = "" if lock is None else f", which lock {lock!r} needs"
+            raise ConfigurationError(
+                f"{self.server} does not support {what}{needed_by}: {self.advice}", lock=lock
+            )

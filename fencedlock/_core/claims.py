@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 import weakref
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast, runtime_checkable
 
 from fencedlock._core.info import Detail, LockInfo
@@ -103,10 +104,10 @@ class BoundLock(Protocol):
 class BlockableLock(BoundLock, Protocol):
     """A lock that a transaction of another program can block. Only PostgreSQL has such locks."""
 
-    def unblock(self, token: int, timeout_seconds: float) -> bool:
-        """End the hold that has this token, and the transactions that block the lock after it.
+    def unblock(self, token: int, grants: Sequence[int], timeout_seconds: float) -> bool:
+        """End the holds with these grants, and then the transactions that block with their token.
 
-        Return False if there was nothing to end, or if a later token has been issued.
+        Return False if there was nothing to end.
         """
 
 

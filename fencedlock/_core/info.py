@@ -73,6 +73,11 @@ class Blocker:
     """What the session is doing, for example ``"active"`` or ``"idle in transaction"``."""
     since: float | None
     """When the transaction began, as a Unix timestamp in seconds."""
+    token: int
+    """The token to pass to :meth:`Client.force_release` in order to end the transaction.
+
+    It is the token that the transaction has checked, or else the latest token of the lock.
+    """
 
     def __str__(self) -> str:
         if self.pid is None:
@@ -133,7 +138,8 @@ class LockInfo:
     blockers: tuple[Blocker, ...] = ()
     """On PostgreSQL, the open transactions that have checked a token or locked the lock's row.
 
-    Nobody gets the lock until they have ended, even if :attr:`locked` is False.
+    Nobody gets the lock until they have ended, even if :attr:`locked` is False. On a semaphore or a
+    read-write lock, each one keeps out only those whom the checked hold would keep out.
     """
     _holders: tuple[Holder, ...] = field(default=(), repr=False)
 
@@ -156,6 +162,11 @@ class LockInfo:
     def detached(self) -> bool:
         """True if the holder has called ``detach()`` and nobody has attached the lock yet."""
         return self.owner is not None and self.owner.startswith(DETACHED)
+
+
+def tokens_in_use(info: LockInfo) -> list[int]:
+    """Return the tokens of the holders and the blockers, lowest first."""
+    return sorted({each.token for each in info.holders} | {each.token for each in info.blockers})
 
 
 class Detail(Enum):

@@ -108,6 +108,7 @@ class RWLock(BaseRWLock):
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
+            If the client is not known yet, see :ref:`quorum-limitations`.
 
     Attributes:
         name: The name of the lock.

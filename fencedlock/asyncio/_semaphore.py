@@ -132,6 +132,7 @@ class Semaphore(BaseSemaphore[Permit]):
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
+            If the client is not known yet, see :ref:`quorum-limitations`.
 
     Attributes:
         name: The name of the semaphore.
@@ -282,6 +283,7 @@ class BoundedSemaphore(Semaphore):
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
+            If the client is not known yet, see :ref:`quorum-limitations`.
     """
 
     _is_bounded = True

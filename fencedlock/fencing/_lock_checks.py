@@ -9,9 +9,10 @@ from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.postgresql.open_checks import checked_by_caller, record_check
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._core.claims import KEPT
+from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import holds_named
-from fencedlock._token import FencingToken
+from fencedlock._token import FencingToken, split_slot
 from fencedlock.errors import BackendError, ConfigurationError, StaleTokenError, WouldDeadlockError
 from fencedlock.fencing._checks import NO_TRANSACTION, READ_ONLY, accepted, count_refusal
 from fencedlock.fencing._drivers.base import Driver, Gives, Statement, Steps
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from fencedlock._backends.postgresql.lock import PostgreSQLLock
 
 _CHECK = (
-    "SELECT fencedlock.check_v1(:key, :token, :checked_in), "
+    "SELECT fencedlock.check_v1(:key, :token, :checked_in, :slot), "
     "pg_catalog.date_part('epoch', "
     "CAST(pg_catalog.current_setting('idle_in_transaction_session_timeout') AS interval))"
 )
@@ -90,6 +91,7 @@ def check_in_postgresql(
         "token": int(token),
         "lock": token.lock,
         "checked_in": checked_by_caller(lock.id),
+        "slot": split_slot(token.lock).slot,
     }
     transaction_id, idle_seconds = yield Statement(_CHECK, values, Gives.ROW)
     _require_transaction(driver)
@@ -100,10 +102,10 @@ def check_in_postgresql(
 
 def _lock_of(backend: PostgreSQLBackend, token: FencingToken) -> PostgreSQLLock:
     """Return the lock in the client that holds it, which need not be the client of the fence."""
-    lock = backend.bind_lock(token.lock)
-    for _, hold in holds_named(token.lock):
+    lock = backend.bind_lock(split_slot(token.lock).name)
+    for _, hold in holds_named(lock.name):
         held = hold.bound
-        if hold.token == token.value and isinstance(held, type(lock)) and held.key == lock.key:
+        if token in hold.fencing_tokens and isinstance(held, type(lock)) and held.key == lock.key:
             return held
     return lock
 
@@ -112,17 +114,26 @@ def check_in_memory(driver: Driver, backend: MemoryBackend, token: FencingToken)
     """Check a token against the locks of ``memory://``.
 
     Those locks do not wait for transactions. Instead, the check waits for the other transactions
-    that have checked the lock.
+    that have checked the lock or the slot. Readers do not wait for each other.
     """
+    name, slot = split_slot(token.lock)
+    lock = backend.bind_lock(name)
+    holders = lock.inspect(backend.request_timeout_seconds).holders
+    is_reader = any(each.token == token.value and each.permits == READ for each in holders)
+    function = "pg_advisory_xact_lock_shared" if is_reader else "pg_advisory_xact_lock"
     yield Statement(
-        "SELECT pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended(:name, 0))",
+        f"SELECT pg_catalog.{function}(pg_catalog.hashtextextended(:name, 0))",
         {"name": ascii(f"fencedlock {token.lock}")},
         Gives.ROW,
     )
     _require_transaction(driver)
     if not backend.store.is_held_with(token):
-        info = backend.bind_lock(token.lock).inspect(backend.request_timeout_seconds)
-        holder = None if info.owner == KEPT else info.token
+        tokens = [
+            each.token
+            for each in lock.inspect(backend.request_timeout_seconds).holders
+            if each.owner != KEPT and slot in (each.slots or [None])
+        ]
+        holder = max(tokens, default=None)
         raise _stale(token, holder, "the fence must have the lock's client")
     yield Statement(  # for protect()
         "SELECT pg_catalog.set_config('fencedlock.passed', "
@@ -158,7 +169,7 @@ def explained(driver: Driver, error: Exception, statement: Statement) -> Excepti
     if sqlstate == "40001":
         # The error keeps its type, because the caller's retry loop recognizes it by that.
         error.add_note(
-            f"Lock {name!r} may have been acquired since this transaction began. "
+            f"Lock {name!r} may have been released or acquired since this transaction began. "
             f"Roll back and retry. {_BEGIN_LATER}."
         )
     advice = _ADVICE_BY_SQLSTATE.get(sqlstate)

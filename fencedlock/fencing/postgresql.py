@@ -346,6 +346,10 @@ class PostgreSQLLockFence(_OnPostgreSQL):
     the lock. The fence also rejects a token whose lock was released or lost before the transaction
     began, even if nobody else has acquired the lock yet. It needs no table of its own.
 
+    The fence also checks the tokens of permits, readers and writers. A permit's transaction ends
+    before its slot is granted again, a reader's before the next writer gets the lock, and a
+    writer's before the next reader or writer does. See :ref:`postgresql-shared-locks`.
+
     The methods accept these connections:
 
     - psycopg 3, psycopg2 and asyncpg connections
@@ -420,7 +424,12 @@ class PostgreSQLLockFence(_OnPostgreSQL):
         """Verify that the token holds its lock, and delay the next holder until the commit.
 
         Acquire the lock, begin a transaction, and call this method first. Rolling back a savepoint
-        that contains the check undoes the check.
+        that contains the check undoes the check. For a permit of a semaphore::
+
+            with semaphore.permit() as permit, connection.transaction():
+                fence.check(connection, permit.token)
+
+        Overlapping readers share one token, which passes while any of them holds the lock.
 
         If the process freezes and loses the lock, its transaction is rolled back so that it can't
         block the lock. The lock's ``with`` statement then raises
@@ -434,7 +443,7 @@ class PostgreSQLLockFence(_OnPostgreSQL):
         Args:
             connection: The connection or session that runs the transaction, or the alias of a
                 Django database.
-            token: The fencing token of the lock that you hold.
+            token: The fencing token of the lock or the permit that you hold.
 
         Returns:
             None. With an asynchronous connection, a coroutine that you must await.

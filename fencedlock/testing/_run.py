@@ -150,7 +150,7 @@ class Run:
 
     def _new_lock(self, name: str, permit_request: PermitRequest) -> ObjectOwnedLock:
         if permit_request != ALONE:
-            self._capabilities.require(Feature.SHARED_LOCKS, "shared=, permits= and one_of()")
+            self._capabilities.require(Feature.SHARED_LOCKS, "shared=, permits= and one_of()", name)
         can_share = Feature.SHARED_LOCKS in self._capabilities
         if name not in self._specs:
             kind = _HOLD if can_share else _EXCLUSIVE_HOLD

@@ -17,7 +17,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import psutil
@@ -140,6 +140,32 @@ def free_lock(sizes: Sizes) -> Iterator[Table]:
         times = uncontended.in_turns(cycles, sizes.rounds, block)
     title = "acquire and release, PostgreSQL"
     yield uncontended.table("postgresql-uncontended", title, times, [ADVISORY])
+
+
+def free_permit(sizes: Sizes) -> Iterator[Table]:
+    """Compare the shared locks with an ``RLock``, alone and beside other holders."""
+    block = (sizes.cycles or FREE_CYCLES) // uncontended.BLOCKS
+    for setting, name in ((DURABLE, "postgresql-permit"), (FAST, "postgresql-permit-fast")):
+        with (
+            new_server(with_pooler=False) as server,
+            uncontended.on_one_cpu(server),
+            fencedlock.connect(our_urls(server)[setting], ttl=3600) as client,
+        ):
+            locks: dict[str, Any] = {
+                "RLock": client.RLock("lock"),
+                "permit": client.Semaphore("semaphore", 3),
+                "reader": client.RWLock("read").read,
+                "writer": client.RWLock("write").write,
+            }
+            for holders in (10, 1000):
+                semaphore = client.Semaphore(f"semaphore/{holders}", holders + 1)
+                for _ in range(holders):
+                    semaphore.acquire()
+                locks[f"permit beside {holders:,} holders"] = semaphore
+            cycles = {label: uncontended.free(lock, lock) for label, lock in locks.items()}
+            times = uncontended.in_turns(cycles, sizes.rounds, block)
+        title = f"acquire and release, {setting.removeprefix('fencedlock, ')}"
+        yield uncontended.table(name, title, times, ["RLock", "permit beside 10 holders"])
 
 
 def handoffs(sizes: Sizes) -> Iterator[Table]:
@@ -341,11 +367,30 @@ def waiting_tasks(sizes: Sizes) -> Iterator[Table]:
     yield table
 
 
-def _crowd(server: Server, url: str, kind: str, sizes: Sizes) -> Figures:
+def tasks_on_a_semaphore(sizes: Sizes) -> Iterator[Table]:
+    """Let tasks hold the permits of ``Semaphore(100)`` for 1 s each, which allows 100 a second."""
+    found: dict[str, list[Figures]] = defaultdict(list)
+    for _ in range(sizes.rounds):
+        for label in (DURABLE, POLLING, LISTENING):
+            with new_server(with_pooler=label != DURABLE) as server:
+                if url := our_urls(server).get(label):
+                    found[label].append(_crowd(server, url, "Semaphore", sizes, 1, 20))
+    title = f"{sizes.tasks:,} tasks, Semaphore(100), 1 s sections"
+    medians = (crowds.RATE, crowds.CPU)
+    table = Table("postgresql-semaphore", [title, *medians, "failed tasks"])
+    for label, runs in found.items():
+        cells = [crowds.median_cell([each[figure] for each in runs]) for figure in medians]
+        table.rows.append([label, *cells, f"{sum(each['failed'] for each in runs):.0f}"])
+    yield table
+
+
+def _crowd(
+    server: Server, url: str, kind: str, sizes: Sizes, section_seconds: float = 0, periods: int = 4
+) -> Figures:
     with fencedlock.connect(server.direct.url) as client, client.RLock("creates the tables"):
         pass
-    seconds = 4 * sizes.seconds  # by default as long as on etcd
-    with crowds.worker(crowds.ROOT, "tasks", url, "x", kind, sizes.tasks, 0, seconds) as worker:
+    arguments = (kind, sizes.tasks, section_seconds, periods * sizes.seconds)
+    with crowds.worker(crowds.ROOT, "tasks", url, "x", *arguments) as worker:
         pids = {worker.pid, *(each.process.pid for each in (server, server.direct) if each.process)}
         cpu = sum(map(_cpu_with_children, pids))
         figures = crowds.figures_of(worker)
@@ -372,9 +417,11 @@ def _cpu_with_children(pid: int) -> float:
 
 PARTS: dict[str, Callable[[Sizes], Iterator[Table]]] = {
     "postgresql-free": free_lock,
+    "postgresql-permit": free_permit,
     "postgresql-handoff": handoffs,
     "postgresql-standby": with_a_distant_standby,
     "postgresql-snapshot": beside_a_snapshot,
     "postgresql-long": long_run,
     "postgresql-crowds": waiting_tasks,
+    "postgresql-semaphore": tasks_on_a_semaphore,
 }

@@ -427,19 +427,18 @@ class TestPostgreSQL:
 
     @pytest.mark.parametrize(
         ("words", "status"),
-        [("x y -- false", 1), ("x --candidate a -- true", 0), ("x -- RUN x -- true", 125)],
+        [
+            ("x y -- false", 1),
+            ("x --candidate a -- true", 0),
+            ("x -- RUN x -- true", 125),
+            ("x --permits 2 -- RUN x --permits 2 -- sh -c 'exit $FENCEDLOCK_SLOT'", 1),
+            ("x --read -- true", 0),
+        ],
     )
     def test_exit_statuses(
         self, words: str, status: int, shell: Shell, client: fencedlock.Client
     ) -> None:
         test_exit_statuses(words, status, shell, client)
-
-    @pytest.mark.parametrize("option", ["--permits 2", "--read"])
-    def test_shared_locks_are_refused(self, option: str, shell: Shell) -> None:
-        run = shell(f"{RUN} x {option} -- echo ran 2>&1")
-        (line,) = run.stdout.read().splitlines()
-        assert "PostgreSQL does not support" in line
-        assert run.wait() == 125
 
     @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
     def test_a_killed_run(self, shell: Shell, server: Any, client: fencedlock.Client) -> None:

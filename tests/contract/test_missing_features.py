@@ -1,54 +1,243 @@
-"""A backend without shared locks refuses them with an error that says what to use instead."""
+"""A quorum refuses the features that it lacks as soon as it is known to be a lock's client.
+
+No server is needed: the hosts of the quorum do not exist.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+import gc
+import pickle
+import re
+import signal
+import subprocess
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, NamedTuple
 
 import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock import Client, ConfigurationError
+from fencedlock import ConfigurationError
+from fencedlock._api import connecting, required_features
+
+QUORUM = "redis+quorum://a.invalid,b.invalid,c.invalid"
+ADVICE = "use a single Redis server, Sentinel, etcd or PostgreSQL"
 
 
-@pytest.fixture(params=["postgresql18"])
-def server_kind(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
+def in_thread() -> None:
+    pass
 
 
-def refusal(what: str) -> Any:
-    advice = "use a single Redis server, Sentinel or etcd"
-    return pytest.raises(ConfigurationError, match=f"PostgreSQL does not support {what}: {advice}")
+async def in_task() -> None:
+    pass
 
 
-@pytest.mark.parametrize(
-    ("cls", "what"),
-    [("Semaphore", "semaphores"), ("BoundedSemaphore", "semaphores"), ("RWLock", "rwlocks")],
-)
-def test_a_shared_lock_is_refused_when_it_is_made(
-    cls: str, what: str, client: Client, name: str
-) -> None:
-    with refusal(what):
+def limited(function: Callable[[], Any], name: str, **options: Any) -> Any:
+    return fencedlock.limited(name, 2, busy="skip", **options)(function)
+
+
+def kept(function: Callable[[], Any], name: str, **options: Any) -> Any:
+    return fencedlock.exclusive(name, at_least=0.01, busy="skip", **options)(function)
+
+
+class Case(NamedTuple):
+    make: Callable[..., Any]
+    what: str
+
+    def refusal(self, name: str) -> Any:
+        message = f"a quorum does not support {self.what}, which lock {name!r} needs: {ADVICE}"
+        return pytest.raises(
+            ConfigurationError, match=re.escape(message), check=lambda error: error.lock == name
+        )
+
+
+CASES = {
+    "Semaphore": Case(fencedlock.Semaphore, "semaphores"),
+    "BoundedSemaphore": Case(fencedlock.BoundedSemaphore, "semaphores"),
+    "RWLock": Case(fencedlock.RWLock, "rwlocks"),
+    "RWLock.read": Case(lambda name, **options: fencedlock.RWLock(name, **options).read, "rwlocks"),
+    "asyncio.Semaphore": Case(fencedlock.asyncio.Semaphore, "semaphores"),
+    "asyncio.BoundedSemaphore": Case(fencedlock.asyncio.BoundedSemaphore, "semaphores"),
+    "asyncio.RWLock": Case(fencedlock.asyncio.RWLock, "rwlocks"),
+    "limited": Case(partial(limited, in_thread), "semaphores"),
+    "limited-async": Case(partial(limited, in_task), "semaphores"),
+    "at_least": Case(partial(kept, in_thread), "@exclusive(at_least=...)"),
+    "at_least-async": Case(partial(kept, in_task), "@exclusive(at_least=...)"),
+}
+
+
+@pytest.fixture(params=CASES)
+def case(request: pytest.FixtureRequest) -> Case:
+    return CASES[request.param]
+
+
+@pytest.fixture(autouse=True)
+def _new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Hides the default client and the locks of other tests."""
+    monkeypatch.delenv("FENCEDLOCK_URL", raising=False)
+    monkeypatch.setattr(connecting, "_default", None)
+    monkeypatch.setattr(connecting, "_reconnect", None)
+    monkeypatch.setattr(required_features, "_of_default_client", weakref.WeakValueDictionary())
+    yield
+    if connecting._default is not None:
+        connecting._default.close()
+
+
+def use(made: Any) -> None:
+    """Call a decorated function, or acquire and release a lock."""
+    lock = getattr(made, "write", made)
+
+    async def enter() -> None:
+        async with lock:
+            pass
+
+    if hasattr(lock, "__wrapped__"):
+        if (call := lock()) is not None:
+            asyncio.run(call)
+    elif type(lock).__module__.startswith("fencedlock.asyncio"):
+        asyncio.run(enter())
+    else:
+        with lock:
+            pass
+
+
+def test_a_given_client_is_checked_at_creation(case: Case, name: str) -> None:
+    with fencedlock.connect(QUORUM) as client, case.refusal(name):
+        case.make(name, client=client)
+
+
+@pytest.mark.parametrize("cls", ["Semaphore", "BoundedSemaphore", "RWLock"])
+def test_the_methods_of_a_client_refuse_too(cls: str, name: str) -> None:
+    with fencedlock.connect(QUORUM) as client, CASES[cls].refusal(name):
         getattr(client, cls)(name)
-    for package in (fencedlock, fencedlock.asyncio):
-        with refusal(what):
-            getattr(package, cls)(name, client=client)
 
 
-def test_a_limited_function_is_refused_and_does_not_run(client: Client, name: str) -> None:
-    calls: list[str] = []
+def test_a_configured_client_is_checked_at_creation(case: Case, name: str) -> None:
+    client = fencedlock.configure(QUORUM)
+    with case.refusal(name):
+        case.make(name)
+    client.close()  # its replacement will be a quorum too
+    with case.refusal(name):
+        case.make(name)
+    assert connecting._default is client
 
-    @fencedlock.limited(name, 2, client=client, busy="skip")
-    def in_thread() -> None:
-        calls.append("thread")
 
-    @fencedlock.limited(name, 2, client=client, busy="skip")
-    async def in_task() -> None:
-        calls.append("task")
+def test_a_later_configure_is_refused_and_changes_nothing(case: Case, name: str) -> None:
+    made = case.make(name)
+    previous = fencedlock.configure("memory://")
+    handler = signal.getsignal(signal.SIGTERM)
+    with case.refusal(name):
+        fencedlock.configure(QUORUM, exit_on_sigterm=True)
+    assert fencedlock.default_client() is previous
+    assert signal.getsignal(signal.SIGTERM) is handler
+    previous.close()
+    use(made)  # the previous target is reopened
 
-    with refusal("semaphores"):
-        in_thread()
-    with refusal("semaphores"):
-        asyncio.run(in_task())
-    assert not calls
+
+def test_creating_and_refusing_leave_no_client_and_no_thread(case: Case, name: str) -> None:
+    threads = set(threading.enumerate())
+    _made = case.make(name)
+    with case.refusal(name):
+        fencedlock.configure(QUORUM)
+    assert connecting._default is None
+    assert set(threading.enumerate()) <= threads
+
+
+def test_the_error_names_the_template_of_a_decorator() -> None:
+    _function = fencedlock.limited("llm/{customer}", 2)(lambda customer: customer)
+    with CASES["limited"].refusal("llm/{customer}"):
+        fencedlock.configure(QUORUM)
+
+
+def test_a_lock_with_its_own_client_ignores_the_default(case: Case, name: str) -> None:
+    with fencedlock.connect("memory://") as client:
+        before = case.make(name, client=client)
+        fencedlock.configure(QUORUM)
+        use(before)
+        use(case.make(name, client=client))
+
+
+def test_an_unpickled_lock_ignores_the_default(name: str) -> None:
+    with fencedlock.configure("memory://"):
+        copy = pickle.loads(pickle.dumps(fencedlock.Semaphore(name)))
+        fencedlock.configure(QUORUM)
+        use(copy)
+
+
+def test_supported_locks_are_not_refused(name: str) -> None:
+    def make() -> list[object]:
+        decorated = fencedlock.exclusive(name)(in_thread)
+        return [fencedlock.RLock(name), fencedlock.Election(name), decorated]
+
+    _before = make()
+    fencedlock.configure(QUORUM)
+    make()
+
+
+def test_an_unreachable_lock_does_not_count(case: Case, name: str) -> None:
+    _same_name = fencedlock.RLock(name)
+    with fencedlock.configure("memory://"):
+        gc.disable()
+        try:
+            cycle = [case.make(name)]
+            cycle.append(cycle)
+            use(cycle[0])
+            del cycle
+            fencedlock.configure(QUORUM)
+        finally:
+            gc.enable()
+
+
+def test_a_decorator_does_not_resolve_a_lazy_client(name: str) -> None:
+    lazy = pytest.importorskip("django.utils.functional").SimpleLazyObject
+    function = limited(in_thread, name, client=lazy(fencedlock.default_client))
+    fencedlock.configure("memory://")
+    function()
+
+
+class TestEnvironment:
+    @pytest.mark.parametrize("url", [QUORUM, QUORUM.replace("redis", "valkeys")])
+    def test_the_variable_stands_for_the_default_client(
+        self, case: Case, name: str, url: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("FENCEDLOCK_URL", url)
+        with case.refusal(name):
+            case.make(name)
+        assert connecting._default is None
+
+    def test_a_configured_client_overrides_the_variable(
+        self, case: Case, name: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("FENCEDLOCK_URL", QUORUM)
+        fencedlock.configure("memory://")
+        use(case.make(name))
+
+    def test_a_variable_that_is_set_later_affects_only_that_lock(
+        self, case: Case, name: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        made = case.make(name)
+        monkeypatch.setenv("FENCEDLOCK_URL", QUORUM)
+        with case.refusal(name):
+            fencedlock.configure()
+        fencedlock.default_client()  # as the first use of any other lock does
+        with case.refusal(name):
+            use(made)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--permits=2", "--read", "--write", "--at-least=1"])
+def test_the_command_line_refuses_before_it_connects(
+    option: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if sys.platform == "win32":
+        pytest.skip("'fencedlock run' does not work on Windows")
+    monkeypatch.setenv("FENCEDLOCK_URL", QUORUM)
+    command = [sys.executable, "-m", "fencedlock", "run", "x", option, "--", "echo", "ran"]
+    run = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (run.returncode, run.stdout) == (125, "")
+    assert f"which lock 'x' needs: {ADVICE}" in run.stderr

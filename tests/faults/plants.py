@@ -286,14 +286,14 @@ PLANTS: dict[str, Plant] = {
     # The client does not get the warning that the wait was cancelled.
     "cancelled wait as a confirmation": in_durable_commits("client_min_messages", "error"),
     "last ticket first": in_sql(
-        "ticket >= l.queue_from\n        ORDER BY ticket\n",
-        "ticket >= l.queue_from\n        ORDER BY ticket DESC\n",
+        "ORDER BY ticket)\n        UNION ALL",
+        "ORDER BY ticket DESC)\n        UNION ALL",
         ("step-client-clock",),
         ("fairness",),
     ),
     "short first lease": in_sql(
-        "l.until_us := p_now_us + p_lease_us;",
-        "l.until_us := p_now_us + p_lease_us / 20;",
+        "l.until_us := r.now_us + r.lease_us;",
+        "l.until_us := r.now_us + r.lease_us / 20;",
         ("step-client-clock",),
         ("deadlines",),
     ),

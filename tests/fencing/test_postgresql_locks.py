@@ -511,7 +511,7 @@ FAULTS = {
         lambda shop: test_a_check_waits_for_an_uncommitted_grant_and_is_refused(shop, "expired"),
     ),
     "a grant that ignores checked transactions": Fault(
-        [Edit("grant_v1", _GATE, "true")],
+        [Edit("take_gate_v1", _GATE, "true")],
         READ_COMMITTED,
         lambda shop: test_the_next_holder_waits_for_the_commit_and_reads_the_write(shop, "expired"),
     ),
@@ -523,22 +523,22 @@ FAULTS = {
         ),
     ),
     "a check that ignores the transaction of its grant": Fault(
-        [Edit("check_v1", r"l\.granted_in IS NOT NULL", "false")],
+        [Edit("check_v1", r"hold\.granted_in IS NOT NULL", "false")],
         REPEATABLE_READ,
         test_a_token_from_inside_a_transaction_passes_elsewhere_only_after_its_end,
     ),
     "a grant in one of two open transactions": Fault(
-        [Edit("is_only_blocker_v1", r"count\(\*\) = 1", "true")],
+        [Edit("checks_of_v1", r"count\(\*\) = 1", "true")],
         READ_COMMITTED,
         test_a_second_open_transaction_keeps_the_first_from_getting_its_lock_again,
     ),
     "a check that trusts a rewritten table": Fault(
-        [Edit("load_for_check_v1", "IF NOT FOUND", "IF false")],
+        [Edit("refuse_rewritten_v1", "IF NOT FOUND", "IF false")],
         REPEATABLE_READ,
         check_after_a_grant_and_a_rewrite,
     ),
     "a check without the end of the lease": Fault(
-        [Edit("check_v1", r"l\.until_us > seen_us", "l.claim IS NOT NULL")],
+        [Edit("check_exclusive_v1", r"l\.until_us > [\w.]+\(\)", "l.claim IS NOT NULL")],
         READ_COMMITTED,
         lambda shop: test_a_hold_that_has_ended_is_refused_without_a_next_holder(shop, "expired"),
     ),

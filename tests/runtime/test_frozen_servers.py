@@ -66,8 +66,10 @@ SHARED_CALLS: dict[str, Call] = {
     ),
 }
 
-WITH_SHARED_LOCKS = ["redis", "sentinel", "sentinel-master", "cluster", "etcd", "etcd-three"]
-DEPLOYMENTS = [*WITH_SHARED_LOCKS, "quorum", "postgresql", "postgresql-two", "pgbouncer"]
+DEPLOYMENTS = [
+    *("redis", "sentinel", "sentinel-master", "cluster", "quorum", "etcd", "etcd-three"),
+    *("postgresql", "postgresql-two", "pgbouncer"),
+]
 
 
 @pytest.fixture
@@ -141,7 +143,7 @@ def overrun(
 
 @pytest.mark.parametrize("deployment", DEPLOYMENTS)
 def test_the_first_call_keeps_its_limit(deployment: str, frozen_url: str) -> None:
-    calls = CALLS | SHARED_CALLS if deployment in WITH_SHARED_LOCKS else CALLS
+    calls = CALLS if deployment == "quorum" else CALLS | SHARED_CALLS
     measures = {
         **{name: partial(seconds_in_thread, call) for name, call in calls.items()},
         **{

@@ -238,8 +238,11 @@ class _Server(ServerProcess):
         rows = self._sql_if_installed(
             "SELECT '' FROM fencedlock.locks"
             " WHERE key = %s AND claim IS NOT NULL AND until_us > fencedlock.now_v1()"
+            " UNION SELECT '' FROM fencedlock.holders"
+            " WHERE key = %s AND until_us > fencedlock.now_v1()"
             " UNION SELECT CASE WHEN ticket IS NULL THEN ':withdrawn' ELSE ':queue' END"
             " FROM fencedlock.waiters WHERE key = %s AND until_us > fencedlock.now_v1()",
+            key,
             key,
             key,
         )
@@ -247,8 +250,8 @@ class _Server(ServerProcess):
 
     def wipe(self, name: str) -> None:
         """Delete everything that the server knows of the lock."""
-        # Two transactions, because one could deadlock with an operation on the lock.
-        for table in ("waiters", "locks"):
+        # Several transactions, because one could deadlock with an operation on the lock.
+        for table in ("waiters", "holders", "locks"):
             query = f"DELETE FROM fencedlock.{table} WHERE key = %s"
             self._sql_if_installed(query, key_of("fencedlock", name))
 

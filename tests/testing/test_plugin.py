@@ -16,6 +16,7 @@ import pytest
 
 from tests.support.fixture_types import ServerOf
 from tests.support.programs import kill_group
+from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
 HEAD = """
@@ -92,7 +93,7 @@ def suite() -> Iterator[Suite]:
 
 @pytest.fixture
 def postgresql_suite(suite: Suite, server_of: ServerOf) -> Suite:
-    """A suite whose lock server has no shared locks."""
+    """A suite whose lock server is PostgreSQL."""
     suite.url = f"{server_of('postgresql').url}?namespace={suite.folder.name}"
     return suite
 
@@ -497,6 +498,7 @@ def test_where_no_server_can_be_started_the_tests_are_told_the_option(suite: Sui
     "test",
     [
         partial(test_a_shared_fixture_is_made_once_and_outlives_its_users, "-n2"),
+        partial(test_readers_permits_and_choices),
         partial(test_who_uses_the_value_of_a_dead_maker_gets_a_new_one),
         partial(test_a_maker_that_stops_early_stops_the_other_workers, "pytest.exit('down')", ""),
         partial(test_a_time_out_names_the_test_that_has_the_resource),
@@ -508,8 +510,13 @@ def test_on_postgresql(test: Callable[[Suite], None], postgresql_suite: Suite) -
 
 
 @pytest.mark.slow
-def test_on_postgresql_only_the_tests_that_share_are_refused(postgresql_suite: Suite) -> None:
-    said = postgresql_suite.run(
+@pytest.mark.parametrize("server_kind", ["quorum"])
+def test_on_a_quorum_only_the_tests_that_share_are_refused(
+    suite: Suite, backend: LockServer
+) -> None:
+    url = backend.url
+    suite.url = f"{url}{'&' if '?' in url else '?'}namespace={suite.folder.name}"
+    said = suite.run(
         "--tb=line",
         """
         from fencedlock.testing import lose
@@ -533,7 +540,7 @@ def test_on_postgresql_only_the_tests_that_share_are_refused(postgresql_suite: S
         """,
     )
     assert " 1 passed, 3 errors" in said
-    assert said.count("PostgreSQL does not support shared=, permits= and one_of(): use") >= 3
+    assert said.count("a quorum does not support shared=, permits= and one_of(), which") >= 3
 
 
 MARKED = "@pytest.mark.fencedlock('db')\ndef test_it(): pass"

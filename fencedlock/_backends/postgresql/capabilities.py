@@ -5,5 +5,5 @@ from fencedlock._core.capabilities import Capabilities, Feature
 CAPABILITIES: Capabilities = Capabilities(
     server="PostgreSQL",
     # No batches: only a grant by the server waits for the transactions that have passed a check.
-    features=frozenset({Feature.DETACH, Feature.KEEP, Feature.LOCK_DELAY}),
+    features=frozenset(Feature) - {Feature.BATCHES},
 )

@@ -6,9 +6,11 @@ import json
 import math
 import time
 import weakref
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 from urllib.parse import unquote
 
 from fencedlock._backends.postgresql import refusals
@@ -18,7 +20,7 @@ from fencedlock._backends.postgresql.refusals import BlockedError
 from fencedlock._backends.postgresql.server import Reply, Server
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import was_sent
-from fencedlock._core.info import Blocker, Detail, LockInfo, Waiter
+from fencedlock._core.info import Blocker, Detail, Holder, LockInfo, Waiter
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._core.responses import (
     RELEASED,
@@ -31,6 +33,7 @@ from fencedlock._core.responses import (
     RenewResponse,
     Waiting,
 )
+from fencedlock._core.shared_locks import Allocation, info_of, refusal
 from fencedlock._core.wording import blocked_by
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock.errors import BackendError
@@ -134,12 +137,16 @@ class PostgreSQLLock:
         bell = None if mode == "try" else server.listening.use_bell()
         # A test's transaction may check the lock while this claim is already waiting.
         checked_in = max(claim.backend_state.checked_in, checked_by_test(self.id))
+        permit_request = ""
+        if claim.shared is not None:
+            permits, limit, sponsor = claim.shared.request
+            permit_request = f", '{claim.kind}', {permits}, {limit.value}, {_text(sponsor)}"
         return (
             f"SELECT fencedlock.acquire_v1({self._key_and_name}, '{claim.id}', "
             f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
             f"{lease_us}, {floor}, {self._is_durable}, "
             f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
-            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, {checked_in})"
+            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, {checked_in}{permit_request})"
         )
 
     def read_claim_response(self, claim: Claim, value: str, reply: Reply) -> ClaimResponse:
@@ -148,14 +155,20 @@ class PostgreSQLLock:
         asked_at = reply.asked_at
         kind, now_us, *words = value.split()
         server.time.learn_time(int(now_us), asked_at)
+        if claim.shared is not None:
+            claim.shared.saw_limit(int(words.pop()))
         if kind == "granted":
-            token, lease_us, abandoned = map(int, words)
+            token, lease_us, abandoned = map(int, words[:3])
+            if claim.shared is not None:
+                claim.shared.allot(token, Allocation.read(words[3]))
             server.floors.saw(self.name, token, int(now_us), _us(now_seconds()))
             return token, self._ends_at(asked_at, lease_us), bool(abandoned), False
         if kind == "busy":
             return Busy("".join(words))
         if kind == "gone":
             return Gone()
+        if kind == "refused":
+            raise refusal(self.name, claim.kind, words[0])
         server.listening.resume()
         left_us, poll_us = map(int, words[:2])
         owner = "".join(words[2:])
@@ -189,9 +202,15 @@ class PostgreSQLLock:
     # --- renewing
 
     def renew_sql(self, hold: Hold, deadline_us: int) -> str:
-        """Return the call of ``renew_v1``."""
+        """Return the call of ``renew_v1`` or ``renew_shared_v1``."""
         update = hold.next_update()
         lease_us = _us(update.lease_seconds + self._server.lock_delay_seconds)
+        if hold.claim.shared is not None:
+            return (
+                f"SELECT fencedlock.renew_shared_v1('{self.key}', '{hold.claim_id}', "
+                f"{hold.server_token}, {lease_us}, {update.operation}, {self._is_durable}, "
+                f"{deadline_us})"
+            )
         return (
             f"SELECT fencedlock.renew_v1('{self.key}', '{hold.claim_id}', {hold.server_token}, "
             f"{lease_us}, {update.operation}, {update.depth}, {self._is_durable}, {deadline_us})"
@@ -217,10 +236,11 @@ class PostgreSQLLock:
         return self.read_release_response(reply.values[0], reply)
 
     def release_sql(self, hold: Hold, deadline_us: int) -> str:
-        """Return the call of ``release_v1``."""
+        """Return the call of ``release_v1`` or ``release_shared_v1``."""
+        function = "release_v1" if hold.claim.shared is None else "release_shared_v1"
         succession_us = _us(hold.succession_seconds(now_seconds())) if hold.successor else 0
         return (
-            f"SELECT fencedlock.release_v1({self._key_and_name}, '{hold.claim_id}', "
+            f"SELECT fencedlock.{function}({self._key_and_name}, '{hold.claim_id}', "
             f"{hold.server_token}, {hold.claim.backend_state.deadline_us}, "
             f"{_text(hold.successor)}, {succession_us}, {self._is_durable}, {deadline_us})"
         )
@@ -260,12 +280,16 @@ class PostgreSQLLock:
         reply = self._call("force_release_v1", arguments, timeout_seconds)
         return reply.values == ["done"] or reply.is_replayed
 
-    def unblock(self, token: int, timeout_seconds: float) -> bool:
+    def unblock(self, token: int, grants: Sequence[int], timeout_seconds: float) -> bool:
+        def end_holds() -> bool:  # No more checks pass after this.
+            ended = [self.force_release(grant, timeout_seconds) for grant in grants]
+            return any(ended)
+
         try:
-            was_held = self.force_release(token, timeout_seconds)  # No more checks pass after this.
+            was_held = end_holds()
         except BlockedError:
             self._terminate_blockers(token, timeout_seconds)
-            was_held = self.force_release(token, timeout_seconds)
+            was_held = end_holds()
         return self._terminate_blockers(token, timeout_seconds) or was_held
 
     def _terminate_blockers(self, token: int, timeout_seconds: float) -> bool:
@@ -291,10 +315,17 @@ class PostgreSQLLock:
         now_us = found["now_us"]
         is_held = row.get("claim") is not None and row["until_us"] > now_us
         waiters = [
-            Waiter(claim_id, unquote(holder or ""), (until_us - now_us) / 1e6)
-            for claim_id, holder, until_us in found["waiters"] or ()
+            Waiter(claim_id, unquote(holder or ""), (until_us - now_us) / 1e6, permits, limit)
+            for claim_id, holder, until_us, permits, limit in found["waiters"] or ()
             if until_us > now_us
         ]
+        blockers = tuple([Blocker(*fields) for fields in found["blockers"] or ()])
+        issued = row.get("token") or None
+        if row.get("kind", "lock") != "lock":
+            holds = [each for each in found["holders"] or () if each["until_us"] > now_us]
+            info = info_of(self.name, [_holder_of(each, now_us) for each in holds], waiters)
+            kind = row["kind"] if blockers else info.kind
+            return replace(info, issued=issued, kind=kind, blockers=blockers)
         return LockInfo(
             name=self.name,
             locked=is_held,
@@ -303,10 +334,10 @@ class PostgreSQLLock:
             token=row["token"] if is_held else None,
             count=row["depth"] if is_held else 0,
             remaining=(row["until_us"] - now_us) / 1e6 if is_held else 0.0,
-            issued=row.get("token") or None,
+            issued=issued,
             waiters=tuple(waiters),
             held_since=row["since_us"] / 1e6 if is_held else None,
-            blockers=tuple([Blocker(*fields) for fields in found["blockers"] or ()]),
+            blockers=blockers,
         )
 
     def _call(
@@ -318,6 +349,18 @@ class PostgreSQLLock:
             timeout_seconds,
             attempts,
         )
+
+
+def _holder_of(row: dict[str, Any], now_us: int) -> Holder:
+    """Return the holder that a row of the table ``holders`` describes."""
+    return Allocation(row["token"], row["permit_limit"], tuple(row["slots"])).holder(
+        row["claim"],
+        unquote(row["holder"] or ""),
+        grant=row["grant_number"],
+        permits=row["permits"],
+        remaining=(row["until_us"] - now_us) / 1e6,
+        since=row["since_us"] / 1e6,
+    )
 
 
 def _mode_of(claim: Claim, join: bool) -> Mode:

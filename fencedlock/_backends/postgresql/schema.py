@@ -18,6 +18,9 @@ _FILES = (
     "blockers.sql",
     "queue.sql",
     "exclusive.sql",
+    "shared.sql",
+    "permits.sql",
+    "requests.sql",
     "operations.sql",
     "fence.sql",
 )

@@ -265,6 +265,8 @@ def test_no_object_is_taken_from_the_search_path(
         db.execute("COMMIT AND CHAIN")
         db.execute("SELECT fencedlock.now_v1(), fencedlock.is_listening_v1(1)")
         db.execute("SELECT fencedlock.mutex_v1('x'), fencedlock.gate_v1('x')")
+        with client.Semaphore("s", 2) as token:
+            PostgreSQLLockFence(client).check(db, token)
         with client.RLock("x") as token:
             PostgreSQLLockFence(client).check(db, token)
         with client.RLock("x").within(60) as token:
@@ -273,7 +275,13 @@ def test_no_object_is_taken_from_the_search_path(
         "SELECT proname FROM pg_proc WHERE pronamespace = 'fencedlock'::regnamespace"
         " AND NOT coalesce('search_path=pg_catalog, pg_temp' = ANY (proconfig), false)"
     )
-    assert set(without_own_path) == {"now_v1", "is_listening_v1", "mutex_v1", "gate_v1"}
+    assert set(without_own_path) == {
+        "now_v1",
+        "is_listening_v1",
+        "mutex_v1",
+        "gate_v1",
+        "token_gate_v1",
+    }
 
 
 ODD_NAMES = [

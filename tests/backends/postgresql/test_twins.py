@@ -1,11 +1,11 @@
-"""The fast paths in operations.sql do what the general code does, on generated rows."""
+"""The fast paths of the SQL functions do what the general code does, on generated rows."""
 
 from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -33,32 +33,113 @@ CALLS = [
 ]
 
 
+def acquire(claim: str, permits: int, limit: int, mode: str = "try", floor: int = 0) -> str:
+    return (
+        f"acquire_v1('k', NULL, '{claim}', 'h', '{mode}', NULL, 9, {floor}, {mode == 'try'}, 9, "
+        f"NULL, 0, {NOW_US}, 0, 'semaphore', {permits}, {limit})"
+    )
+
+
+HOLDERS = [[], [("x/a", 1)], [("x/a", 2)], [("x/b", 2), ("x/a", 1)], [("x/a", 1), ("y/b", 1)]]
+
+CHANGES = [
+    *(
+        f"UPDATE fencedlock.locks SET {assignment}"
+        for assignment in (
+            "ahead_us = 0",
+            "ahead_us = 7",
+            f"token = {NOW_US}",
+            f"floor = {NOW_US}",
+            "grants = 99",
+            "abandoned_slots = '{0,1,2}'",
+            "kind = 'rwlock'",
+            "queue_from = 1",
+            f"until_us = {NOW_US + 1}",
+            "soonest_us = 0 WHERE holders > 0",
+        )
+    ),
+    "UPDATE fencedlock.holders SET state = 'delayed'",
+    (
+        f"UPDATE fencedlock.holders SET until_us = {NOW_US};"
+        f"UPDATE fencedlock.locks SET soonest_us = {NOW_US} WHERE holders > 0"
+    ),
+    f"SELECT fencedlock.withdraw_v1('k', NULL, 'y/c', {NOW_US}, NULL, false, {NOW_US})",
+    f"SELECT fencedlock.{acquire('z/d', 4, 4, 'join')}",
+]
+
+PERMIT_CALLS = [
+    acquire("y/c", 1, 2),
+    acquire("y/c", 1, 5, "join"),
+    acquire("y/c", 1, 5, "join", floor=NOW_US + 3),
+    acquire("x/a", 1, 5),
+    *(
+        f"release_shared_v1('k', NULL, 'x/a', {grant}, 0, NULL, 0, true, {NOW_US})"
+        for grant in (5, 6)
+    ),
+]
+
+
+class Case(NamedTuple):
+    preparation: str
+    call: str
+
+
 def replaced(pattern: str, replacement: str, text: str, count: int) -> str:
     text, found = re.subn(pattern, replacement, text)
     assert found == count
     return text
 
 
-def outcomes(connection: Any, ddl: str) -> list[object]:
-    """Return the reply, the durability and the row after each call on each row."""
+def exclusive_cases() -> Iterator[Case]:
+    for values, call in itertools.product(itertools.product(*ROWS.values()), CALLS):
+        yield Case(
+            f"INSERT INTO fencedlock.locks (key, era, lease_us, depth, {', '.join(ROWS)}) "
+            f"VALUES ('k', 1, 100, 2, {', '.join(map(str, values))})",
+            call,
+        )
+
+
+def permit_cases() -> Iterator[Case]:
+    """Start from a semaphore with some holders, and make one thing unusual."""
+    for holders, change, call in itertools.product(HOLDERS, CHANGES, PERMIT_CALLS):
+        taken = [f"SELECT fencedlock.{acquire(claim, permits, 4)}" for claim, permits in holders]
+        steps = [
+            (
+                "INSERT INTO fencedlock.locks (key, era, until_us, kind) "
+                "VALUES ('k', 1, 1, 'semaphore')"
+            ),
+            *taken,
+            "UPDATE fencedlock.locks SET token = 7",
+            "UPDATE fencedlock.holders SET token = 4, grant_number = 4 WHERE claim <> 'x/a'",
+            "UPDATE fencedlock.holders SET token = 5, grant_number = 5 WHERE claim = 'x/a'",
+            change,
+        ]
+        yield Case("; ".join(steps), call)
+
+
+def outcomes(connection: Any, ddl: str, cases: Iterator[Case]) -> list[object]:
+    """Return the reply, the durability and the rows after each call."""
     connection.execute(ddl)
     found: list[object] = []
-    for values, call in itertools.product(itertools.product(*ROWS.values()), CALLS):
+    for case in cases:
         with connection.transaction(force_rollback=True):
-            connection.execute(
-                f"INSERT INTO fencedlock.locks (key, era, lease_us, depth, {', '.join(ROWS)}) "
-                f"VALUES ('k', 1, 100, 2, {', '.join(map(str, values))})"
-            )
-            reply = connection.execute(f"SELECT fencedlock.{call}").fetchall()
+            connection.execute(f"{case.preparation}; SET LOCAL fencedlock.commit = ''")
+            reply = connection.execute(f"SELECT fencedlock.{case.call}").fetchall()
             durability = connection.execute("SHOW synchronous_commit").fetchall()
-            rows = connection.execute("SELECT * FROM fencedlock.locks").fetchall()
-        found.append((values, call, reply, durability, rows))
+            rows = [
+                connection.execute(f"SELECT * FROM fencedlock.{table} ORDER BY 1").fetchall()
+                for table in ("locks", "holders", "waiters")
+            ]
+        found.append((case, reply, durability, rows))
     return found
 
 
 @pytest.mark.slow
-def test_the_fast_paths_do_what_the_general_code_does(own_server: Callable[..., Any]) -> None:
+@pytest.mark.parametrize("cases", [exclusive_cases, permit_cases])
+def test_the_fast_paths_do_what_the_general_code_does(
+    own_server: Callable[..., Any], cases: Callable[[], Iterator[Case]]
+) -> None:
     fast = replaced(r"SELECT CAST\(\n.*date_part.*\n.*\n *\)", f"SELECT {NOW_US}", DDL, count=1)
-    general = replaced(r"(-- The ordinary .* fast twin .*\n *IF)", r"\1 false AND", fast, count=2)
+    general = replaced(r"(-- The ordinary .* fast twin.*\n *IF)", r"\1 false AND", fast, count=4)
     with own_server(any_postgresql()).connect(prepare_threshold=None) as connection:
-        assert outcomes(connection, fast) == outcomes(connection, general)
+        assert outcomes(connection, fast, cases()) == outcomes(connection, general, cases())

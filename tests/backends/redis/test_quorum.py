@@ -630,7 +630,7 @@ def test_what_a_quorum_does_not_have_is_refused_and_loses_nothing(
 
     def refused(feature: str) -> Any:
         return pytest.raises(
-            ConfigurationError, match=rf"a quorum does not support {feature}: use a single"
+            ConfigurationError, match=rf"a quorum does not support {feature}, which lock .+: use a"
         )
 
     async def use_task_lock() -> None:

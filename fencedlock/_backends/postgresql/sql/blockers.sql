@@ -6,6 +6,25 @@ CREATE OR REPLACE FUNCTION fencedlock.gate_v1(p_key text) RETURNS bigint LANGUAG
     SELECT pg_catalog.hashtextextended(p_key COLLATE pg_catalog."C", 1734440037)
 $$;
 
+-- The same for one token of a shared lock. The last hold with that token must get it to be removed.
+CREATE OR REPLACE FUNCTION fencedlock.token_gate_v1(p_key text, p_token bigint) RETURNS bigint
+LANGUAGE sql AS $$
+    SELECT pg_catalog.hashtextextended(p_key COLLATE pg_catalog."C", p_token)
+$$;
+
+-- Returns true if an open transaction has checked this token of a shared lock. It does not keep the
+-- gate, because the gates of thousands of expired holds would overflow the server's table of locks.
+CREATE OR REPLACE FUNCTION fencedlock.is_checked_v1(p_key text, p_token bigint) RETURNS boolean
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    is_free boolean;
+BEGIN
+    is_free := pg_try_advisory_xact_lock(fencedlock.token_gate_v1(p_key, p_token));
+    RAISE SQLSTATE 'FL003';  -- Rolling back this block releases its locks.
+EXCEPTION WHEN SQLSTATE 'FL003' THEN
+    RETURN NOT is_free;
+END $$;
+
 -- The open transactions that keep a lock from being granted: those that have passed check_v1, and
 -- those that have locked the row outside of an operation. A prepared transaction has no pid.
 CREATE OR REPLACE VIEW fencedlock.blockers AS
@@ -20,6 +39,10 @@ WITH held AS MATERIALIZED (
 )
 SELECT l.key, l.token, held.pid
 FROM fencedlock.locks AS l JOIN held ON held.advisory = fencedlock.gate_v1(l.key)
+WHERE held.mode = 'ShareLock'
+UNION
+SELECT h.key, h.token, held.pid
+FROM fencedlock.holders AS h JOIN held ON held.advisory = fencedlock.token_gate_v1(h.key, h.token)
 WHERE held.mode = 'ShareLock'
 UNION
 SELECT l.key, l.token, held.pid
@@ -37,6 +60,20 @@ BEGIN
     RETURN NOT txid_visible_in_snapshot(p_transaction, txid_current_snapshot());
 END $$;
 
+-- Returns each token of a lock that this transaction has checked, and whether no other one has.
+CREATE OR REPLACE FUNCTION fencedlock.checks_of_v1(p_key text, p_transaction bigint)
+RETURNS TABLE (checked_token bigint, is_alone boolean)
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN QUERY
+    SELECT token, count(*) = 1
+    FROM fencedlock.blockers LEFT JOIN pg_locks AS backend
+        ON backend.pid = blockers.pid AND backend.mode = 'ExclusiveLock'
+        AND backend.transactionid::text = mod(p_transaction, 4294967296)::text
+    WHERE key = p_key
+    GROUP BY token HAVING bool_or(backend.transactionid IS NOT NULL);
+END $$;
+
 -- Returns true if this transaction is open and has passed check_v1 for a lock, and no other has.
 CREATE OR REPLACE FUNCTION fencedlock.is_only_blocker_v1(l fencedlock.locks, p_transaction bigint)
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -46,38 +83,32 @@ BEGIN
     END IF;
     -- A check that comes too late for pg_locks waits for this row lock, and is then refused.
     PERFORM FROM fencedlock.locks WHERE key = l.key AND era = l.era FOR UPDATE NOWAIT;
-    RETURN (
-        SELECT count(*) = 1 AND bool_or(backend.transactionid IS NOT NULL)
-        FROM fencedlock.blockers LEFT JOIN pg_locks AS backend
-            ON backend.pid = blockers.pid AND backend.mode = 'ExclusiveLock'
-            AND backend.transactionid::text = mod(p_transaction, 4294967296)::text
-        WHERE key = l.key
-    );
+    RETURN EXISTS (SELECT FROM fencedlock.checks_of_v1(l.key, p_transaction) WHERE is_alone);
 END $$;
 
--- Terminates the checked transactions of a holder that has frozen, if the lock is not held. Returns
--- true if that has got the caller the gate. A session counts as frozen in two cases:
+-- Terminates the frozen transactions that have checked the token of a hold that ended at p_ended_us.
+-- Returns true if that has got the caller the gate. A session counts as frozen in two cases:
 --
 -- * It has been idle for a lease, and the hold has expired or was released a lease ago.
 -- * The server has been waiting for it in a statement, such as COPY, that is at least a lease old,
 --   and the hold expired a lease ago.
-CREATE OR REPLACE FUNCTION fencedlock.terminate_frozen_v1(l fencedlock.locks)
-RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE OR REPLACE FUNCTION fencedlock.terminate_frozen_v1(
+    p_key text, p_token bigint, p_gate bigint, p_ended_us bigint, p_lease_us bigint,
+    p_has_expired boolean
+) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    now_us bigint := fencedlock.now_v1();
-    has_expired boolean := l.claim IS NOT NULL;
+    is_long_over boolean := fencedlock.now_v1() > p_ended_us + p_lease_us;
     frozen integer;
     has_signalled boolean := false;
 BEGIN
-    -- The row of a kept lock no longer has the length of the lease.
-    IF l.claim = 'kept' OR NOT has_expired AND now_us <= l.until_us + l.lease_us THEN
+    IF NOT (p_has_expired OR is_long_over) THEN
         RETURN false;
     END IF;
     FOR frozen IN
         SELECT pid FROM fencedlock.blockers JOIN pg_stat_activity USING (pid)
-        WHERE key = l.key AND wait_event_type = 'Client'
-            AND state_change < clock_timestamp() - l.lease_us * interval '1 microsecond'
-            AND (state <> 'active' OR has_expired AND now_us > l.until_us + l.lease_us)
+        WHERE key = p_key AND token = p_token AND wait_event_type = 'Client'
+            AND state_change < clock_timestamp() - p_lease_us * interval '1 microsecond'
+            AND (state <> 'active' OR p_has_expired AND is_long_over)
     LOOP
         BEGIN
             has_signalled := pg_terminate_backend(frozen) OR has_signalled;
@@ -89,9 +120,23 @@ BEGIN
     FOR attempt IN 1..20 LOOP
         EXIT WHEN NOT has_signalled;
         PERFORM pg_sleep(0.005);
-        IF pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
+        IF pg_try_advisory_xact_lock(p_gate) THEN
             RETURN true;
         END IF;
     END LOOP;
     RETURN false;
+END $$;
+
+-- Takes the gate of an exclusive lock that is not held. Returns false if a transaction has it.
+CREATE OR REPLACE FUNCTION fencedlock.take_gate_v1(l fencedlock.locks) RETURNS boolean
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
+        RETURN true;
+    ELSIF l.claim = 'kept' THEN  -- The row no longer has the length of the lease.
+        RETURN false;
+    END IF;
+    RETURN fencedlock.terminate_frozen_v1(
+        l.key, l.token, fencedlock.gate_v1(l.key), l.until_us, l.lease_us, l.claim IS NOT NULL
+    );
 END $$;

@@ -1,39 +1,51 @@
 -- The hold of an exclusive lock, which is stored in the row of its name.
 
--- Returns the row with a new grant to this claim, which the caller must save. Returns the row
--- unchanged while a transaction that has passed check_v1 is still open. The exception is
--- p_granted_in, the claimant's own transaction, which is_only_blocker_v1 must have confirmed.
+-- Grants the lock if it is the claim's turn. Returns the reply, or NULL. Nothing is granted while a
+-- transaction that has passed check_v1 is open, unless that is the claimant's own transaction.
 CREATE OR REPLACE FUNCTION fencedlock.grant_v1(
-    l fencedlock.locks, p_claim text, p_holder text, p_now_us bigint, p_lease_us bigint,
-    p_floor bigint, p_is_durable boolean, p_granted_in bigint
-) RETURNS fencedlock.locks LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    by_clock bigint := fencedlock.token_by_clock_v1(l.token, l.since_us, p_now_us, l.ahead_us);
+    l fencedlock.locks, r fencedlock.request_v1, p_is_admitted boolean
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    IF p_granted_in IS NULL AND NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
-        IF NOT fencedlock.terminate_frozen_v1(l) THEN
-            RETURN l;
-        END IF;
+    IF l.claim IS NOT NULL AND l.until_us > r.now_us THEN
+        RETURN NULL;
+    -- A claimant whose own transaction blocks the lock goes first, because the queue waits for it.
+    ELSIF r.checked_in > 0 AND fencedlock.is_only_blocker_v1(l, r.checked_in) THEN
+        l.granted_in := r.checked_in;
+    ELSIF p_is_admitted AND fencedlock.take_gate_v1(l) THEN
+        l.granted_in := NULL;
+    ELSE
+        RETURN NULL;
     END IF;
     -- The row must be locked before the token is written. Otherwise a check with an older snapshot
     -- would still accept the previous token.
     PERFORM FROM fencedlock.locks WHERE key = l.key AND era = l.era FOR UPDATE NOWAIT;
-    l.token := greatest(l.token + 1, l.floor + 1, p_floor + 1, by_clock);
-    -- A token that does not come from the clock would be issued again if a crash lost this grant.
-    IF p_is_durable OR l.token > by_clock THEN
-        PERFORM fencedlock.make_durable_v1();
-    END IF;
-    l.since_us := p_now_us;
+    l := fencedlock.issue_token_v1(l, r);
     l.abandoned := coalesce(l.claim <> 'kept', l.abandoned);
-    l.claim := p_claim;
-    l.holder := p_holder;
-    l.until_us := p_now_us + p_lease_us;
-    l.lease_us := p_lease_us;
+    l.claim := r.claim;
+    l.holder := r.holder;
+    l.until_us := r.now_us + r.lease_us;
+    l.lease_us := r.lease_us;
     l.depth := 1;
     l.operation := 0;
-    l.grants := l.grants + 1;
-    l.granted_in := p_granted_in;
-    RETURN l;
+    l.queue_from := fencedlock.dequeue_v1(l, r.claim);
+    PERFORM fencedlock.save_v1(l);
+    RETURN concat_ws(' ', 'granted', r.now_us, l.token, r.lease_us, l.abandoned::integer);
+END $$;
+
+-- Gives the current hold to a claim that attaches it, or that repeats its request. Returns the reply.
+CREATE OR REPLACE FUNCTION fencedlock.regrant_v1(l fencedlock.locks, r fencedlock.request_v1)
+RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF l.claim = r.claim THEN
+        r.lease_us := greatest(r.lease_us, l.until_us - r.now_us);
+    END IF;
+    l.claim := r.claim;
+    l.holder := r.holder;
+    RETURN concat_ws(
+        chr(9),
+        concat_ws(' ', 'granted', r.now_us, l.token, r.lease_us, l.abandoned::integer),
+        fencedlock.set_lease_v1(l, r.lease_us, r.is_durable)
+    );
 END $$;
 
 -- Ends the current hold, and continues like offer_v1.

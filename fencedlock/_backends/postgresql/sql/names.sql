@@ -13,6 +13,22 @@ BEGIN
     RETURN p_token + greatest(p_now_us - p_at_us, 0) / 2;
 END $$;
 
+-- Returns the row with the next token, which the caller must save.
+CREATE OR REPLACE FUNCTION fencedlock.issue_token_v1(l fencedlock.locks, r fencedlock.request_v1)
+RETURNS fencedlock.locks LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    by_clock bigint := fencedlock.token_by_clock_v1(l.token, l.since_us, r.now_us, l.ahead_us);
+BEGIN
+    l.token := greatest(l.token + 1, l.floor + 1, r.floor + 1, by_clock);
+    -- A token that does not come from the clock would be issued again if a crash lost this grant.
+    IF r.is_durable OR l.token > by_clock THEN
+        PERFORM fencedlock.make_durable_v1();
+    END IF;
+    l.since_us := r.now_us;
+    l.grants := l.grants + 1;
+    RETURN l;
+END $$;
+
 -- Returns the row of a lock. All its fields are NULL if there is none.
 CREATE OR REPLACE FUNCTION fencedlock.load_v1(p_key text, p_now_us bigint)
 RETURNS fencedlock.locks LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -40,7 +56,10 @@ BEGIN
             holder = l.holder, since_us = l.since_us, until_us = l.until_us, lease_us = l.lease_us,
             depth = l.depth, operation = l.operation, abandoned = l.abandoned,
             queue_from = l.queue_from, tombstones_until_us = l.tombstones_until_us,
-            granted_in = l.granted_in
+            granted_in = l.granted_in, kind = l.kind, holders = l.holders, permits = l.permits,
+            taken = l.taken, has_writer = l.has_writer, soonest_us = l.soonest_us,
+            clients = l.clients, last_limit = l.last_limit, readers_token = l.readers_token,
+            abandoned_slots = l.abandoned_slots, lost_grant = l.lost_grant
         WHERE ctid = (
             SELECT ctid FROM fencedlock.locks WHERE key = l.key AND era = l.era
             FOR NO KEY UPDATE NOWAIT
@@ -48,7 +67,8 @@ BEGIN
         RETURN;
     END IF;
     -- While any session keeps a snapshot open, each read has to pass all old versions of a row.
-    -- A new row starts without them. Only a grant gets here, and it has locked the old row.
+    -- A new row starts without them. Only a grant gets here.
+    PERFORM FROM fencedlock.locks WHERE key = l.key AND era = l.era FOR NO KEY UPDATE NOWAIT;
     DELETE FROM fencedlock.locks WHERE key = l.key AND era = l.era;
     l.era := greatest(l.era + 1, fencedlock.now_v1());
     l.grants := 0;
@@ -72,6 +92,29 @@ BEGIN
     INSERT INTO fencedlock.locks (key, era, long_name, floor, until_us)
     VALUES (p_key, now_us, p_long_name, coalesce(sweep.high_water, 0), now_us)
     RETURNING * INTO l;
+    RETURN l;
+END $$;
+
+-- Returns the row as a lock of the requested kind, or unchanged while the name is in use.
+CREATE OR REPLACE FUNCTION fencedlock.change_kind_v1(l fencedlock.locks, r fencedlock.request_v1)
+RETURNS fencedlock.locks LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF NOT fencedlock.fits_v1(l, -1, 0, r.now_us) THEN
+        RETURN l;
+    ELSIF EXISTS (SELECT FROM fencedlock.admitted_v1(l, NULL)) THEN
+        RETURN l;
+    ELSIF NOT fencedlock.take_gate_v1(l) THEN
+        RETURN l;
+    END IF;
+    PERFORM FROM fencedlock.locks WHERE key = l.key AND era = l.era FOR UPDATE NOWAIT;  -- grant_v1
+    PERFORM fencedlock.remove_waiter_v1(claim) FROM fencedlock.waiters WHERE key = l.key;
+    DELETE FROM fencedlock.holders WHERE key = l.key;  -- in case somebody has deleted only the name
+    l.queue_from := NULL;
+    l.abandoned := coalesce(l.claim <> 'kept', l.abandoned);
+    l.abandoned_slots := NULL;
+    l.claim := NULL;
+    l.kind := r.kind;
+    PERFORM fencedlock.save_v1(l);
     RETURN l;
 END $$;
 
@@ -117,6 +160,12 @@ BEGIN
         CONTINUE WHEN EXISTS (
             SELECT FROM fencedlock.waiters WHERE key = l.key AND until_us > now_us
         );
+        CONTINUE WHEN l.holders > 0 AND EXISTS (
+            SELECT FROM fencedlock.holders WHERE key = l.key AND (
+                until_us > now_us - 604800000000 OR fencedlock.is_checked_v1(key, token)
+            )
+        );
+        DELETE FROM fencedlock.holders WHERE key = l.key;
         DELETE FROM fencedlock.waiters WHERE key = l.key;
         DELETE FROM fencedlock.locks WHERE key = l.key AND era = l.era;
         IF l.token > sweep.high_water THEN
@@ -156,6 +205,7 @@ BEGIN
     END IF;
     RETURN l.ahead_us = 0 AND idle_us > CASE
         WHEN coalesce(l.claim <> 'kept', l.abandoned) THEN 604800000000
+        WHEN l.holders > 0 OR l.abandoned_slots IS NOT NULL THEN 604800000000
         ELSE 600000000
     END;
 END $$;

@@ -7,31 +7,29 @@
 -- p_mode:  'try' does not join the queue. 'join' does. 'stay' keeps a place, but never takes one.
 --          'attach' takes over the hold of the owner p_detached.
 -- p_checked_in: a transaction in which the claimant has checked an earlier token of the lock, or 0.
--- Returns: granted <now_us> <token> <lease_us> <abandoned>
+-- p_permits, p_limit, p_sponsor: the PermitRequest of a shared lock.
+-- Returns: granted <now_us> <grant> <lease_us> <abandoned> [<the Allocation of a shared lock>]
 --          waiting <now_us> <rest of the lease, or 0> <poll interval, or 0> [<owner>]
---          busy <now_us> [<owner>] | gone <now_us> | late <now_us>
+--          busy <now_us> [<owner>] | refused <now_us> <kind> | gone <now_us> | late <now_us>
+-- For a shared lock, the owner is a list of clients. Each reply but 'late' then also ends with the
+-- limit of the latest grant, or 0 if the lock had no holder.
 CREATE OR REPLACE FUNCTION fencedlock.acquire_v1(
     p_key text, p_long_name text, p_claim text, p_holder text, p_mode text, p_detached text,
     p_lease_us bigint, p_floor bigint, p_is_durable boolean, p_waiter_ttl_us bigint,
-    p_bell bigint, p_min_poll_us bigint, p_deadline_us bigint, p_checked_in bigint DEFAULT 0
+    p_bell bigint, p_min_poll_us bigint, p_deadline_us bigint, p_checked_in bigint DEFAULT 0,
+    p_kind text DEFAULT 'lock', p_permits integer DEFAULT -1, p_limit bigint DEFAULT 0,
+    p_sponsor text DEFAULT NULL
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
-    l fencedlock.locks;
-    own fencedlock.waiters;
-    first fencedlock.waiters;
-    is_held boolean;
-    own_transaction bigint;
     new_token bigint;
-    follow_up text;
-    poll_us bigint := 0;
-    turn_end_us bigint;
+    reply text;
 BEGIN
     IF now_us > p_deadline_us THEN
         RETURN 'late ' || now_us;
     END IF;
     -- The ordinary grant is a fast twin of grant_v1, for a released lock whose clock is not behind.
-    IF p_mode IN ('try', 'join') THEN
+    IF p_kind = 'lock' AND p_mode IN ('try', 'join') THEN
         UPDATE fencedlock.locks SET
             token = now_us + ahead_us,
             claim = p_claim, holder = p_holder, since_us = now_us, until_us = now_us + p_lease_us,
@@ -40,7 +38,7 @@ BEGIN
             SELECT ctid FROM fencedlock.locks
             WHERE ctid = (
                 SELECT ctid FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1
-            ) AND claim IS NULL AND NOT abandoned AND queue_from IS NULL
+            ) AND kind = 'lock' AND claim IS NULL AND NOT abandoned AND queue_from IS NULL
                 AND tombstones_until_us < now_us AND grants < 99
                 AND greatest(token, floor, p_floor) < now_us + ahead_us
             FOR UPDATE SKIP LOCKED
@@ -53,97 +51,20 @@ BEGIN
             RETURN concat_ws(' ', 'granted', now_us, new_token, p_lease_us, 0);
         END IF;
     END IF;
-
-    l := fencedlock.load_v1(p_key, now_us);
-    is_held := l.claim IS NOT NULL AND l.until_us > now_us;
-    IF l.claim = p_claim THEN
-        p_lease_us := greatest(p_lease_us, l.until_us - now_us);
-        PERFORM fencedlock.set_lease_v1(l, p_lease_us, p_is_durable);
-        RETURN concat_ws(' ', 'granted', now_us, l.token, p_lease_us, l.abandoned::integer);
-    END IF;
-    IF l.queue_from IS NOT NULL OR l.tombstones_until_us >= now_us THEN
-        SELECT * INTO own FROM fencedlock.waiters WHERE claim = p_claim;
-        IF FOUND AND own.ticket IS NULL THEN
-            RETURN 'gone ' || now_us;
-        END IF;
-    END IF;
-    IF p_mode = 'attach' AND is_held AND l.claim = p_detached THEN
-        l.claim := p_claim;
-        l.holder := p_holder;
-        follow_up := fencedlock.set_lease_v1(l, p_lease_us, p_is_durable);
-        RETURN concat_ws(
-            chr(9),
-            concat_ws(' ', 'granted', now_us, l.token, p_lease_us, l.abandoned::integer),
-            follow_up
+    -- The ordinary grant of a permit has a fast twin too.
+    IF p_permits = 1 AND p_mode IN ('try', 'join') THEN
+        reply := fencedlock.grant_permit_v1(
+            p_key, p_claim, p_holder, now_us, p_lease_us, p_floor, p_is_durable, p_limit
         );
-    END IF;
-    IF p_mode IN ('attach', 'stay') AND own.ticket IS NULL THEN
-        RETURN 'gone ' || now_us;
-    END IF;
-    IF l.key IS NULL THEN
-        l := fencedlock.insert_v1(p_key, p_long_name);
-    END IF;
-
-    -- A claimant whose own transaction blocks the lock goes first, because the queue waits for it.
-    IF NOT is_held AND p_checked_in > 0 AND fencedlock.is_only_blocker_v1(l, p_checked_in) THEN
-        own_transaction := p_checked_in;
-    ELSIF NOT is_held AND own.ticket IS DISTINCT FROM l.queue_from THEN
-        first := fencedlock.first_waiter_v1(l, p_claim);
-    END IF;
-    IF NOT is_held AND coalesce(first.claim, p_claim) = p_claim THEN
-        l := fencedlock.grant_v1(
-            l, p_claim, p_holder, now_us, p_lease_us, p_floor, p_is_durable, own_transaction
-        );
-        IF l.claim = p_claim THEN
-            IF own.ticket IS NOT NULL THEN
-                PERFORM fencedlock.remove_waiter_v1(p_claim);
-            END IF;
-            l.queue_from := fencedlock.first_ticket_v1(l);
-            PERFORM fencedlock.save_v1(l);
-            RETURN concat_ws(' ', 'granted', now_us, l.token, p_lease_us, l.abandoned::integer);
+        IF reply IS NOT NULL THEN
+            RETURN reply;
         END IF;
     END IF;
-    IF p_mode = 'try' THEN
-        RETURN concat_ws(' ', 'busy', now_us, CASE WHEN is_held THEN l.claim END);
-    END IF;
-
-    IF own.ticket IS NULL THEN
-        SELECT ticket + 1 INTO own.ticket FROM fencedlock.waiters
-        WHERE key = p_key AND ticket >= l.queue_from ORDER BY ticket DESC LIMIT 1;
-        own.ticket := greatest(own.ticket, l.queue_from, now_us);
-    END IF;
-    IF NOT fencedlock.is_listening_v1(p_bell) THEN
-        p_bell := NULL;
-    END IF;
-    IF p_bell IS NULL OR NOT is_held THEN
-        poll_us := fencedlock.poll_interval_v1(l, own.ticket, p_min_poll_us);
-    END IF;
-    IF p_bell IS NULL THEN
-        turn_end_us := now_us + poll_us + 1000000;
-    END IF;
-    -- Most polls write nothing.
-    IF own.claim IS NULL OR own.bell IS DISTINCT FROM p_bell
-        OR turn_end_us - own.turn_until_us NOT BETWEEN 0 AND 300000
-        OR own.until_us - now_us NOT BETWEEN p_waiter_ttl_us * 9 / 10 AND p_waiter_ttl_us
-    THEN
-        IF own.claim IS NOT NULL THEN  -- as in save_v1
-            PERFORM FROM fencedlock.waiters WHERE claim = p_claim FOR NO KEY UPDATE NOWAIT;
-        END IF;
-        INSERT INTO fencedlock.waiters VALUES (
-            p_claim, p_key, own.ticket, now_us + p_waiter_ttl_us, p_holder, p_waiter_ttl_us, p_bell,
-            turn_end_us
-        ) ON CONFLICT (claim) DO UPDATE SET
-            until_us = excluded.until_us, bell = excluded.bell,
-            turn_until_us = excluded.turn_until_us;
-    END IF;
-    IF l.queue_from IS NULL THEN
-        l.queue_from := own.ticket;
-        PERFORM fencedlock.save_v1(l);
-    END IF;
-    IF NOT is_held THEN
-        RETURN concat_ws(' ', 'waiting', now_us, 0, poll_us);
-    END IF;
-    RETURN concat_ws(' ', 'waiting', now_us, l.until_us - now_us, poll_us, l.claim);
+    RETURN fencedlock.expire_and_answer_v1(ROW(
+        p_key, p_long_name, p_claim, p_holder, p_mode, p_detached, p_lease_us, p_floor,
+        p_is_durable, p_waiter_ttl_us, p_bell, p_min_poll_us, p_checked_in, p_kind, p_permits,
+        p_limit, p_sponsor, now_us
+    ));
 END $$;
 
 -- Extends a lease and stores the holder's depth. A delayed request of an older operation neither
@@ -173,6 +94,32 @@ BEGIN
         chr(9),
         concat_ws(' ', 'renewed', now_us, p_lease_us),
         fencedlock.set_lease_v1(l, p_lease_us, p_is_durable)
+    );
+END $$;
+
+-- Like renew_v1, for a shared lock. The server does not store the depth.
+CREATE OR REPLACE FUNCTION fencedlock.renew_shared_v1(
+    p_key text, p_claim text, p_grant bigint, p_lease_us bigint, p_operation bigint,
+    p_is_durable boolean, p_deadline_us bigint
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    h fencedlock.holders := fencedlock.load_hold_v1(p_claim);
+BEGIN
+    IF now_us > p_deadline_us THEN
+        RETURN 'late ' || now_us;
+    END IF;
+    IF (h.state = 'held' AND h.grant_number = p_grant AND h.until_us > now_us) IS NOT TRUE THEN
+        RETURN 'lost ' || now_us;
+    END IF;
+    IF p_operation < h.operation THEN
+        p_lease_us := greatest(p_lease_us, h.until_us - now_us);
+    END IF;
+    h.operation := greatest(h.operation, p_operation);
+    RETURN concat_ws(
+        chr(9),
+        concat_ws(' ', 'renewed', now_us, p_lease_us),
+        fencedlock.set_shared_lease_v1(h, p_lease_us, p_is_durable)
     );
 END $$;
 
@@ -237,6 +184,53 @@ BEGIN
     RETURN concat_ws(chr(9), 'released', fencedlock.set_lease_v1(l, p_succession_us, p_is_durable));
 END $$;
 
+-- Like release_v1, for a shared lock. Its only successor is 'lost', for the lock delay.
+CREATE OR REPLACE FUNCTION fencedlock.release_shared_v1(
+    p_key text, p_long_name text, p_claim text, p_grant bigint, p_tombstone_us bigint,
+    p_successor text, p_succession_us bigint, p_is_durable boolean, p_deadline_us bigint
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
+DECLARE
+    now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
+    l fencedlock.locks;
+    h fencedlock.holders;
+    is_lost boolean;
+    reply text;
+    ended bigint;
+BEGIN
+    -- The ordinary release of a permit has a fast twin.
+    IF p_tombstone_us = 0 AND p_successor IS NULL THEN
+        reply := fencedlock.release_permit_v1(p_key, p_claim, p_grant, now_us, p_is_durable);
+        IF reply IS NOT NULL THEN
+            RETURN reply;
+        END IF;
+    END IF;
+    l := fencedlock.load_v1(p_key, now_us);
+    h := fencedlock.load_hold_v1(p_claim);
+    is_lost := h.until_us <= now_us OR h.grant_number <> p_grant;
+    IF p_tombstone_us >= now_us THEN
+        l := fencedlock.add_tombstone_v1(l, p_key, p_long_name, p_claim, p_tombstone_us);
+        PERFORM fencedlock.save_v1(l);
+    END IF;
+    IF h.state IS DISTINCT FROM 'held' THEN
+        -- An earlier copy of this request may have done the work, without becoming durable.
+        ended := CASE WHEN l.token >= p_grant THEN nullif(p_grant, l.lost_grant) END;
+        PERFORM fencedlock.confirm_v1() WHERE p_is_durable AND ended IS NOT NULL;
+        RETURN CASE WHEN h.state = 'delayed' THEN 'released' ELSE 'lost ' || coalesce(ended, 0) END;
+    END IF;
+    IF p_successor IS NOT NULL AND NOT is_lost THEN
+        h.state := 'delayed';
+        RETURN concat_ws(
+            chr(9), 'released', fencedlock.set_shared_lease_v1(h, p_succession_us, p_is_durable)
+        );
+    END IF;
+    l := fencedlock.record_ending_v1(l, h, is_lost);
+    RETURN concat_ws(
+        chr(9),
+        CASE WHEN is_lost THEN 'lost 0' ELSE 'released' END,
+        fencedlock.free_shared_v1(l, h, p_is_durable)
+    );
+END $$;
+
 -- Removes the place and the grant of a claim that nobody waits for any more. A hold that the claim
 -- has attached goes back to the owner p_detached. For p_tombstone_us, see release_v1.
 CREATE OR REPLACE FUNCTION fencedlock.withdraw_v1(
@@ -246,13 +240,16 @@ CREATE OR REPLACE FUNCTION fencedlock.withdraw_v1(
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
+    h fencedlock.holders;
     follow_up text;
 BEGIN
-    PERFORM fencedlock.remove_waiter_v1(p_claim);
+    l.queue_from := fencedlock.dequeue_v1(l, p_claim);
     IF p_tombstone_us >= fencedlock.now_v1() THEN
         l := fencedlock.add_tombstone_v1(l, p_key, p_long_name, p_claim, p_tombstone_us);
     END IF;
-    l.queue_from := fencedlock.first_ticket_v1(l);
+    IF l.holders > 0 THEN
+        h := fencedlock.load_hold_v1(p_claim);
+    END IF;
     IF l.claim = p_claim AND p_detached IS NOT NULL THEN
         l.claim := p_detached;
         PERFORM fencedlock.save_v1(l);
@@ -260,6 +257,8 @@ BEGIN
     ELSIF l.claim = p_claim THEN
         -- No work was done under this grant, so the next holder learns about the one before it.
         follow_up := fencedlock.free_v1(l, l.abandoned, p_is_durable);
+    ELSIF h.state = 'held' THEN
+        follow_up := fencedlock.free_shared_v1(l, h, p_is_durable);
     ELSIF l.key IS NOT NULL THEN
         PERFORM fencedlock.save_v1(l);
         follow_up := fencedlock.offer_v1(l, false);
@@ -267,23 +266,33 @@ BEGIN
     RETURN concat_ws(chr(9), 'withdrawn', follow_up);
 END $$;
 
--- Ends the hold with this token by force. Returns 'done', or 'lost' if it had already ended.
+-- Ends the hold with this grant by force. Returns 'done', or 'lost' if it had already ended.
 CREATE OR REPLACE FUNCTION fencedlock.force_release_v1(
-    p_key text, p_token bigint, p_is_durable boolean, p_deadline_us bigint
+    p_key text, p_grant bigint, p_is_durable boolean, p_deadline_us bigint
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks := fencedlock.load_v1(p_key, now_us);
+    h fencedlock.holders;
 BEGIN
-    IF l.claim IS NOT NULL AND l.token = p_token AND l.until_us > fencedlock.now_v1() THEN
+    IF l.claim IS NOT NULL AND l.token = p_grant AND l.until_us > fencedlock.now_v1() THEN
         RETURN concat_ws(chr(9), 'done', fencedlock.free_v1(l, true, p_is_durable));
     END IF;
+    SELECT * INTO h FROM fencedlock.holders
+    WHERE key = p_key AND grant_number = p_grant AND state IN ('held', 'delayed')
+        AND until_us > now_us
+    FOR NO KEY UPDATE NOWAIT;
+    IF FOUND THEN
+        l := fencedlock.record_ending_v1(l, h, true);
+        RETURN concat_ws(chr(9), 'done', fencedlock.free_shared_v1(l, h, p_is_durable));
+    END IF;
     -- An earlier copy of this request may have done the work, without becoming durable.
-    PERFORM fencedlock.confirm_v1() WHERE p_is_durable AND l.claim IS NULL AND l.token = p_token;
+    PERFORM fencedlock.confirm_v1()
+    WHERE p_is_durable AND l.claim IS NULL AND (l.token = p_grant OR l.kind <> 'lock');
     RETURN 'lost';
 END $$;
 
--- Terminates the sessions that block a lock, if this is its latest token. They end a moment later.
+-- Terminates the sessions that block a lock with this token. They end a moment later.
 -- Returns: none | signalled | prepared | refused <pid> <role>
 CREATE OR REPLACE FUNCTION fencedlock.terminate_blockers_v1(p_key text, p_token bigint) RETURNS text
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
@@ -328,29 +337,38 @@ BEGIN
     RETURN 'done';
 END $$;
 
--- Returns the time, the row of a lock and, if requested, its waiters in order and its blockers.
+-- Returns the time, the row of a lock and the holds of a shared lock. If requested, it also returns
+-- the waiters in order, and the blockers.
 CREATE OR REPLACE FUNCTION fencedlock.inspect_v1(p_key text, p_with_details boolean) RETURNS json
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '2s' SET enable_seqscan = off SET jit = off AS $$
 DECLARE
     l fencedlock.locks;
+    holders json;
     waiters json;
     blockers json;
 BEGIN
     SELECT * INTO l FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1;
+    IF l.holders > 0 THEN
+        SELECT json_agg(h) INTO holders FROM fencedlock.holders AS h
+        WHERE key = p_key AND state IN ('held', 'delayed');
+    END IF;
     IF p_with_details THEN
-        SELECT json_agg(json_build_array(claim, holder, until_us) ORDER BY ticket) INTO waiters
+        SELECT json_agg(
+            json_build_array(claim, holder, until_us, permits, permit_limit) ORDER BY ticket
+        ) INTO waiters
         FROM fencedlock.waiters WHERE key = p_key AND ticket >= l.queue_from;
         SELECT json_agg(
             json_build_array(
                 pid, usename, application_name, host(client_addr), state,
-                date_part('epoch', xact_start)
+                date_part('epoch', xact_start), token
             ) ORDER BY pid
         ) INTO blockers
         FROM fencedlock.blockers LEFT JOIN pg_stat_activity USING (pid) WHERE key = p_key;
     END IF;
     RETURN json_build_object(
-        'now_us', fencedlock.now_v1(), 'lock', l, 'waiters', waiters, 'blockers', blockers
+        'now_us', fencedlock.now_v1(), 'lock', l, 'holders', holders, 'waiters', waiters,
+        'blockers', blockers
     );
 END $$;
 
@@ -362,7 +380,7 @@ BEGIN
         SELECT json_agg(coalesce(long_name, key)) FROM fencedlock.locks
         WHERE starts_with(coalesce(long_name, key), p_prefix) AND (
             claim IS NOT NULL AND until_us > fencedlock.now_v1()
-            OR queue_from IS NOT NULL
+            OR holders > 0 OR queue_from IS NOT NULL
             OR key IN (SELECT key FROM fencedlock.blockers)
         )
     );

@@ -20,19 +20,6 @@ BEGIN
     END IF;
 END $$;
 
--- Returns the lowest ticket in the queue of a lock, or NULL.
-CREATE OR REPLACE FUNCTION fencedlock.first_ticket_v1(l fencedlock.locks) RETURNS bigint
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-BEGIN
-    IF l.queue_from IS NULL THEN
-        RETURN NULL;
-    END IF;
-    RETURN (
-        SELECT ticket FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
-        ORDER BY ticket LIMIT 1
-    );
-END $$;
-
 -- Removes a waiter. Like save_v1, this does not wait if somebody else has locked the row.
 CREATE OR REPLACE FUNCTION fencedlock.remove_waiter_v1(p_claim text) RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -40,6 +27,20 @@ BEGIN
     DELETE FROM fencedlock.waiters WHERE ctid = (
         SELECT ctid FROM fencedlock.waiters WHERE claim = p_claim AND ticket IS NOT NULL
         FOR UPDATE NOWAIT
+    );
+END $$;
+
+-- Removes a claim from the queue, if it is there. Returns the new value of queue_from.
+CREATE OR REPLACE FUNCTION fencedlock.dequeue_v1(l fencedlock.locks, p_claim text) RETURNS bigint
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF l.queue_from IS NULL THEN
+        RETURN NULL;
+    END IF;
+    PERFORM fencedlock.remove_waiter_v1(p_claim);
+    RETURN (
+        SELECT ticket FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
+        ORDER BY ticket LIMIT 1
     );
 END $$;
 
@@ -59,30 +60,76 @@ BEGIN
     RETURN l;
 END $$;
 
--- Returns the waiter whose turn it is, or NULLs, and removes the expired waiters ahead of it.
--- A waiter that has stopped listening or polling is skipped, but keeps its place until it expires.
-CREATE OR REPLACE FUNCTION fencedlock.first_waiter_v1(l fencedlock.locks, p_caller text)
-RETURNS fencedlock.waiters LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+-- Returns true if there is room for a claim. The rules are those of _core/shared_locks.py.
+CREATE OR REPLACE FUNCTION fencedlock.fits_v1(
+    l fencedlock.locks, p_permits integer, p_limit bigint, p_now_us bigint
+) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN CASE
+        WHEN l.claim IS NOT NULL THEN l.until_us <= p_now_us
+        WHEN p_permits = -1 THEN l.holders = 0
+        ELSE NOT l.has_writer AND l.permits + p_permits <= p_limit
+    END;
+END $$;
+
+-- Returns true if a claim with a larger limit may pass this waiter, for which there is no room, and
+-- if there is such a claim. The waiter may be passed while long-standing holds alone keep it out.
+CREATE OR REPLACE FUNCTION fencedlock.is_overtaken_v1(w fencedlock.waiters, p_callers_limit bigint)
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF w.permits <= 0 THEN
+        RETURN false;
+    ELSIF coalesce(p_callers_limit, 0) <= w.permit_limit AND NOT EXISTS (
+        SELECT FROM fencedlock.waiters
+        WHERE key = w.key AND ticket > w.ticket AND permit_limit > w.permit_limit
+    ) THEN
+        RETURN false;
+    END IF;
+    RETURN w.permit_limit < w.permits + (
+        SELECT coalesce(sum(permits), 0) FROM fencedlock.holders
+        WHERE key = w.key AND since_us <= greatest(w.ticket, fencedlock.now_v1() - 5000000)
+    );
+END $$;
+
+-- Returns the waiters that may enter: those that fit beside the holders and the admitted waiters
+-- ahead of them. A waiter without room stops those behind it, unless it is overtaken.
+--
+-- The search ends at the caller, which counts as the last waiter if it is not in the queue. It
+-- removes expired waiters. One that has stopped listening or polling is skipped, but keeps its place.
+CREATE OR REPLACE FUNCTION fencedlock.admitted_v1(l fencedlock.locks, p_caller fencedlock.waiters)
+RETURNS SETOF fencedlock.waiters LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     now_us bigint := fencedlock.now_v1();
     w fencedlock.waiters;
+    stopped_limit bigint := -1;  -- waiters with a limit up to this one stay behind an earlier waiter
 BEGIN
     FOR w IN
-        SELECT * FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
-        ORDER BY ticket
+        (SELECT * FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
+        ORDER BY ticket)
+        UNION ALL SELECT p_caller.* WHERE p_caller.claim IS NOT NULL
     LOOP
-        IF w.claim = p_caller THEN
-            RETURN w;
+        IF w.claim = p_caller.claim THEN
+            w := p_caller;  -- Its limit may have risen.
         ELSIF w.until_us <= now_us THEN
             PERFORM fencedlock.remove_waiter_v1(w.claim);
-        -- A turn is never longer than 3 s, unless the clock was set back.
-        ELSIF fencedlock.is_listening_v1(w.bell)
-            OR w.turn_until_us BETWEEN now_us AND now_us + 3000000
-        THEN
-            RETURN w;
+            CONTINUE;
+        ELSIF NOT fencedlock.is_listening_v1(w.bell) THEN
+            -- A turn is never longer than 3 s, unless the clock was set back.
+            CONTINUE WHEN (w.turn_until_us BETWEEN now_us AND now_us + 3000000) IS NOT TRUE;
         END IF;
+        IF w.permit_limit > stopped_limit THEN
+            IF fencedlock.fits_v1(l, w.permits, w.permit_limit, now_us) THEN
+                RETURN NEXT w;
+                EXIT WHEN w.permits = -1;
+                l.holders := l.holders + 1;
+                l.permits := l.permits + w.permits;
+            ELSE
+                EXIT WHEN NOT fencedlock.is_overtaken_v1(w, p_caller.permit_limit);
+                stopped_limit := w.permit_limit;
+            END IF;
+        END IF;
+        EXIT WHEN w.claim = p_caller.claim;
     END LOOP;
-    RETURN NULL;
 END $$;
 
 -- Returns the first listening waiter with at least this ticket, if it might sleep for too long to
@@ -99,35 +146,51 @@ BEGIN
     RETURN CASE WHEN p_wait_us < w.ttl_us THEN w END;
 END $$;
 
--- Ends an operation that has saved this row. If the lock is free, wakes the waiter whose turn it
--- is. Returns the follow-ups.
+-- Returns the waiters that should send a request now, because they may enter or soon might.
+CREATE OR REPLACE FUNCTION fencedlock.to_wake_v1(l fencedlock.locks)
+RETURNS SETOF fencedlock.waiters LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    w fencedlock.waiters;
+    next_ticket bigint := l.queue_from;
+    wait_us bigint := CASE WHEN l.soonest_us = 0 THEN 0 END;
+BEGIN
+    FOR w IN SELECT * FROM fencedlock.admitted_v1(l, NULL) LOOP
+        RETURN NEXT w;
+        next_ticket := w.ticket + 1;
+        wait_us := least(wait_us, CASE WHEN w.bell IS NULL THEN 0 ELSE w.ttl_us END);
+    END LOOP;
+    -- Nobody is notified when a turn, a lease or a checked transaction ends. If that can happen
+    -- soon, the next waiter is woken too. It then polls until it knows when the next lease ends.
+    IF wait_us < 10000000 THEN  -- No waiter has a longer ttl_us.
+        w := fencedlock.sleeper_v1(l.key, next_ticket, wait_us);
+        IF w.claim IS NOT NULL THEN
+            RETURN NEXT w;
+        END IF;
+    END IF;
+END $$;
+
+-- Ends an operation that has saved this row, and wakes the waiters. Returns the follow-ups.
 CREATE OR REPLACE FUNCTION fencedlock.offer_v1(l fencedlock.locks, p_is_durable boolean)
 RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    first fencedlock.waiters;
-    wait_us bigint;
+    w fencedlock.waiters;
+    follow_ups text;
 BEGIN
-    IF l.queue_from IS NOT NULL AND (l.claim IS NULL OR l.until_us <= fencedlock.now_v1()) THEN
-        first := fencedlock.first_waiter_v1(l, NULL);
-    END IF;
-    IF first.claim IS NULL THEN
-        IF p_is_durable THEN
-            PERFORM fencedlock.make_durable_v1();
+    IF l.queue_from IS NOT NULL THEN
+        FOR w IN SELECT * FROM fencedlock.to_wake_v1(l) LOOP
+            PERFORM fencedlock.notify_v1(w);
+            IF w.bell IS NULL THEN
+                follow_ups := concat_ws(chr(9), follow_ups, 'poll ' || w.claim);
+            END IF;
+        END LOOP;
+        IF FOUND THEN
+            RETURN concat_ws(chr(9), follow_ups, CASE WHEN p_is_durable THEN 'confirm' END);
         END IF;
-        RETURN NULL;
     END IF;
-    PERFORM fencedlock.notify_v1(first);
-    -- Nobody is notified when a turn or a lease ends. If that can happen soon, the next waiter is
-    -- woken too. It then polls until the lock is held, and so learns when the new lease ends.
-    wait_us := CASE WHEN first.bell IS NULL THEN 0 ELSE first.ttl_us END;
-    IF wait_us < 10000000 THEN  -- No waiter has a longer ttl_us.
-        PERFORM fencedlock.notify_v1(fencedlock.sleeper_v1(l.key, first.ticket + 1, wait_us));
+    IF p_is_durable THEN
+        PERFORM fencedlock.make_durable_v1();
     END IF;
-    RETURN concat_ws(
-        chr(9),
-        CASE WHEN first.bell IS NULL THEN 'poll ' || first.claim END,
-        CASE WHEN p_is_durable THEN 'confirm' END
-    );
+    RETURN NULL;
 END $$;
 
 -- Returns how long a waiter that gets no notification sleeps. The first waiter polls often, unless
@@ -145,4 +208,47 @@ BEGIN
         WHERE key = l.key AND ticket >= l.queue_from AND ticket < p_ticket LIMIT 200
     ) AS earlier;
     RETURN least(greatest(3000 + 10000 * ahead, for_idle_us, p_min_poll_us), 1500000);
+END $$;
+
+-- Gives a claim a place in the queue, or keeps its place. own is its row, or NULLs if it has none.
+-- p_must_poll: the lock may change hands without a notification. Returns the poll interval, or 0.
+CREATE OR REPLACE FUNCTION fencedlock.enqueue_v1(
+    l fencedlock.locks, r fencedlock.request_v1, own fencedlock.waiters, p_must_poll boolean
+) RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    own_bell bigint := CASE WHEN fencedlock.is_listening_v1(r.bell) THEN r.bell END;
+    poll_us bigint := 0;
+    turn_end_us bigint;
+BEGIN
+    IF own.ticket IS NULL THEN
+        SELECT ticket + 1 INTO own.ticket FROM fencedlock.waiters
+        WHERE key = l.key AND ticket >= l.queue_from ORDER BY ticket DESC LIMIT 1;
+        own.ticket := greatest(own.ticket, l.queue_from, r.now_us);
+    END IF;
+    IF own_bell IS NULL OR p_must_poll THEN
+        poll_us := fencedlock.poll_interval_v1(l, own.ticket, r.min_poll_us);
+    END IF;
+    IF own_bell IS NULL THEN
+        turn_end_us := r.now_us + poll_us + 1000000;
+    END IF;
+    -- Most polls write nothing.
+    IF own.claim IS NULL OR own.bell IS DISTINCT FROM own_bell OR own.permit_limit <> r.permit_limit
+        OR turn_end_us - own.turn_until_us NOT BETWEEN 0 AND 300000
+        OR own.until_us - r.now_us NOT BETWEEN r.waiter_ttl_us * 9 / 10 AND r.waiter_ttl_us
+    THEN
+        IF own.claim IS NOT NULL THEN  -- as in save_v1
+            PERFORM FROM fencedlock.waiters WHERE claim = r.claim FOR NO KEY UPDATE NOWAIT;
+        END IF;
+        INSERT INTO fencedlock.waiters VALUES (
+            r.claim, l.key, own.ticket, r.now_us + r.waiter_ttl_us, r.holder, r.waiter_ttl_us,
+            own_bell, turn_end_us, r.permits, r.permit_limit
+        ) ON CONFLICT (claim) DO UPDATE SET
+            until_us = excluded.until_us, bell = excluded.bell,
+            turn_until_us = excluded.turn_until_us, permit_limit = excluded.permit_limit;
+    END IF;
+    IF l.queue_from IS NULL THEN
+        l.queue_from := own.ticket;
+        PERFORM fencedlock.save_v1(l);
+    END IF;
+    RETURN poll_us;
 END $$;

@@ -8,7 +8,9 @@
 -- Nothing depends on the caller's search_path. A function sets its own, or qualifies every name if
 -- it must stay inlinable. schema.py sets the search_path for this script.
 --
--- A waiter gets the lock only by its own request. A notification just tells it to ask.
+-- All kinds of lock have the same queue and the same rule for leaving it, admitted_v1. They differ
+-- in where a hold is stored: see exclusive.sql and shared.sql. A waiter gets the lock only by its
+-- own request. A notification just tells it to ask.
 --
 -- A transaction that notifies holds one lock of the whole server until its commit has ended, so it
 -- must never wait for the disk or a standby. An operation that needs both does one of the two, and
@@ -27,7 +29,8 @@ DO $$ BEGIN
     END IF;
 END $$;
 
--- One row for each name. The lock is held if the row has a claim and until_us is in the future.
+-- One row for each name. An exclusive lock is held if the row has a claim and until_us is in the
+-- future. For a shared lock, until_us is the time at which a hold last began or ended.
 CREATE TABLE IF NOT EXISTS fencedlock.locks (
     key text COLLATE "C",
     era bigint,  -- when the row was inserted; see save_v1
@@ -47,8 +50,45 @@ CREATE TABLE IF NOT EXISTS fencedlock.locks (
     queue_from bigint,  -- no waiter has a lower ticket; NULL only if nobody waits
     tombstones_until_us bigint NOT NULL DEFAULT 0,
     granted_in bigint,  -- a checked transaction that was open at the grant; see grant_v1
+    kind text NOT NULL DEFAULT 'lock',  -- or 'semaphore' or 'rwlock'; see change_kind_v1
+    -- These columns sum up the name's rows in the table holders, so that few operations read them.
+    holders integer NOT NULL DEFAULT 0,
+    permits integer NOT NULL DEFAULT 0,  -- how many slots are taken
+    taken varbit NOT NULL DEFAULT '',  -- one bit for each slot
+    has_writer boolean NOT NULL DEFAULT false,
+    soonest_us bigint,  -- no lease ends earlier; 0 while a hold lingers
+    clients text[],  -- some clients that may have a hold, so that a waiter can see if they live
+    -- These columns record the history of a shared lock.
+    last_limit bigint,  -- the limit of the latest grant
+    readers_token bigint,  -- the token of the latest reader
+    abandoned_slots integer[],  -- the slots whose last hold was not released
+    lost_grant bigint,  -- the last grant that was not released
     PRIMARY KEY (key, era)
 ) WITH (fillfactor = 50);  -- leaves room for updates that need no new index entry
+
+-- One row for each hold of a shared lock. Its state is one of these:
+--
+--     held               until until_us
+--     delayed            lost, but the lock delay keeps others out until until_us
+--     released, expired  ended at until_us, but lingers because of a checked transaction
+CREATE TABLE IF NOT EXISTS fencedlock.holders (
+    claim text COLLATE "C" PRIMARY KEY,
+    key text COLLATE "C" NOT NULL,
+    token bigint NOT NULL,  -- the grant_number, unless a reader has joined earlier readers
+    grant_number bigint NOT NULL,
+    permits integer NOT NULL,  -- 0 for a reader, and -1 for a writer
+    permit_limit bigint NOT NULL,  -- 0 unless the lock is a semaphore
+    slots integer[] NOT NULL,
+    state text NOT NULL,
+    holder text,  -- This column and the following ones are like those of the table locks.
+    since_us bigint NOT NULL,
+    until_us bigint NOT NULL,
+    lease_us bigint NOT NULL,
+    operation bigint NOT NULL,
+    abandoned boolean NOT NULL,
+    granted_in bigint,
+    UNIQUE (key, token, grant_number)
+) WITH (fillfactor = 50);
 
 -- One row for each waiting claim. A row without a ticket is a tombstone: it refuses the requests of
 -- a claim that has ended, which a network or a pooler may still deliver until until_us.
@@ -61,6 +101,8 @@ CREATE TABLE IF NOT EXISTS fencedlock.waiters (
     ttl_us bigint,  -- how long each keepalive lasts
     bell bigint,  -- identifies the connection on which its client listens; NULL if it polls
     turn_until_us bigint,  -- until when a waiter that polls keeps its turn
+    permits integer,  -- as in the table holders; a waiter for an exclusive lock counts as a writer
+    permit_limit bigint,
     UNIQUE (key, ticket)
 ) WITH (fillfactor = 50);
 
@@ -71,3 +113,15 @@ CREATE TABLE IF NOT EXISTS fencedlock.sweeps (
     high_water bigint NOT NULL,  -- the highest token of all rows that were removed
     raised_us bigint NOT NULL  -- when high_water was last raised
 );
+
+-- The arguments of acquire_v1, and the time at which it began.
+DO $$ BEGIN
+    IF to_regtype('fencedlock.request_v1') IS NULL THEN
+        CREATE TYPE fencedlock.request_v1 AS (
+            key text COLLATE "C", long_name text, claim text COLLATE "C", holder text, mode text,
+            detached text, lease_us bigint, floor bigint, is_durable boolean, waiter_ttl_us bigint,
+            bell bigint, min_poll_us bigint, checked_in bigint, kind text, permits integer,
+            permit_limit bigint, sponsor text COLLATE "C", now_us bigint
+        );
+    END IF;
+END $$;
