@@ -127,6 +127,37 @@ BEGIN
     RETURN false;
 END $$;
 
+-- Like terminate_frozen_v1, for the lingering holds of a shared lock. A transaction that has acquired
+-- the lock repeatedly is judged by its latest hold, and is left alone while it has the lock again.
+CREATE OR REPLACE FUNCTION fencedlock.terminate_lingering_v1(p_key text) RETURNS boolean
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    h fencedlock.holders;
+    latest_tokens bigint[];
+    has_terminated boolean := false;
+BEGIN
+    FOR h IN
+        SELECT * FROM fencedlock.holders WHERE key = p_key AND (
+            state = 'expired' OR state = 'released' AND until_us + lease_us < fencedlock.now_v1()
+        )
+    LOOP
+        latest_tokens := coalesce(latest_tokens, ARRAY(
+            SELECT max(token) FROM fencedlock.blockers WHERE key = p_key GROUP BY pid
+        ));
+        CONTINUE WHEN h.token <> ALL (latest_tokens);
+        CONTINUE WHEN EXISTS (
+            SELECT FROM fencedlock.holders
+            WHERE key = p_key AND state = 'held' AND granted_in IS NOT NULL
+                AND (slots && h.slots OR slots = h.slots)
+        );
+        has_terminated := fencedlock.terminate_frozen_v1(
+            h.key, h.token, fencedlock.token_gate_v1(h.key, h.token), h.until_us, h.lease_us,
+            h.state = 'expired'
+        ) OR has_terminated;
+    END LOOP;
+    RETURN has_terminated;
+END $$;
+
 -- Takes the gate of an exclusive lock that is not held. Returns false if a transaction has it.
 CREATE OR REPLACE FUNCTION fencedlock.take_gate_v1(l fencedlock.locks) RETURNS boolean
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$

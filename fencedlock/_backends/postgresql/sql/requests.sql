@@ -94,6 +94,12 @@ BEGIN
         PERFORM fencedlock.save_v1(l) WHERE l IS DISTINCT FROM stored;
     END IF;
     reply := fencedlock.answer_v1(l, r);
+    -- As for an exclusive lock, only a claim that is kept out terminates frozen transactions.
+    IF l.soonest_us = 0 AND split_part(reply, ' ', 1) IN ('busy', 'waiting', 'refused') THEN
+        IF fencedlock.terminate_lingering_v1(r.key) THEN
+            RETURN fencedlock.expire_and_answer_v1(r);
+        END IF;
+    END IF;
     IF r.kind <> 'lock' THEN
         reply := concat_ws(' ', reply, CASE WHEN l.holders > 0 THEN l.last_limit ELSE 0 END);
     END IF;

@@ -295,10 +295,7 @@ BEGIN
     FOR h IN
         SELECT * FROM fencedlock.holders WHERE key = l.key AND state IN ('released', 'expired')
     LOOP
-        IF NOT fencedlock.is_checked_v1(h.key, h.token) OR fencedlock.terminate_frozen_v1(
-            h.key, h.token, fencedlock.token_gate_v1(h.key, h.token), h.until_us, h.lease_us,
-            h.state = 'expired'
-        ) THEN
+        IF NOT fencedlock.is_checked_v1(h.key, h.token) THEN
             PERFORM fencedlock.load_hold_v1(h.claim);
             DELETE FROM fencedlock.holders WHERE claim = h.claim;
             l.until_us := p_now_us;
