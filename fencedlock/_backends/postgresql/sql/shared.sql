@@ -301,7 +301,8 @@ BEGIN
             l.until_us := p_now_us;
         END IF;
     END LOOP;
-    l.until_us := least(l.until_us, p_now_us);
+    -- soonest_us may rise now, so is_outdated_v1 must notice if the clock goes back from here.
+    l.until_us := CASE WHEN l.soonest_us = 0 THEN least(l.until_us, p_now_us) ELSE p_now_us END;
     RETURN fencedlock.recount_v1(l, '{}');
 END $$;
 

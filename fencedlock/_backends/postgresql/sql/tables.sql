@@ -30,7 +30,7 @@ DO $$ BEGIN
 END $$;
 
 -- One row for each name. An exclusive lock is held if the row has a claim and until_us is in the
--- future. For a shared lock, until_us is the time at which a hold last began or ended.
+-- future. For a shared lock, until_us is when a hold last began or ended, or all were counted.
 CREATE TABLE IF NOT EXISTS fencedlock.locks (
     key text COLLATE "C",
     era bigint,  -- when the row was inserted; see save_v1
