@@ -142,6 +142,7 @@ DECLARE
     is_awaited boolean;
     own_tokens bigint[];
     granted_in bigint;
+    sponsor fencedlock.holders;
 BEGIN
     IF r.checked_in > 0 AND l.holders > 0 AND fencedlock.is_open_v1(r.checked_in) THEN
         SELECT
@@ -162,11 +163,13 @@ BEGIN
         END IF;
     END IF;
     IF NOT may_enter AND r.sponsor IS NOT NULL THEN
-        may_enter := EXISTS (
-            SELECT FROM fencedlock.holders
-            WHERE claim = r.sponsor AND key = l.key AND state = 'held'
-                AND (permits = -1 OR NOT l.has_writer)
-        );
+        SELECT * INTO sponsor FROM fencedlock.holders
+        WHERE claim = r.sponsor AND key = l.key AND state = 'held'
+            AND (permits = -1 OR NOT l.has_writer);
+        may_enter := FOUND;
+        IF sponsor.permits = -1 THEN  -- The reader also passes the holds that its writer has passed.
+            granted_in := coalesce(granted_in, sponsor.granted_in);
+        END IF;
     END IF;
     RETURN CASE WHEN may_enter THEN fencedlock.add_hold_v1(l, r, granted_in) END;
 END $$;
