@@ -149,7 +149,8 @@ def break_(options: argparse.Namespace) -> int:
         for token in broken:
             print(f"released lock {options.name!r} from the holder with token {token}")
         for blocker in info.blockers:
-            print(printable(f"ended the transaction of {blocker}"))
+            if blocker.token in broken:
+                print(printable(f"ended the transaction of {blocker}"))
         print("If that holder is still running, it keeps working until its next lease renewal.")
         print("A fence rejects its writes once the fence has seen the next holder's token.")
     elif meant:
