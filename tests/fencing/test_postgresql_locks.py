@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import itertools
 import multiprocessing
-import re
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import ExitStack, closing
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 import pytest
 
-import fencedlock
-from fencedlock import FencingToken, StaleTokenError
-from fencedlock._backends.postgresql.keys import key_of
-from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from fencedlock import StaleTokenError
+from tests.fencing.shop import (
+    READ_COMMITTED,
+    REPEATABLE_READ,
+    SERIALIZABLE,
+    Edit,
+    Fault,
+    Shop,
+    value,
+)
 from tests.fencing.stalling import COMMITS, count_with_stalls
 from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.waiting import eventually
@@ -29,98 +34,12 @@ if TYPE_CHECKING:
 else:
     psycopg = pytest.importorskip("psycopg", exc_type=ImportError)
 
-READ_COMMITTED, REPEATABLE_READ, SERIALIZABLE = "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"
 ENDINGS = ["expired", "released", "forced"]
 """A released lock is granted by a fast path, and the others by ``grant_v1``."""
 
 only_directly = pytest.mark.parametrize("server_kind", ["postgresql18", "postgresql"])
 
 _numbers = itertools.count(1)
-
-
-class Shop:
-    """A lock that is held, a number that it protects, and a second client that wants the lock."""
-
-    def __init__(self, url: str, level: str) -> None:
-        self.url = url
-        self.level = level
-        self._stack = stack = ExitStack()
-        self.threads = stack.enter_context(ThreadPoolExecutor())
-        self.client = stack.enter_context(fencedlock.connect(url, ttl=600, socket_timeout=30))
-        self.other = stack.enter_context(fencedlock.connect(url, ttl=600, socket_timeout=30))
-        self.fence = PostgreSQLLockFence(self.client)
-        self.name = f"stock{next(_numbers)}"
-        self.key = key_of("fencedlock", self.name)
-        self.admin = self.connect()
-        self.admin.execute(f"CREATE TABLE {self.name} AS SELECT 0 AS count")
-        self.lock = self.client.Lock(self.name)
-        self.next = self.other.Lock(self.name)
-        self.token = self.acquire()
-
-    def close(self) -> None:
-        self._stack.close()
-
-    def acquire(self) -> FencingToken:
-        assert self.lock.acquire(timeout=60)
-        return self.lock.token
-
-    def connect(self) -> Any:
-        connection = psycopg.connect(self.url, autocommit=True, prepare_threshold=None)
-        self._stack.callback(connection.close)
-        return connection
-
-    def begin(self) -> Any:
-        """Return a new connection, with a transaction that has taken its snapshot."""
-        db = self.connect()
-        db.execute(f"BEGIN ISOLATION LEVEL {self.level}; SELECT 1")
-        return db
-
-    def checked(self) -> Any:
-        db = self.begin()
-        self.fence.check(db, self.token)
-        return db
-
-    def write(self, db: Any) -> None:
-        db.execute(f"UPDATE {self.name} SET count = count + 1")
-
-    def count(self) -> int:
-        return int(value(self.admin, f"SELECT count FROM {self.name}"))
-
-    def change_row(self, assignment: str) -> None:
-        self.admin.execute(f"UPDATE fencedlock.locks SET {assignment} WHERE key = '{self.key}'")
-
-    def end_hold(self, ending: str) -> None:
-        if ending == "released":
-            self.lock.release()
-        elif ending == "forced":
-            self.other.force_release(self.name)
-        else:  # A short lease could expire too early on a busy machine.
-            self.change_row("until_us = fencedlock.now_v1()")
-
-    def start_waiter(self) -> Future[bool]:
-        waiter = self.threads.submit(self.next.acquire, timeout=60)
-        eventually(lambda: waiter.done() or self.other.inspect(self.name).waiters)
-        return waiter
-
-    def waits_for(self, db: Any, call: Callable[[], object]) -> tuple[bool, Future[object]]:
-        """Start a call, and return whether the open transaction of ``db`` blocks it."""
-        pid = value(db, "SELECT pg_backend_pid()")
-        blocked = f"SELECT count(*) FROM pg_stat_activity WHERE {pid} = ANY(pg_blocking_pids(pid))"
-        future = self.threads.submit(call)
-        eventually(lambda: future.done() or value(self.admin, blocked))
-        return not future.done(), future
-
-    def assert_refused_with_old_snapshot(self, check: Callable[[], object]) -> None:
-        if self.level == READ_COMMITTED:
-            with pytest.raises(StaleTokenError):
-                check()
-        else:
-            with pytest.raises(psycopg.errors.SerializationFailure):
-                check()
-
-
-def value(db: Any, query: str) -> Any:
-    return db.execute(query).fetchone()[0]
 
 
 @pytest.fixture(params=["postgresql18", "postgresql", "pgbouncer"])
@@ -462,27 +381,6 @@ def test_without_the_check_they_lose_updates(backend: PostgreSQLLockServer) -> N
 # --- planted faults
 
 
-class Edit(NamedTuple):
-    """A replacement in the text of one SQL function."""
-
-    function: str
-    pattern: str
-    replacement: str
-
-    def applied_to(self, ddl: str) -> str:
-        start = ddl.index(f"FUNCTION fencedlock.{self.function}(")
-        end = ddl.index("$$;", start) + len("$$;")
-        text, count = re.subn(self.pattern, self.replacement, ddl[start:end], flags=re.DOTALL)
-        assert count == 1, f"{self.function} has changed: update {self}"
-        return ddl[:start] + text + ddl[end:]
-
-
-class Fault(NamedTuple):
-    edits: list[Edit]
-    level: str
-    scenario: Callable[[Shop], None]
-
-
 _ROW_LOCK = "FOR UPDATE (NOWAIT|SKIP LOCKED)"
 _GATE = r"pg_try_advisory_xact_lock\(fencedlock\.gate_v1\([\w.]+\)\)"
 _UPDATE = r"UPDATE fencedlock\.locks SET(.*?)WHERE[^;]*;"
@@ -549,14 +447,8 @@ FAULTS = {
 @only_directly
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_scenario_catches_each_planted_fault(backend: PostgreSQLLockServer, fault: str) -> None:
-    edits, level, scenario = FAULTS[fault]
-    ddl = PostgreSQLLockFence().ddl()
-    for edit in edits:
-        ddl = edit.applied_to(ddl)
-    url = backend.new_database()
-    with psycopg.connect(url) as db:
-        db.execute(ddl)
-    with closing(Shop(url, level)) as shop:
+    planted = FAULTS[fault]
+    with closing(Shop(planted.planted_in(backend), planted.level)) as shop:
         caught = r"DID NOT RAISE|assert not True"
         with pytest.raises((AssertionError, pytest.fail.Exception), match=caught):
-            scenario(shop)
+            planted.scenario(shop)
