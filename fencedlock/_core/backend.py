@@ -180,6 +180,13 @@ class Backend(ABC):
         """
         return since + target.lease_seconds + self.lock_delay_seconds
 
+    def may_be_awaited(self, claim: Claim) -> bool:
+        """Return True if the lock's waiters may be waiting for the claimant, without I/O.
+
+        The server then serves the claim first, so it must not just wait behind them in its process.
+        """
+        return False
+
     def saw(self, name: str, token: int, now: float) -> None:
         """Record a token that arrived in a notification.
 

@@ -172,6 +172,10 @@ class Acquisition(ABC):
             had_place = self._previous is not None and self._previous.has_queued
             # The members may depend on the interrupted call to read their notifications.
             queue = state.queues.join(claim, holds, skips_backlog=had_place or self.is_nested)
+            if queue is not None and state.backend.may_be_awaited(claim):
+                attempt = await self._request(claim, join=False)
+                if isinstance(attempt, tuple):
+                    return attempt
             if queue is not None and not await self._wait_in_backlog(claim, queue):
                 return None
             if claim.inherited is not None:

@@ -26,6 +26,7 @@ from tests.fencing.shop import (
     value,
 )
 from tests.fencing.stalling import COMMITS, count_with_stalls
+from tests.support.contenders import visit
 from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.waiting import eventually
 
@@ -280,6 +281,27 @@ def test_a_transaction_gets_its_lock_again_ahead_of_those_who_wait_for_it(shop: 
     assert not waiter.done()
     db.execute("COMMIT")
     assert waiter.result()
+
+
+@only_directly
+@pytest.mark.parametrize("level", [READ_COMMITTED])
+@pytest.mark.parametrize("kind", ["RLock", "FairLock", "Semaphore"])
+def test_a_transaction_also_goes_ahead_of_those_who_wait_inside_its_process(
+    shop: Shop, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shop.client._state.backend, "waiters_per_queue", 1)
+    lock = getattr(shop.client, kind)(f"{shop.name}/again")
+    db = shop.begin()
+    with lock as token:
+        shop.fence.check(db, token)
+    waiters = [shop.threads.submit(visit, lock) for _ in range(2)]
+    eventually(lambda: len(shop.client.inspect(lock.name).waiters) == 2)
+    assert lock.acquire(timeout=30)
+    lock.release()
+    assert not any(each.done() for each in waiters)
+    db.execute("COMMIT")
+    for each in waiters:
+        each.result(60)
 
 
 def test_a_second_open_transaction_keeps_the_first_from_getting_its_lock_again(shop: Shop) -> None:

@@ -58,6 +58,9 @@ class PostgreSQLBackend(Backend):
     def bind_lock(self, name: str) -> PostgreSQLLock:
         return PostgreSQLLock(self._server, checked_name(name), self._pollers)
 
+    def may_be_awaited(self, claim: Claim) -> bool:
+        return _bound(claim).checked_in(claim) > 0
+
     # --- the operations on many locks
 
     def keep_alive(

@@ -135,8 +135,7 @@ class PostgreSQLLock:
         floor = server.floors.of(self.name, _us(now_seconds()))
         lease_us = _us(claim.lease_seconds) + _us(server.lock_delay_seconds)
         bell = None if mode == "try" else server.listening.use_bell()
-        # A test's transaction may check the lock while this claim is already waiting.
-        checked_in = max(claim.backend_state.checked_in, checked_by_test(self.id))
+        checked_in = self.checked_in(claim)
         permit_request = ""
         if claim.shared is not None:
             permits, limit, sponsor = claim.shared.request
@@ -148,6 +147,12 @@ class PostgreSQLLock:
             f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
             f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, {checked_in}{permit_request})"
         )
+
+    def checked_in(self, claim: Claim) -> int:
+        """Return a transaction in which the claimant has checked an earlier token, or 0."""
+        state: ClaimState = claim.backend_state
+        # A test's transaction may check the lock while this claim is already waiting.
+        return max(state.checked_in, checked_by_test(self.id))
 
     def read_claim_response(self, claim: Claim, value: str, reply: Reply) -> ClaimResponse:
         """Parse the value of ``acquire_v1``, which is a part of this reply."""
