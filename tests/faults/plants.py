@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from fencedlock import FencingToken
@@ -39,6 +39,8 @@ class Plant:
     threads: int = 2
     sql: tuple[str, str] = ("", "")
     """A part of PostgreSQL's SQL, and its wrong replacement."""
+    shared_locks: bool = False
+    """True if only a run with shared locks can show it."""
 
     def ddl(self) -> str:
         """Return the SQL that a run installs in PostgreSQL before any client connects."""
@@ -242,6 +244,11 @@ def in_sql(right: str, wrong: str, nemeses: tuple[str, ...], rules: tuple[str, .
     return Plant(lambda: None, nemeses, rules, "postgresql", sql=(right, wrong))
 
 
+def in_shared_sql(right: str, wrong: str, rule: str) -> Plant:
+    """Return a bug in the functions for shared locks. It shows without any real fault."""
+    return replace(in_sql(right, wrong, ("step-client-clock",), (rule,)), shared_locks=True)
+
+
 def in_durable_commits(setting: str, value: str) -> Plant:
     """Return a bug that changes a setting of each commit that should wait for the standby."""
     right = "PERFORM fencedlock.make_durable_v1();"
@@ -296,6 +303,15 @@ PLANTS: dict[str, Plant] = {
         "l.until_us := r.now_us + r.lease_us / 20;",
         ("step-client-clock",),
         ("deadlines",),
+    ),
+    "permits that do not linger": in_shared_sql(
+        "IF NOT (is_last AND", "IF h.permits > 0 OR NOT (is_last AND", "read-modify-write"
+    ),
+    "readers that do not linger": in_shared_sql(
+        "IF NOT (is_last AND", "IF h.permits = 0 OR NOT (is_last AND", "stable reads"
+    ),
+    "slot granted twice": in_shared_sql(
+        "free_slots_v1(l.taken, r.permits)", "free_slots_v1('', r.permits)", "shared locks"
     ),
 }
 

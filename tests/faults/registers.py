@@ -12,6 +12,7 @@ from psycopg import errors
 
 from fencedlock import FencingToken
 from fencedlock._backends.postgresql.keys import key_of
+from fencedlock._token import split_slot
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
 
@@ -127,6 +128,7 @@ class LockDatabaseRegister(SQLRegister):
 
     Its fence is ``check_v1``. Nothing locks the register's row between the read and the write, so
     an update is lost if the next holder gets the lock before a checked transaction has ended.
+    Each slot of a semaphore has a row of its own.
     """
 
     parameter = "%s"
@@ -145,8 +147,11 @@ class LockDatabaseRegister(SQLRegister):
         self._connection = None
 
     def check_and_read(self, token: FencingToken) -> tuple[int, str]:
-        key = key_of("fencedlock", token.lock)
-        self._connection.execute("SELECT fencedlock.check_v1(%s, %s)", (key, int(token)))
+        name, slot = split_slot(token.lock)
+        self._connection.execute(
+            "SELECT fencedlock.check_v1(%s, %s, p_slot => %s)",
+            (key_of("fencedlock", name), int(token), slot),
+        )
         return self.read(token.lock)
 
     @contextlib.contextmanager
@@ -174,9 +179,11 @@ class LockDatabaseRegister(SQLRegister):
         self._warnings.append(str(warning.message_primary))
 
 
+LOCK_DATABASE = "lock database"
+
 REGISTERS: dict[str, Callable[[Any], Register]] = {
     "sqlite": SQLiteRegister,
     "postgresql": PostgreSQLRegister,
-    "lock database": LockDatabaseRegister,
+    LOCK_DATABASE: LockDatabaseRegister,
 }
 """Maps the name of each register to its class, which takes the arguments to connect with."""

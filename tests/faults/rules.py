@@ -421,6 +421,16 @@ def read_modify_write(history: History, bounds: Bounds) -> Found:
             version, value = read + 1, write.given["value"]
 
 
+def stable_reads(history: History, bounds: Bounds) -> Found:
+    """What a reader reads after the check of its token does not change until its transaction ends.
+
+    No fault excuses a change.
+    """
+    for read in history.operations:
+        if read.what == "read" and read.outcome == OK and read.got["first"] != read.got["second"]:
+            yield f"{_did(read)} read {read.got['first']}, and then {read.got['second']}"
+
+
 def rejections(history: History, bounds: Bounds) -> Found:
     """A write is rejected only if a write with a higher token was invoked before."""
     first: dict[tuple[str, str, int], float] = {}
@@ -619,6 +629,7 @@ RULES: dict[str, Rule] = {
     "loss": loss,
     "write order": write_order,
     "read-modify-write": read_modify_write,
+    "stable reads": stable_reads,
     "rejections": rejections,
     "fairness": fairness,
     "timeouts": timeouts,

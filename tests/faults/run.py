@@ -70,13 +70,15 @@ class Report:
     folder: str = ""
     passed: int = 0
     """The number of grants that one thread or task has handed to another."""
+    reads: int = 0
+    """The number of checked transactions that readers have completed."""
 
     def line(self) -> str:
         """Return a line about the run, for people."""
         return (
             f"{self.target:12} {'+'.join(self.nemeses):20.60} seed {self.seed}: {self.operations} "
             f"operations, {self.grants} grants, {self.passed} passed on, "
-            f"{self.losses} lost, {self.writes} writes, "
+            f"{self.losses} lost, {self.reads} reads, {self.writes} writes, "
             f"{self.refused_writes} refused, {self.faults} faults, {self.overlaps} excused "
             f"overlaps, stall {self.longest_stall_seconds:.2f} s, {len(self.violations)} violations"
         )
@@ -403,6 +405,7 @@ class Run:
             passed=history.passed,
             grants=history.grants,
             losses=sum(hold.lost_at < float("inf") for hold in history.holds),
+            reads=done["read", OK],
             writes=done["write", OK],
             refused_writes=sum("stored" in operation.got for operation in history.operations),
             faults=len(history.faults),

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import pytest
 
+from fencedlock._backends.postgresql.schema import DDL
 from tests.faults.plants import OF_ONE_SERVER, PLANTS
 from tests.faults.run import Report
 from tests.support.servers import any_redis_server
@@ -28,6 +29,11 @@ NOT_SIMULATED = sorted(set(PLANTS) - set(OF_ONE_SERVER) | {"check after the read
 """The planted bugs in stores, in quorums and in PostgreSQL, which are not simulated."""
 
 
+def test_each_bug_in_sql_can_be_planted() -> None:
+    """The runs with these bugs are too slow for CI, so a change of the SQL would go unnoticed."""
+    assert [name for name, plant in PLANTS.items() if plant.sql[0] not in DDL] == []
+
+
 @pytest.mark.slow
 @pytest.mark.release
 @pytest.mark.timeout(900)
@@ -36,9 +42,12 @@ def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
     """Try several times, because random choices and the machine make each run different."""
     plant = PLANTS[name]
     seconds = SECONDS_BY_KIND.get(plant.kind, SECONDS)
+    kind = plant.kind or any_redis_server()
     found: set[str] = set()
     for seed in range(MAX_TRIES):
-        report = run(plant.kind or any_redis_server(), plant.nemeses, seed, seconds, plant=name)
+        report = run(
+            kind, plant.nemeses, seed, seconds, plant=name, shared_locks=plant.shared_locks
+        )
         found |= {violation.rule for violation in report.violations}
         if found & set(plant.rules):
             return

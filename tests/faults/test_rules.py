@@ -168,6 +168,10 @@ def tells_progress_of_a_shared_lock(story: Story) -> None:
     story.operation("a/0", "take", 1, 20, {"timeout": None})
 
 
+def tells_stable_reads(story: Story) -> None:
+    story.operation("a/0", "read", 1, 4, {"token": 7}, OK, {"first": [0, ""], "second": [1, "b"]})
+
+
 def tells_recovery(story: Story) -> None:
     story.tell(1, "run", NOTE, "unrecovered", text="left behind")
 

@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.redis.scripts import scripts_of
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import RELEASED
@@ -29,10 +30,11 @@ from fencedlock._runtime.owners import current_owner
 from tests.faults import rules, shared_locks
 from tests.faults.history import History, load
 from tests.faults.plants import _rewrite
-from tests.support.any_server import for_release
+from tests.support.any_server import any_kind_of, for_release
 from tests.support.databases import DatabaseServer
 from tests.support.everyday import examples
-from tests.support.fixture_types import Connect, NewRedis
+from tests.support.fixture_types import Connect
+from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
 
@@ -136,6 +138,28 @@ def test_a_planted_bug_is_caught(
         compare_with_model(client, name, kind, 300)
 
 
+SQL_PLANTS = {
+    "one permit too many": ("semaphore", "p_permits <= p_limit", "p_permits <= p_limit + 1"),
+    "a leaked permit": ("semaphore", "l.permits - cardinality(h.slots)", "l.permits"),
+    "a reader beside a writer": ("rwlock", "NOT l.has_writer AND l.permits", "l.permits"),
+    "two writers": ("rwlock", "THEN l.holders = 0", "THEN l.holders = 0 OR l.has_writer"),
+    "a token for each reader": ("rwlock", "l.readers_token > l.floor", "false"),
+}
+
+
+@pytest.mark.slow
+def test_planted_bugs_in_sql_are_caught(
+    own_server: Callable[..., PostgreSQLLockServer], connect: Connect
+) -> None:
+    """The bugs share one test, because starting the server takes most of its time."""
+    server = own_server(any_kind_of("postgresql"))
+    for plant, (kind, right, wrong) in SQL_PLANTS.items():
+        assert right in DDL, plant
+        server.sql(DDL.replace(right, wrong))
+        with pytest.raises(AssertionError):
+            compare_with_model(connect(server.url), plant, kind, 300)
+
+
 @contextmanager
 def processes(count: int, work: Callable[[], None]) -> Iterator[Callable[[int], int]]:
     """Yield a function that sends a signal to any of the processes, and replaces a killed one."""
@@ -163,10 +187,11 @@ def processes(count: int, work: Callable[[], None]) -> Iterator[Callable[[int], 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300 + GRANTS / 100)
+@pytest.mark.parametrize("family", ["redis", *for_release("postgresql")])
 def test_32_processes_share_10_permits(
-    own_server: NewRedis, connect: Connect, tmp_path: Path
+    family: str, own_server: Callable[..., Any], connect: Connect, tmp_path: Path
 ) -> None:
-    server = own_server(appendonly="yes")
+    server = own_server(appendonly="yes") if family == "redis" else own_server(any_kind_of(family))
     semaphore = connect(server.url, ttl=1).Semaphore("ten", 10)
     with processes(32, partial(shared_locks.take_permits, semaphore, tmp_path)) as send:
         for turn in itertools.count(1):
@@ -175,8 +200,11 @@ def test_32_processes_share_10_permits(
             os.kill(frozen, signal.SIGCONT)
             send(signal.SIGKILL)
             if turn % 4 == 0:
-                server.process.terminate()  # type: ignore[union-attr]
-                server.process.wait()  # type: ignore[union-attr]
+                if family == "redis":
+                    server.process.terminate()
+                    server.process.wait()
+                else:  # After SIGTERM, PostgreSQL would wait for its clients.
+                    server.kill()
                 server.start()
             grants = sum(each.read_bytes().count(b"share ends") for each in tmp_path.iterdir())
             if grants >= GRANTS and turn > 4:

@@ -35,11 +35,18 @@ import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd import grpc_process
 from fencedlock._core.leases import LeaseState
+from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.detaching import detached_by
 from tests.faults import crowds, plants, shared_locks
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
-from tests.faults.registers import REGISTERS, RefusedError, UnconfirmedError
+from tests.faults.registers import (
+    LOCK_DATABASE,
+    REGISTERS,
+    RefusedError,
+    SQLRegister,
+    UnconfirmedError,
+)
 from tests.faults.tasks import LockOfTask, Loop, Task, unanswered
 from tests.support.forks import fork_in_c
 
@@ -50,6 +57,8 @@ DETACH_FRACTION = 0.05
 """How often a contender detaches its hold instead of releasing it."""
 USED_FRACTION = 0.3
 """How often it tries a secret once more that was used."""
+EARLY_RELEASE_FRACTION = 0.5
+"""How often it gives up a shared lock before its checked transaction commits."""
 MAX_CHILD_LEASES = 8
 MAX_END_SECONDS = 5
 _local = threading.local()
@@ -624,15 +633,38 @@ class Contender:
         handle, limit, rw = shared_locks.choose(self.worker.client, self.random, for_task=for_task)
         if not self.take(handle):
             return
-        note = partial(self.worker.recorder.write, self.who)
         think = partial(self.think, self.random.choice([0.003] * 50 + [self.lease_seconds / 2]))
-        shared_locks.record(self.call(handle_of(handle).own_hold), limit, note, think)
-        if rw is not None:
-            with suppress(fencedlock.BackendError, fencedlock.LockLostError):
-                self.call(rw.downgrade)
-                shared_locks.record(self.call(handle_of(rw.read).own_hold), limit, note, think)
-            self.give_back(rw.read)
+        if rw is None:
+            self.work(handle, limit, think, partial(self.give_back, handle))
+            return
+        self.work(handle, limit, think, partial(self.downgrade, rw))
+        if self.call(rw.read.owned):
+            self.work(rw.read, limit, think, partial(self.give_back, rw.read))
         self.give_back(handle)
+
+    def work(
+        self, handle: Any, limit: int, think: Callable[[], None], leave: Callable[[], None]
+    ) -> None:
+        """Work under a hold of a shared lock, and call ``leave`` once to end that hold."""
+        hold = self.call(handle_of(handle).own_hold)
+        shared_locks.record(hold, limit, partial(self.worker.recorder.write, self.who), think)
+        with contextlib.ExitStack() as leaving:
+            leaving.callback(leave)
+            if LOCK_DATABASE not in self.registers:
+                return
+
+            def meanwhile() -> None:
+                if self.random.random() < EARLY_RELEASE_FRACTION:
+                    leaving.close()
+                self.think(self.random.choice([0, 0, 0.003, 0.05]))
+
+            transact = self.read_twice if hold.permits == READ else self.update
+            transact(LOCK_DATABASE, self.random.choice(hold.fencing_tokens), meanwhile)
+
+    def downgrade(self, rw: Any) -> None:
+        """Exchange the write lock for the read lock, unless a fault prevents that."""
+        with suppress(fencedlock.BackendError, fencedlock.LockLostError):
+            self.call(rw.downgrade)
 
     def visit_multilock(self) -> None:
         """Try to take several locks as one, keep them for a moment, and give them back."""
@@ -750,29 +782,52 @@ class Contender:
     # --- the work that the lock protects
 
     def write_register(self, lock: AnyLock) -> None:
-        """Read, think and write back in a single transaction that begins with the check of the
-        token.
-        """
+        """Update the register of an exclusive lock in any store."""
         store = self.random.choice(list(self.registers))
-        register, token, value = (
-            self.registers[store],
-            lock.token,
-            f"{self.who}:{next(self._values)}",
-        )
-        self.write(INVOKE, "write", lock, store=store, token=int(token), value=value)
+        self.update(store, lock.token, lambda: self.think(self.random.choice([0, 0, 0.003, 0.02])))
+
+    def update(
+        self, store: str, token: fencedlock.FencingToken, meanwhile: Callable[[], None]
+    ) -> None:
+        """Read, call ``meanwhile`` and write back in a single transaction that begins with the
+        check of the token.
+        """
+        register, value = self.registers[store], f"{self.who}:{next(self._values)}"
+        record = partial(self.worker.recorder.write, self.who)
+        record(INVOKE, "write", token.lock, store=store, token=int(token), value=value)
         try:
             with register.transaction():
                 version, found = register.check_and_read(token)
-                self.think(self.random.choice([0, 0, 0.003, 0.02]))
-                register.write(lock.name, version + 1, value)
+                meanwhile()
+                register.write(token.lock, version + 1, value)
         except fencedlock.StaleTokenError as error:
-            self.write(FAIL, "write", lock, stored=error.stored)
+            record(FAIL, "write", token.lock, stored=error.stored)
         except RefusedError as error:
-            self.write(FAIL, "write", lock, why=str(error))
+            record(FAIL, "write", token.lock, why=str(error))
         except UnconfirmedError as error:
-            self.write(UNKNOWN, "write", lock, why=str(error))
+            record(UNKNOWN, "write", token.lock, why=str(error))
         else:
-            self.write(OK, "write", lock, read_version=version, read_value=found)
+            record(OK, "write", token.lock, read_version=version, read_value=found)
+
+    def read_twice(
+        self, store: str, token: fencedlock.FencingToken, meanwhile: Callable[[], None]
+    ) -> None:
+        """Like ``update``, but read again instead of writing. The transaction runs at READ
+        COMMITTED, so the second read sees any write that has been committed since the first.
+        """
+        register = self.registers[store]
+        assert isinstance(register, SQLRegister)
+        record = partial(self.worker.recorder.write, self.who)
+        record(INVOKE, "read", token.lock, store=store, token=int(token))
+        try:
+            with register.transaction():
+                first = register.check_and_read(token)
+                meanwhile()
+                second = register.read(token.lock)
+        except (RefusedError, UnconfirmedError) as error:
+            record(FAIL, "read", token.lock, why=str(error))
+        else:
+            record(OK, "read", token.lock, first=first, second=second)
 
 
 def set_wall_clock(ahead_seconds: float) -> None:

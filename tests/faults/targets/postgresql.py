@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from tests.faults.bystanders import bystander_of
 from tests.faults.nemeses import EVERYBODY, NEMESES, Deed, Nemesis, down, restart_server
-from tests.faults.registers import CREATE
+from tests.faults.registers import CREATE, LOCK_DATABASE
 from tests.faults.rules import Bounds
 from tests.faults.targets.base import Target
 from tests.faults.wire import UP
@@ -154,7 +154,7 @@ class PostgreSQLTarget(Target):
 
     def prepared_stores(self) -> dict[str, Any]:
         self.server.sql(CREATE)
-        return {"lock database": self.server.url}
+        return {LOCK_DATABASE: self.server.url}
 
 
 class NonDurableTarget(PostgreSQLTarget):

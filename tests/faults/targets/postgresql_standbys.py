@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from tests.faults import clocks
 from tests.faults.bystanders import Bystander, bystander_of
 from tests.faults.nemeses import EVERYBODY, Deed, Nemesis
+from tests.faults.registers import LOCK_DATABASE
 from tests.faults.rules import Bounds
 from tests.faults.targets.postgresql import OF_ANY_POSTGRESQL, PostgreSQLTarget
 from tests.faults.targets.redis import MAX_STEP_LEASES, step_server_clock, why_no_clock
@@ -234,7 +235,7 @@ class SynchronousTarget(StandbysTarget):
     def prepared_stores(self) -> dict[str, Any]:
         super().prepared_stores()
         options = "target_session_attrs=read-write&connect_timeout=2"
-        return {"lock database": f"{self.direct_url()}&{options}"}
+        return {LOCK_DATABASE: f"{self.direct_url()}&{options}"}
 
 
 class AsynchronousTarget(StandbysTarget):
