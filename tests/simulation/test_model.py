@@ -13,7 +13,15 @@ from typing import Any
 
 import pytest
 
-from tests.models import batch, etcd_lease, etcd_lock, postgresql_lock, quorum_lock, redis_lock
+from tests.models import (
+    batch,
+    etcd_lease,
+    etcd_lock,
+    postgresql_lock,
+    postgresql_shared_lock,
+    quorum_lock,
+    redis_lock,
+)
 from tests.models.search import Model, model_of, search
 from tests.simulation.test_simulation import simulation
 
@@ -26,6 +34,7 @@ MODELS: dict[str, Any] = {
     "quorum": quorum_lock,
     "batch": batch,
     "postgresql": postgresql_lock,
+    "postgresql-shared": postgresql_shared_lock,
 }
 BACKENDS = pytest.mark.parametrize("backend", MODELS)
 
@@ -62,6 +71,15 @@ def test_a_calm_world_with_two_contenders_is_searched_to_the_end(backend: str) -
 def test_all_faults_with_three_contenders_are_searched_to_the_end_on_postgresql() -> None:
     faults = ",".join(postgresql_lock.FAULTS)
     found = search(asked_for("postgresql", ["--contenders", "3", "--faults", faults]), 200_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_all_faults_with_three_contenders_are_searched_to_the_end_for_shared_locks() -> None:
+    found = search(postgresql_shared_lock.Model(3, "", postgresql_shared_lock.FAULTS), 400_000)
     assert found.is_complete
     assert not found.damage, found
 
