@@ -86,8 +86,9 @@ BEGIN
     RETURN EXISTS (SELECT FROM fencedlock.checks_of_v1(l.key, p_transaction) WHERE is_alone);
 END $$;
 
--- Terminates the frozen transactions that have checked the token of a hold that ended at p_ended_us.
--- Returns true if that has got the caller the gate. A session counts as frozen in two cases:
+-- Terminates the frozen transactions that have checked the token of a hold that ended at
+-- p_ended_us. Returns true if that has got the caller the gate. A session counts as frozen in two
+-- cases:
 --
 -- * It has been idle for a lease, and the hold has expired or was released a lease ago.
 -- * The server has been waiting for it in a statement, such as COPY, that is at least a lease old,
@@ -127,8 +128,9 @@ BEGIN
     RETURN false;
 END $$;
 
--- Like terminate_frozen_v1, for the lingering holds of a shared lock. A transaction that has acquired
--- the lock repeatedly is judged by its latest hold, and is left alone while it has the lock again.
+-- Like terminate_frozen_v1, for the lingering holds of a shared lock. A transaction that has
+-- acquired the lock repeatedly is judged by its latest hold, and is left alone while it has the
+-- lock again.
 CREATE OR REPLACE FUNCTION fencedlock.terminate_lingering_v1(p_key text) RETURNS boolean
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE

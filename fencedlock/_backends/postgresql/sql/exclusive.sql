@@ -32,7 +32,8 @@ BEGIN
     RETURN concat_ws(' ', 'granted', r.now_us, l.token, r.lease_us, l.abandoned::integer);
 END $$;
 
--- Gives the current hold to a claim that attaches it, or that repeats its request. Returns the reply.
+-- Gives the current hold to a claim that attaches it, or that repeats its request. Returns the
+-- reply.
 CREATE OR REPLACE FUNCTION fencedlock.regrant_v1(l fencedlock.locks, r fencedlock.request_v1)
 RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN

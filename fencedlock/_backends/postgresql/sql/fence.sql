@@ -43,7 +43,8 @@ EXCEPTION WHEN SQLSTATE 'FL003' THEN
 END $$;
 
 -- Like load_for_check_v1, for a shared lock. Returns a hold with this token that was valid at
--- p_seen_us, or NULLs. Raises serialization_failure if all such holds have ended since the snapshot.
+-- p_seen_us, or NULLs. Raises serialization_failure if all such holds have ended since the
+-- snapshot.
 CREATE OR REPLACE FUNCTION fencedlock.load_hold_for_check_v1(
     p_key text, p_token bigint, p_seen_us bigint
 ) RETURNS fencedlock.holders LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
@@ -160,8 +161,8 @@ BEGIN
 END $$;
 
 -- Call this in your own transaction. It raises FL001 unless the token holds the lock, or this slot
--- of a semaphore. Afterwards, nobody whom that hold excludes gets the lock until the transaction has
--- ended. Returns the id of the transaction. For p_checked_in, see acquire_v1.
+-- of a semaphore. Afterwards, nobody whom that hold excludes gets the lock until the transaction
+-- has ended. Returns the id of the transaction. For p_checked_in, see acquire_v1.
 -- The detail of the error is: held <the holder's token> | free <the last token, or 0>
 CREATE OR REPLACE FUNCTION fencedlock.check_v1(
     p_key text, p_token bigint, p_checked_in bigint DEFAULT 0, p_slot integer DEFAULT NULL

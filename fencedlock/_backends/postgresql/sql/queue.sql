@@ -95,13 +95,14 @@ END $$;
 -- ahead of them. A waiter without room stops those behind it, unless it is overtaken.
 --
 -- The search ends at the caller, which counts as the last waiter if it is not in the queue. It
--- removes expired waiters. One that has stopped listening or polling is skipped, but keeps its place.
+-- removes expired waiters. One that has stopped listening or polling is skipped, but keeps its
+-- place.
 CREATE OR REPLACE FUNCTION fencedlock.admitted_v1(l fencedlock.locks, p_caller fencedlock.waiters)
 RETURNS SETOF fencedlock.waiters LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     now_us bigint := fencedlock.now_v1();
     w fencedlock.waiters;
-    stopped_limit bigint := -1;  -- waiters with a limit up to this one stay behind an earlier waiter
+    stopped_limit bigint := -1;  -- Waiters up to this limit stay behind an earlier waiter.
 BEGIN
     FOR w IN
         (SELECT * FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from

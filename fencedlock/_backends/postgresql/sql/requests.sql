@@ -105,7 +105,9 @@ BEGIN
     END IF;
     IF l.holders < stored.holders THEN
         RETURN concat_ws(chr(9), reply, (
-            SELECT string_agg(CASE WHEN bell IS NULL THEN 'poll ' ELSE 'notify ' END || claim, chr(9))
+            SELECT string_agg(
+                CASE WHEN bell IS NULL THEN 'poll ' ELSE 'notify ' END || claim, chr(9)
+            )
             FROM fencedlock.to_wake_v1(fencedlock.load_v1(r.key, r.now_us))
         ));
     END IF;

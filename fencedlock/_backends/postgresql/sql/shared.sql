@@ -1,9 +1,9 @@
 -- The holds of a semaphore or a read-write lock, which are stored in the table holders.
 --
 -- A hold that ends while an open transaction has checked its token *lingers*: it counts as a holder
--- until that transaction has ended. The admission rule therefore keeps its slots from being granted,
--- a writer from following a reader, and a reader from following a writer. Readers share their token,
--- so only the last of them lingers.
+-- until that transaction has ended. The admission rule therefore keeps its slots from being
+-- granted, a writer from following a reader, and a reader from following a writer. Readers share
+-- their token, so only the last of them lingers.
 
 -- Returns the row with a new summary of its holds. Lingering holds with these tokens are left out.
 CREATE OR REPLACE FUNCTION fencedlock.recount_v1(l fencedlock.locks, p_without bigint[])
@@ -95,8 +95,8 @@ BEGIN
     );
 END $$;
 
--- Stores a new hold for a claim, and returns the reply. l may leave out lingering holds, if only the
--- claimant's own transaction p_granted_in has checked them.
+-- Stores a new hold for a claim, and returns the reply. l may leave out lingering holds, if only
+-- the claimant's own transaction p_granted_in has checked them.
 CREATE OR REPLACE FUNCTION fencedlock.add_hold_v1(
     l fencedlock.locks, r fencedlock.request_v1, p_granted_in bigint
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -167,7 +167,7 @@ BEGIN
         WHERE claim = r.sponsor AND key = l.key AND state = 'held'
             AND (permits = -1 OR NOT l.has_writer);
         may_enter := FOUND;
-        IF sponsor.permits = -1 THEN  -- The reader also passes the holds that its writer has passed.
+        IF sponsor.permits = -1 THEN  -- The reader passes the holds that its writer has passed.
             granted_in := coalesce(granted_in, sponsor.granted_in);
         END IF;
     END IF;
@@ -251,8 +251,8 @@ CREATE OR REPLACE FUNCTION fencedlock.end_hold_v1(
 DECLARE
     is_last boolean := true;
 BEGIN
-    -- A check takes its gate and then reads the hold, and this function works in the opposite order.
-    -- So either the gate is seen here, or the check waits for the deletion and is refused.
+    -- A check takes its gate and then reads the hold, and this function works in the opposite
+    -- order. So either the gate is seen here, or the check waits for the deletion and is refused.
     DELETE FROM fencedlock.holders WHERE claim = h.claim;
     l.until_us := p_now_us;
     IF h.permits = 0 AND l.holders > 1 THEN
