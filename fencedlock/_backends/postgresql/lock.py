@@ -50,6 +50,9 @@ TERMINATION_POLL_SECONDS = 0.01
 POLL_US_PER_LOCK = 2000
 """Each lock that a client polls lengthens all its intervals, which limits the total rate."""
 
+_EXCLUSIVE = "'lock', -1, 0, NULL"
+"""The last arguments of ``acquire_v1``. The server would parse their defaults for each call."""
+
 Mode = Literal["try", "join", "stay", "attach"]
 
 
@@ -136,16 +139,17 @@ class PostgreSQLLock:
         lease_us = _us(claim.lease_seconds) + _us(server.lock_delay_seconds)
         bell = None if mode == "try" else server.listening.use_bell()
         checked_in = self.checked_in(claim)
-        permit_request = ""
+        permit_request = _EXCLUSIVE
         if claim.shared is not None:
             permits, limit, sponsor = claim.shared.request
-            permit_request = f", '{claim.kind}', {permits}, {limit.value}, {_text(sponsor)}"
+            permit_request = f"'{claim.kind}', {permits}, {limit.value}, {_text(sponsor)}"
         return (
             f"SELECT fencedlock.acquire_v1({self._key_and_name}, '{claim.id}', "
             f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
             f"{lease_us}, {floor}, {self._is_durable}, "
             f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
-            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, {checked_in}{permit_request})"
+            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, {checked_in}, "
+            f"{permit_request})"
         )
 
     def checked_in(self, claim: Claim) -> int:
