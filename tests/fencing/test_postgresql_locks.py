@@ -86,6 +86,22 @@ def test_a_release_before_the_commit_does_not_hand_the_lock_to_a_waiter(shop: Sh
     assert waiter.result(timeout=30)  # long before its next keepalive
 
 
+def test_a_waiter_that_asks_before_the_commit_keeps_waiting(shop: Shop) -> None:
+    def ask(mode: str) -> bool:
+        call = (
+            f"SELECT fencedlock.acquire_v1('{shop.key}', NULL, '{shop.name}', 'h', '{mode}', NULL, "
+            "600000000, 0, false, 600000000, NULL, 0, fencedlock.now_v1() + 600000000)"
+        )
+        return bool(value(shop.admin, call).startswith("granted"))
+
+    assert not ask("join")
+    db = shop.checked()
+    shop.lock.release()
+    assert not ask("stay")
+    db.execute("COMMIT")
+    assert ask("stay")
+
+
 @pytest.mark.parametrize("ending", [*ENDINGS, "handed off"])
 def test_a_check_after_the_next_grant_is_refused(shop: Shop, ending: str) -> None:
     db = shop.begin()
@@ -417,6 +433,16 @@ FAULTS = {
         [Edit("acquire_v1", _ROW_LOCK, "")],
         SERIALIZABLE,
         lambda shop: test_a_check_after_the_next_grant_is_refused(shop, "released"),
+    ),
+    "a hand-off without FOR UPDATE": Fault(
+        [Edit("hand_off_v1", _ROW_LOCK, "")],
+        REPEATABLE_READ,
+        lambda shop: test_a_check_after_the_next_grant_is_refused(shop, "handed off"),
+    ),
+    "a hand-off that ignores checked transactions": Fault(
+        [Edit("hand_off_v1", _GATE, "true")],
+        READ_COMMITTED,
+        test_a_waiter_that_asks_before_the_commit_keeps_waiting,
     ),
     "FOR UPDATE after the token is written": Fault(
         [

@@ -99,6 +99,19 @@ def exclusive_cases() -> Iterator[Case]:
         )
 
 
+def hand_off_cases() -> Iterator[Case]:
+    """Let the first or the second of two waiters ask, for each row whose queue begins at 1."""
+    for case, claim in itertools.product(exclusive_cases(), "bc"):
+        if case.call == CALLS[0] and case.preparation.endswith("1, 0)"):
+            yield Case(
+                f"{case.preparation}; INSERT INTO fencedlock.waiters "
+                "(claim, key, ticket, until_us, turn_until_us, permits, permit_limit) "
+                f"SELECT chr(97 + n), 'k', n, {NOW_US + 9}, {NOW_US}, -1, 0 "
+                "FROM generate_series(1, 2) AS n",
+                case.call.replace("'b', 'h', 'try'", f"'{claim}', 'h', 'stay'"),
+            )
+
+
 def permit_cases() -> Iterator[Case]:
     """Start from a semaphore with some holders, and make one thing unusual."""
     for holders, change, call in itertools.product(HOLDERS, CHANGES, PERMIT_CALLS):
@@ -135,11 +148,14 @@ def outcomes(connection: Any, ddl: str, cases: Iterator[Case]) -> list[object]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cases", [exclusive_cases, permit_cases])
+@pytest.mark.parametrize("cases", [exclusive_cases, hand_off_cases, permit_cases])
 def test_the_fast_paths_do_what_the_general_code_does(
     own_server: Callable[..., Any], cases: Callable[[], Iterator[Case]]
 ) -> None:
     fast = replaced(r"SELECT CAST\(\n.*date_part.*\n.*\n *\)", f"SELECT {NOW_US}", DDL, count=1)
     general = replaced(r"(-- The ordinary .* fast twin.*\n *IF)", r"\1 false AND", fast, count=4)
+    general = replaced("ELSIF p_permits = 1", "ELSIF false", general, count=1)
     with own_server(any_postgresql()).connect(prepare_threshold=None) as connection:
-        assert outcomes(connection, fast, cases()) == outcomes(connection, general, cases())
+        expected = outcomes(connection, general, cases())
+        assert expected
+        assert outcomes(connection, fast, cases()) == expected

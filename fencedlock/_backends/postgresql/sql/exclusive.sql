@@ -32,6 +32,40 @@ BEGIN
     RETURN concat_ws(' ', 'granted', r.now_us, l.token, r.lease_us, l.abandoned::integer);
 END $$;
 
+-- The fast twin of grant_v1 for the first waiter of a released lock. Returns the reply, or NULL.
+CREATE OR REPLACE FUNCTION fencedlock.hand_off_v1(
+    p_key text, p_claim text, p_holder text, p_now_us bigint, p_lease_us bigint, p_floor bigint,
+    p_is_durable boolean
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    new_token bigint;
+BEGIN
+    UPDATE fencedlock.locks SET
+        token = p_now_us + ahead_us, claim = p_claim, holder = p_holder, since_us = p_now_us,
+        until_us = p_now_us + p_lease_us, lease_us = p_lease_us, depth = 1, operation = 0,
+        grants = grants + 1, granted_in = NULL, queue_from = (
+            SELECT ticket FROM fencedlock.waiters WHERE key = p_key AND ticket > queue_from
+            ORDER BY ticket LIMIT 1
+        )
+    WHERE ctid = (
+        SELECT ctid FROM fencedlock.locks
+        WHERE ctid = (SELECT ctid FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1)
+            AND kind = 'lock' AND claim IS NULL AND NOT abandoned AND grants < 99
+            AND greatest(token, floor, p_floor) < p_now_us + ahead_us
+            AND queue_from = (SELECT ticket FROM fencedlock.waiters WHERE claim = p_claim)
+        FOR UPDATE SKIP LOCKED
+    ) AND pg_try_advisory_xact_lock(fencedlock.gate_v1(p_key))
+    RETURNING token INTO new_token;
+    IF NOT FOUND THEN
+        RETURN NULL;
+    END IF;
+    PERFORM fencedlock.remove_waiter_v1(p_claim);
+    IF p_is_durable THEN
+        PERFORM fencedlock.make_durable_v1();
+    END IF;
+    RETURN concat_ws(' ', 'granted', p_now_us, new_token, p_lease_us, 0);
+END $$;
+
 -- Gives the current hold to a claim that attaches it, or that repeats its request. Returns the
 -- reply.
 CREATE OR REPLACE FUNCTION fencedlock.regrant_v1(l fencedlock.locks, r fencedlock.request_v1)

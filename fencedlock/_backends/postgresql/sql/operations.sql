@@ -51,14 +51,18 @@ BEGIN
             RETURN concat_ws(' ', 'granted', now_us, new_token, p_lease_us, 0);
         END IF;
     END IF;
-    -- The ordinary grant of a permit has a fast twin too.
-    IF p_permits = 1 AND p_mode IN ('try', 'join') THEN
+    -- The ordinary hand-off and the ordinary grant of a permit have fast twins too.
+    IF p_kind = 'lock' AND p_mode = 'stay' THEN
+        reply := fencedlock.hand_off_v1(
+            p_key, p_claim, p_holder, now_us, p_lease_us, p_floor, p_is_durable
+        );
+    ELSIF p_permits = 1 AND p_mode IN ('try', 'join') THEN
         reply := fencedlock.grant_permit_v1(
             p_key, p_claim, p_holder, now_us, p_lease_us, p_floor, p_is_durable, p_limit
         );
-        IF reply IS NOT NULL THEN
-            RETURN reply;
-        END IF;
+    END IF;
+    IF reply IS NOT NULL THEN
+        RETURN reply;
     END IF;
     RETURN fencedlock.expire_and_answer_v1(ROW(
         p_key, p_long_name, p_claim, p_holder, p_mode, p_detached, p_lease_us, p_floor,
