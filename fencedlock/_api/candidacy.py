@@ -1,6 +1,6 @@
 """The machinery of leader election, for threads and for tasks.
 
-An election is a fair, exclusive lock whose holder has a label. Decision 23 gives the reasons. An
+An election is a fair, exclusive lock whose holder has a label. Decision 20 gives the reasons. An
 ``Election`` has a :class:`Candidacy`, and each of its terms is a lock with a :class:`TermHandle`.
 """
 

@@ -1,6 +1,6 @@
 """Whether a client has ever reached its server, which tells a wrong address from an outage.
 
-Decision 32 says which failures of a first connection are retried.
+Decision 24 says which failures of a first connection are retried.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ request would be wasted. The idea is lock cohorting (Dice, Marathe and Shavit, 2
 ``tests/models/batch.py`` has a model.
 
 All state is changed in this module. The members and the backlog are changed under ``STATE_MUTEX``.
-The remaining fields are hints, which are assigned without a mutex. Decisions 19 and 26 have the
+The remaining fields are hints, which are assigned without a mutex. Decision 19 has the
 reasons.
 """
 

@@ -2,7 +2,7 @@
 
 SQLite does this for ``ON CONFLICT ROLLBACK``, ``RAISE(ROLLBACK)``, an interrupt, a full disk and
 other errors. The guards do not need a list of these errors: they notice that the transaction is
-gone although no statement has ended it. Decision 22 explains why there are two guards.
+gone although no statement has ended it. Decision 4 explains why there are two guards.
 
 A guard is changed only by the thread that is using its connection, so there is no mutex.
 """

@@ -124,7 +124,7 @@ def words_of(error: Exception) -> str:
 
 
 def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendError:
-    """Explain a connection that has failed other than by a timeout. See decision 32."""
+    """Explain a connection that has failed other than by a timeout. See decision 24."""
     if [sign for sign in _NOT_NOW if sign in words]:
         return _not_connected(target, words)
     if [sign for sign in _READ_ONLY if sign in words]:

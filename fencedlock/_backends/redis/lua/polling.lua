@@ -1,5 +1,5 @@
 -- Functions for waiters that poll because notifications are refused. Include this file after
--- queue.lua. Decision 31 gives the reasons, and polling.py is the client's side.
+-- queue.lua. Decision 24 gives the reasons, and polling.py is the client's side.
 --
 -- KEYS: see keys.lua. For channels, see queue.lua.
 local MUTE_US = 60000000 -- for how long a refused notification is reported to the lock's waiters
