@@ -13,6 +13,7 @@ restore_private_modules()
 
 project = "fencedlock"
 author = "The fencedlock developers"
+project_copyright = author
 release = version = fencedlock.__version__
 extensions = [
     "sphinx.ext.autodoc",
@@ -26,7 +27,7 @@ html_theme = "furo"
 autodoc_member_order = "bysource"
 autodoc_typehints = "signature"
 autoclass_content = "both"
-exclude_patterns = ["_build", "decisions/README.md"]
+exclude_patterns = ["_build"]
 nitpicky = False
 
 python_maximum_signature_line_length = 72  # longer signatures get one parameter per line
