@@ -1,4 +1,4 @@
-"""The recipes of the command-line page that need more than one host."""
+"""The recipes for the command line that need more than one host."""
 
 from __future__ import annotations
 
@@ -66,7 +66,8 @@ def starts_celery_beat(host: Any) -> bool:
 
 
 def test_a_later_host_skips_the_cron_job_silently(start_host: StartHost) -> None:
-    (command,) = [line for line in commands_of(PAGE).splitlines() if "-E 0" in line]
+    commands = commands_of(DOCS / "howto" / "scheduled-jobs.rst")
+    (command,) = [line for line in commands.splitlines() if "-E 0" in line]
     for output in ("backing up\n", ""):
         host = start_host(command)
         assert (host.stdout.read(), host.wait()) == (output, 0)

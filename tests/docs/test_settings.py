@@ -42,11 +42,12 @@ def test_the_table_has_the_variable_and_the_default(name: str) -> None:
         assert documented.split()[0].strip("`") == str(default)
 
 
-def test_the_page_has_every_variable_and_no_other() -> None:
+def test_the_pages_have_every_variable_and_no_other() -> None:
     in_code = {f"FENCEDLOCK_{name.upper()}" for name in _SETTINGS}
     for path in Path(fencedlock.__file__).parent.rglob("*.py"):
         in_code.update(VARIABLE.findall(path.read_text("utf-8")))
-    assert set(VARIABLE.findall(PAGE.read_text("utf-8"))) == in_code
+    pages = PAGE.read_text("utf-8") + PAGE.with_name("cli.rst").read_text("utf-8")
+    assert set(VARIABLE.findall(pages)) == in_code
 
 
 def test_the_page_has_every_scheme() -> None:

@@ -120,7 +120,7 @@ def take_permits(semaphore: fencedlock.Semaphore, folder: Path) -> None:
 
 
 def serve_queries(connections: fencedlock.Semaphore, database: dict[str, Any]) -> None:
-    """Be a service with ten threads, as docs/semaphores.rst has it."""
+    """Be a service with ten threads, as docs/howto/semaphores.rst has it."""
     import psycopg
 
     def serve() -> None:
