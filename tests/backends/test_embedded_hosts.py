@@ -173,17 +173,6 @@ def test_a_deleted_default_folder_gets_no_second_server(user: User) -> None:
     assert int(user.run()) > first_token
 
 
-@pytest.mark.slow
-def test_the_folder_of_earlier_versions_gets_no_second_server(user: User, scratch: Path) -> None:
-    shell = {"XDG_RUNTIME_DIR": str(scratch)}
-    former = f"embedded://{scratch}/fencedlock"
-    first_token = int(user.run(former))
-    assert f"Connect to {former} until" in user.run(environment=shell)
-    user.end_all()
-    assert int(user.run(environment=shell)) > first_token
-    assert user.run(former).startswith("BackendUnavailableError")
-
-
 @pytest.mark.parametrize("starts", [True, False])
 def test_process_1_of_a_container_is_left_with_no_zombie(user: User, starts: bool) -> None:
     if not starts:

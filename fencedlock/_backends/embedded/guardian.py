@@ -83,17 +83,6 @@ def default_folder() -> Path:
     return Path(f"/tmp/fencedlock-{os.geteuid()}")  # noqa: S108 - server.py checks the owner
 
 
-def former_folders() -> set[Path]:
-    """Return the folders in which earlier versions may keep the server of ``embedded://``."""
-    folders = set()
-    for session in (os.environ.get("XDG_RUNTIME_DIR", ""), f"/run/user/{os.geteuid()}"):
-        with suppress(OSError):
-            # After "su" or "sudo", the variable may name the folder of another user.
-            if session.startswith("/") and Path(session).stat().st_uid == os.geteuid():
-                folders.add(Path(session, "fencedlock"))
-    return folders
-
-
 def main(folder: Path, programs: list[str]) -> None:
     """Start the server, report the result to the caller, and restart the server if it crashes."""
     if os.fork():
@@ -102,7 +91,6 @@ def main(folder: Path, programs: list[str]) -> None:
     users = os.open(folder, os.O_RDONLY)
     if folder == default_folder():
         _reserve_host(folder)
-        _reserve_former_folders()
     try:
         reserved = _reserve(folder)
         server = _start(folder, programs, reserved)
@@ -172,19 +160,6 @@ def _locked_byte(descriptor: int, first_byte: int) -> int | None:
         reply = fcntl.fcntl(descriptor, fcntl.F_GETLK, query)
         start, _, _, kind = struct.unpack_from("qqih", reply)
     return None if kind == fcntl.F_UNLCK else int(start)
-
-
-def _reserve_former_folders() -> None:
-    """Keep earlier versions from starting a second default server while this process lives."""
-    if sys.platform != "linux":
-        return
-    for name in {_abstract_name(former) for former in former_folders()}:
-        with socket.socket(socket.AF_UNIX) as reservation:
-            try:
-                reservation.bind(name)
-            except OSError:
-                sys.exit(_EARLIER_SERVER)
-            reservation.detach()
 
 
 def _abstract_name(folder: Path) -> str:

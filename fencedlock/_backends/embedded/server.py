@@ -122,8 +122,6 @@ class EmbeddedServer:
                 )
 
     def _open_folder(self) -> int:
-        if self.folder == guardian.default_folder():
-            _refuse_earlier_version()
         try:
             with suppress(FileExistsError):
                 self.folder.mkdir(mode=0o700)
@@ -255,15 +253,6 @@ def _try_lock(descriptor: int, kind: int) -> bool:
     except BlockingIOError:
         return False
     return True
-
-
-def _refuse_earlier_version() -> None:
-    for former in guardian.former_folders():
-        if guardian.is_responding(former):
-            raise ConfigurationError(
-                f"an earlier version of fencedlock already runs an embedded server in {former}. "
-                f"Connect to embedded://{former} until all processes with that version have exited"
-            )
 
 
 def _find_python() -> str:

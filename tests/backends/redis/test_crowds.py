@@ -58,17 +58,6 @@ def test_a_permit_writes_as_little_beside_many_holders(
         assert max(len(value) for key, value in fields.items() if b"held" not in key) < 300
 
 
-def test_the_slots_of_an_earlier_version_are_taken_over(
-    raw: Any, client: fencedlock.Client, name: str
-) -> None:
-    semaphore, key = client.Semaphore(name, 1000), f"fencedlock:{{{name}}}"
-    with semaphore.permit(128):
-        raw.hset(key, "pool", raw.hget(key, "pool").replace("1" * 128, "1" * 128 + "0a0"))
-        with semaphore.permit() as first, semaphore.permit(3) as others:
-            assert (first.slots, first.abandoned) == ((128,), False)
-            assert (others.slots, others.abandoned) == ((129, 130, 131), True)
-
-
 def test_the_leader_is_found_without_the_queue(own_server: NewRedis, connect: Connect) -> None:
     server = own_server()
     election = connect(server.url, ttl=600).Election("x")

@@ -586,7 +586,7 @@ def check_shared_lock(raw: Any, name: str, kind: str, old: str = "", new: str = 
         text, outcomes = script.text.replace("call('TIME')", clock), []
         text = without(text, ("YOUNG_USES = 100", "YOUNG_USES = 3"))
         given = [*divmod(now_us, 10**6), *arguments]
-        general = text.replace("if writer == '' and #slots", "if false and #slots")
+        general = without(text, ("if writer == '' and not uses", "if false and not uses"))
         assert general != text
         for side, each in enumerate((text.replace(old, new, 1), general)):
             keys = keys_of(lock_key(f"{side}{name}", "x"))  # the high-water mark follows our clock

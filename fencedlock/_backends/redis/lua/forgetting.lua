@@ -44,8 +44,7 @@ end
 
 -- Gives the short TTL to the hash of a young name that stores nothing of value except its token.
 -- Returns true if the TTL was set.
--- The token moves to the field 'last'. A client that predates this file therefore sees a new name,
--- and restores the long TTL when it acquires the lock.
+-- The token moves to the field 'last', which shows that the hash has the short TTL.
 local function forget_soon(token, channels)
   local mark = string.sub(channels, 1, 1) == '1' and read_high_water(channels)
   if not mark or not may_raise(mark, token) then

@@ -45,10 +45,6 @@ local function read_lock()
       left_ms = whole_ms
       set_lease(token, now, whole_ms)
     end
-  elseif not token then
-    -- Clients of the first format keep the last token in a key of its own.
-    local first = redis.pcall('HMGET', lock .. ':fence', 'issued', 'ahead')
-    token, ahead = first[1], ahead or first[2]
   end
   abandoned = abandoned or '0'
   return {

@@ -1,7 +1,6 @@
 -- Functions that read the lease of a hold. Include this file after keys.lua and now.lua.
 
--- Returns the lease length in ms that this holder requests. Returns nil for a client of the first
--- format, whose lease is the TTL of the lock's hash (see docs/protocol.rst).
+-- Returns the lease length in ms that this holder requests.
 local function lease_of(holder)
   return tonumber(string.match(holder or '', '^(%d+)ms '))
 end
@@ -12,10 +11,6 @@ local function left_of_lease(token, holder, beat)
   local of, since_us, span_ms = string.match(beat or '', '^(%S+) (%S+) (%d+)$')
   if of ~= token then
     since_us, span_ms = token, lease_of(holder)
-    if not span_ms then
-      local ttl_ms = call('PTTL', lock)
-      return ttl_ms, ttl_ms
-    end
   end
   return math.ceil((since_us - now_us) / 1000 + span_ms), tonumber(span_ms)
 end

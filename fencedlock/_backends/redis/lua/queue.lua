@@ -16,8 +16,8 @@ local MAX_PLACES = 10000 -- the most entries that one hand-off reads, so that lo
 local PAGE_PLACES = 128
 local MAX_LOOKED_AT = 100 -- the most entries that are searched for one reachable waiter
 
--- Parses a queue entry and its waiter's last keepalive. Returns nil for an entry of the first
--- format. Otherwise returns, in this order:
+-- Parses a queue entry and its waiter's last keepalive. Returns nil for a malformed
+-- entry. Otherwise returns, in this order:
 -- - the claim
 -- - for how many more µs the waiter counts as alive (at most its TTL, even if the clock was set back)
 -- - the time at which that TTL started

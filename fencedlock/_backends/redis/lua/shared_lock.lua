@@ -76,7 +76,7 @@ end
 -- The ordinary grant and release of one permit or of a reader is a fast path, as in acquire.lua. It
 -- applies if there is no waiter or writer, the name is not young, no lease has ended, and the last
 -- call was in this period.
-if writer == '' and #slots <= PAGE and not uses and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and (count == 0 or now_us < tonumber(soonest_us)) then
+if writer == '' and not uses and at_us <= now_us and at_us >= now_us - now_us % PERIOD_US and (count == 0 or now_us < tonumber(soonest_us)) then
   if is_acquire and not (own or ahead_us) and string.sub(ARGV[5], 1, 1) ~= 'b'
     and (wanted == '0' or wanted == '1' and used + 1 <= tonumber(limit) and not string.find(slots, 'a', 1, true)
       and (#slots < PAGE or string.find(slots, '0', 1, true)))
@@ -173,14 +173,6 @@ local function set_slot(slot, state)
   else
     pages[number], changed_pages[number] = page, true
     full = with(full_pages(), number - 1, (#page < PAGE or string.find(page, '[0a]')) and '0' or '1')
-  end
-end
-
-if #slots > PAGE then -- an earlier version stored all slots in the summary
-  local all = slots
-  slots = string.sub(all, 1, PAGE)
-  for slot = PAGE, #all - 1 do
-    set_slot(slot, string.sub(all, slot + 1, slot + 1))
   end
 end
 
