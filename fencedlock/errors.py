@@ -250,4 +250,7 @@ class BackendMisconfiguredError(BackendError):
 
     Typical causes are a wrong password, missing permissions and wrong TLS settings. Run
     ``fencedlock doctor`` to check the server.
+
+    This exception is also raised if a newer version of fencedlock has stored the lock in a format
+    that this version does not support. See :doc:`/deployment/upgrades`.
     """

@@ -277,6 +277,7 @@ class Election(BaseElection[Term]):
             AcquireCancelledError: The client was closed, or ``cancel.cancel()`` was called while
                 this candidate was not the leader.
             WouldDeadlockError: The caller is already the leader of this election.
+            BackendMisconfiguredError: The server stores the election in a newer format.
             ConfigurationError: ``function`` is a coroutine function or a generator function.
 
         Example:
@@ -386,6 +387,7 @@ class Election(BaseElection[Term]):
 
         Raises:
             ConfigurationError: ``interval`` is invalid, or the client is closed.
+            BackendMisconfiguredError: The server stores the election in a newer format.
         """
         seconds = checked_interval(interval)
         retries = Retries(self.name)
@@ -397,6 +399,8 @@ class Election(BaseElection[Term]):
             try:
                 leader = self.leader()
             except BackendError as error:
+                if not can_pass(error):
+                    raise
                 sleep(max(seconds, retries.failed(error)))
                 continue
             retries.succeeded()

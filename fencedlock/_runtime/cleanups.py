@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
+from fencedlock._core.formats import NewerFormatError
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -42,6 +43,8 @@ class Cleanup:
         try:
             if now_seconds() < self.expires_at():
                 self.action(timeout_seconds)
+        except NewerFormatError as error:
+            logger.debug("%s failed for good: %s", self.what, error)
         except FencedLockError as error:
             logger.debug("%s failed; retrying until the lease expires: %s", self.what, error)
             return error
@@ -51,7 +54,7 @@ class Cleanup:
 
 
 class Cleanups:
-    """The pending cleanups, in one queue for each server. None is dropped before it has expired.
+    """The pending cleanups, in one queue for each server. Each is retried until it has expired.
 
     There is no mutex. Any thread may call :meth:`add`, which is a single append. Only the heartbeat
     takes cleanups and changes their retry times. With several servers it does so through one helper

@@ -210,6 +210,7 @@ class Election(BaseElection[Term]):
         Raises:
             AcquireCancelledError: The client was closed.
             WouldDeadlockError: The caller is already the leader of this election.
+            BackendMisconfiguredError: The server stores the election in a newer format.
         """
         refusals = Retries(self.name)
         with self._candidacy.running() as run:
@@ -304,6 +305,7 @@ class Election(BaseElection[Term]):
 
         Raises:
             ConfigurationError: ``interval`` is invalid, or the client is closed.
+            BackendMisconfiguredError: The server stores the election in a newer format.
         """
         seconds = checked_interval(interval)
         retries = Retries(self.name)
@@ -315,6 +317,8 @@ class Election(BaseElection[Term]):
             try:
                 leader = await self.leader()
             except BackendError as error:
+                if not can_pass(error):
+                    raise
                 await asyncio.sleep(max(seconds, retries.failed(error)))
                 continue
             retries.succeeded()

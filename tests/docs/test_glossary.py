@@ -88,6 +88,9 @@ def test_each_thing_of_the_core_is_a_word() -> None:
         "update",
         "call",
         "password",
+        "newer",
+        "format",
+        "error",
     }
     """Said of answers, steps and helpers, and meant as everybody means them."""
     found = set()

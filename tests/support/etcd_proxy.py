@@ -170,7 +170,8 @@ def kind_of(request: Call) -> str | None:
         if b"/cutoff/" in written.key:
             return "withdraw"
         if b"/queue/" in operation.request_delete_range.key:
-            return "release" if transaction.compare else _kind_of_removal(transaction)
+            is_release = transaction.success[0].HasField("request_delete_range")
+            return "release" if is_release else _kind_of_removal(transaction)
     return None
 
 

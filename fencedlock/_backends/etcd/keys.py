@@ -1,7 +1,7 @@
 """The keys of a lock on etcd.
 
 All keys of a lock begin with ``NAMESPACE/locks/NAME/``. One range request reads the floor, the
-marks and the queue.
+format, the marks and the queue.
 
 - An *entry* belongs to one holder or one waiter. See ``entries.py``.
 - A *mark* is written by a grant and deleted by its release. It outlives the holder's lease, so a
@@ -9,6 +9,8 @@ marks and the queue.
 - The *floor* records what is added to revisions to get tokens, after a user has required that
   tokens be above some number.
 - A *cutoff* makes the delayed joins of one client fail. See ``acquiring.py``.
+- The *format* is the version of this layout. Format 1 never writes the key, so the key exists only
+  if a newer version of fencedlock has converted the lock.
 
 A key is *tied* to a lease if etcd deletes the key when that lease ends.
 """
@@ -35,6 +37,8 @@ class LockKeys:
     """The prefix of the cutoffs."""
     floor: bytes
     """Contains the amounts by which :meth:`Client.raise_floor` has raised the tokens."""
+    format: bytes
+    """Exists only if the lock is in a newer format, and contains the number of that format."""
     mark: bytes
     """The mark of an exclusive holder or a writer."""
     queue: bytes
@@ -59,7 +63,9 @@ def lock_keys(namespace: str, name: str) -> LockKeys:
     """
     own = locks_prefix(namespace, checked_name(name)) + b"/"
     queue = own + b"queue/"
-    return LockKeys(own + b"cutoff/", own + b"floor", own + b"mark", queue, after(queue))
+    return LockKeys(
+        own + b"cutoff/", own + b"floor", own + b"format", own + b"mark", queue, after(queue)
+    )
 
 
 def locks_prefix(namespace: str, prefix: str) -> bytes:
@@ -68,9 +74,9 @@ def locks_prefix(namespace: str, prefix: str) -> bytes:
 
 
 def name_of(namespace: str, key: bytes) -> str | None:
-    """Return the name of the lock if this is the key of an entry, otherwise None."""
+    """Return the name of the lock if this is the key of an entry or a format, otherwise None."""
     name, _, kind = key[len(locks_prefix(namespace, "")) :].decode(errors="replace").partition("/")
-    return unquote(name) if kind.startswith("queue/") else None
+    return unquote(name) if kind.startswith("queue/") or kind == "format" else None
 
 
 def after(prefix: bytes) -> bytes:

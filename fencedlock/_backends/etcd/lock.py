@@ -125,10 +125,8 @@ class EtcdLock:
         entry = state.granted_entry
         update = hold.next_update()
         value = _later_value(entry, update.operation)._replace(depth=update.depth)
-        request = messages().TxnRequest(
-            success=[_write_if_newer(entry, value, lease.id), get(entry.key)]
-        )
-        response: TxnResponse = self.session.connections.call(TXN, request, timeout_seconds)
+        operations = [_write_if_newer(entry, value, lease.id), get(entry.key)]
+        response = self.requests.transact(operations, timeout_seconds).response
         kvs = response.responses[-1].response_range.kvs
         if not kvs or kvs[0].create_revision != entry.created_at:
             return False
@@ -142,9 +140,9 @@ class EtcdLock:
         entry = claim_state_of(hold).granted_entry
         marks = marks_of(self.keys, entry.value)
         request: TxnRequest = messages().TxnRequest(
-            compare=[created_at(entry.created_at, entry.key)],
+            compare=[created_at(entry.created_at, entry.key), self.requests.has_our_format],
             success=[delete(entry.key), *grouped([delete(mark) for mark in marks]), *then],
-            failure=[get(marks[0] if marks else self.keys.mark)],
+            failure=[get(marks[0] if marks else self.keys.mark), get(self.keys.format)],
         )
         return request
 
@@ -155,6 +153,7 @@ class EtcdLock:
         response, sent = self._send_release(hold, timeout_seconds, attempts)
         state.give_name_back(self.session.names)
         if not response.succeeded:
+            self.requests.check_format(response.responses[1].response_range.kvs)
             marks = response.responses[0].response_range.kvs
             is_marked = bool(marks) and marks[0].mod_revision == state.granted_entry.entered_at
             # Only a release deletes the mark. If it is still there, nobody has released the hold.
@@ -206,9 +205,8 @@ class EtcdLock:
         # If the mark stays, the next holder learns that the hold was abandoned.
         delete_mark = [delete(self.keys.mark)] if hold.successor == KEPT else []
         leave = _write_if_newer(entry, value, lease.ID, *delete_mark)
-        request = messages().TxnRequest(success=[leave, self.requests.read_operation])
-        response, sent = self.session.connections.call_counted(
-            TXN, request, give_up_at - now_seconds(), attempts=attempts
+        response, sent = self.requests.transact(
+            [leave, self.requests.read_operation], give_up_at - now_seconds(), attempts
         )
         queue = self.requests.queue_in(response)
         found = queue.find(entry.key)
@@ -273,6 +271,7 @@ class EtcdLock:
         response, leases = self.session.connections.read_with_leases(
             self.requests.read_operation.request_range, leases_of, timeout_seconds
         )
+        self.requests.check_format(response.kvs)
         queue = Queue(self.keys, response.kvs, response.header)
         expiries = self.session.expiries
         if expiries.end_if_overdue(queue, give_up_at):
@@ -306,14 +305,16 @@ class EtcdLock:
         connections = self.session.connections
         key = self.keys.floor
         while True:
-            request = messages().RangeRequest(key=key)
+            request = messages().RangeRequest(key=key, range_end=self.keys.mark)
             response: RangeResponse = connections.call(RANGE, request, give_up_at - now_seconds())
+            self.requests.check_format(response.kvs)
             floors = FloorHistory.read(response.kvs[0] if response.kvs else None)
             if floors.token_of(response.header.revision + 1) > token:
                 return
             value = floors.raised_by(token - response.header.revision)
             request = messages().TxnRequest(
-                compare=[modified_at(floors.since, key)], success=[put(key, value)]
+                compare=[modified_at(floors.since, key), self.requests.has_our_format],
+                success=[put(key, value)],
             )
             if connections.call(TXN, request, give_up_at - now_seconds()).succeeded:
                 return

@@ -57,13 +57,15 @@ def keep_alive(
     # The claims on one shared lock read the same range, so their queue is built only once.
     claim_by_ranges = {own: claim for claim, own in ranges.items()}
     queues = {own: _queue_of(claim, own, readings) for own, claim in claim_by_ranges.items()}
-    admitted = {own: {each.value.owner for each in queues[own].admitted()} for own in queues}
+    # A queue without our entries may be in a newer format, which must not fail the other claims.
+    joined = {own for claim, own in ranges.items() if own_entry(claim, queues[own])}
+    admitted = {own: {each.value.owner for each in queues[own].admitted()} for own in joined}
     responses: list[ClaimResponse] = []
     for claim, lease in zip(claims, leases, strict=True):
         is_due = False
         if claim in ranges:
             queue = queues[ranges[claim]]
-            is_admitted = claim.id in admitted[ranges[claim]]
+            is_admitted = claim.id in admitted.get(ranges[claim], ())
             is_due = is_admitted or _has_changed(claim, queue, lease.id, give_up_at)
             _record_poll(claim, queue, give_up_at, is_due=is_due)
         responses.append(

@@ -10,9 +10,10 @@ from fencedlock._backends.etcd.connections import RANGE, TXN, Counted
 from fencedlock._backends.etcd.entries import Entry, EntryValue, Queue
 from fencedlock._backends.etcd.grants import marks_of
 from fencedlock._backends.etcd.keys import LockKeys
-from fencedlock._backends.etcd.message_types import Operation, TxnResponse
+from fencedlock._backends.etcd.message_types import Compare, KeyValue, Operation, TxnResponse
 from fencedlock._backends.etcd.messages import (
     MAX_OPERATIONS,
+    created_at,
     delete,
     get,
     grouped,
@@ -23,6 +24,7 @@ from fencedlock._backends.etcd.messages import (
     when,
 )
 from fencedlock._backends.etcd.session import EtcdSession
+from fencedlock._core.formats import newer_format
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendError
 
@@ -30,27 +32,50 @@ from fencedlock.errors import BackendError
 class QueueRequests:
     """Sends the requests about one queue. The fields never change."""
 
-    __slots__ = ("keys", "read_operation", "session")
+    __slots__ = ("has_our_format", "keys", "read_operation", "session")
 
     def __init__(self, session: EtcdSession, keys: LockKeys) -> None:
         self.session: Final[EtcdSession] = session
         self.keys: Final[LockKeys] = keys
         self.read_operation: Final[Operation] = get(keys.floor, keys.queue_end)
-        """Reads the floor, the marks and the entries."""
+        """Reads the floor, the format, the marks and the entries."""
+        self.has_our_format: Final[Compare] = created_at(0, keys.format)
+        """The condition that no newer version has converted the lock."""
+
+    def check_format(self, kvs: Iterable[KeyValue]) -> None:
+        """Raise NewerFormatError if the key of the format is among these keys."""
+        for kv in kvs:
+            if kv.key == self.keys.format:
+                where = ",".join(self.session.connections.endpoints)
+                raise newer_format(where, kv.value.decode(errors="replace"))
+
+    def transact(
+        self, operations: Iterable[Operation], timeout_seconds: float, attempts: int = 1
+    ) -> Counted[TxnResponse]:
+        """Run these operations in one transaction, or none of them if the format is a newer one."""
+        request = messages().TxnRequest(
+            compare=[self.has_our_format], success=operations, failure=[self.read_operation]
+        )
+        counted: Counted[TxnResponse] = self.session.connections.call_counted(
+            TXN, request, timeout_seconds, attempts=attempts
+        )
+        if not counted.response.succeeded:
+            self.check_format(counted.response.responses[0].response_range.kvs)
+        return counted
 
     def read(self, give_up_at: float) -> Queue:
         """Read the queue. An overdue hold ends first."""
         request = self.read_operation.request_range
         while True:
             response = self.session.connections.call(RANGE, request, give_up_at - now_seconds())
+            self.check_format(response.kvs)
             queue = Queue(self.keys, response.kvs, response.header)
             if not self.session.expiries.end_if_overdue(queue, give_up_at):
                 return queue
 
     def send(self, operations: Iterable[Operation], give_up_at: float) -> Counted[TxnResponse]:
         """Run these operations and then read the queue, in one transaction."""
-        request = messages().TxnRequest(success=[*operations, self.read_operation])
-        return self.session.connections.call_counted(TXN, request, give_up_at - now_seconds())
+        return self.transact([*operations, self.read_operation], give_up_at - now_seconds())
 
     def queue_in(self, response: TxnResponse) -> Queue:
         """Return the queue that the last operation of a transaction has read."""

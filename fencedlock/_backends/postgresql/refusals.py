@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._backends.postgresql.settings import Target
 from fencedlock._core.failures import as_final, is_final, record_attempt
+from fencedlock._core.formats import newer_format
 from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 
 MIN_VERSION = 13
@@ -12,6 +15,7 @@ MIN_VERSION = 13
 NOT_INSTALLED = ("3F000", "42883", "42P01")
 """The SQLSTATEs for a missing schema, function and table."""
 WRONG_ISOLATION = "FL002"
+_NEWER_FORMAT = "FL005"
 READ_ONLY = "25006"
 LOCK_NOT_AVAILABLE = "55P03"
 _NO_PRIVILEGE = "42501"
@@ -182,6 +186,9 @@ def of_standby(target: Target, *, was_reached: bool) -> BackendError:
 
 def of_statement(error: StatementError, target: Target, role: str) -> BackendError:
     """Explain why the server has refused an operation."""
+    if error.sqlstate == _NEWER_FORMAT:
+        found = re.search(r"format (\d+)", str(error))
+        return newer_format(target.where, found[1] if found else "?")
     if error.sqlstate == _NO_PRIVILEGE:
         grants = _grants(role)
         return misconfigured(target, f"{error}. Let the owner of the schema run: {grants}")

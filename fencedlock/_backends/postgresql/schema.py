@@ -12,6 +12,7 @@ GRANTS = (
 """The privileges that a role needs if it does not own the schema."""
 
 _FILES = (
+    "version.sql",
     "tables.sql",
     "transactions.sql",
     "names.sql",
@@ -35,12 +36,15 @@ DECLARE
     own_path pg_catalog.text := pg_catalog.current_setting('search_path');
 BEGIN
 SET LOCAL search_path = pg_catalog, pg_temp;
+<<installation>> BEGIN
 
 {_SCRIPT}
+END installation;
 PERFORM set_config('search_path', own_path, true);  -- for the rest of a migration
 END $fencedlock$;
 """
 """The files in ``sql/`` as one statement, which is safe to run repeatedly.
 
+It never changes a newer schema: see ``sql/version.sql``.
 One statement is atomic in psql too, and is all that SQLAlchemy's driver for asyncpg can send.
 """

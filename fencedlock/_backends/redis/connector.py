@@ -30,6 +30,7 @@ from fencedlock._backends.redis.redis_py import ClientConnection, with_socket_wr
 from fencedlock._backends.redis.refusals import (
     NO_TLS_ADVICE,
     Meaning,
+    format_in,
     meaning_of,
     tls_fault,
     words_of,
@@ -37,6 +38,7 @@ from fencedlock._backends.redis.refusals import (
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import BoundedSocket, Wire
 from fencedlock._core.failures import as_final
+from fencedlock._core.formats import newer_format
 from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -289,6 +291,8 @@ class Connector:
         """Translate an error of the client package, its parser or the socket into one of ours."""
         if isinstance(error, FencedLockError):
             return error  # An embedded server that fails to start raises our errors.
+        if found := format_in(error):
+            return newer_format(self.where, found)
         where = f"the lock server at {self.where}"
         words = "timed out" if isinstance(error, BlockingIOError) else words_of(error)
         fault = tls_fault(error)

@@ -165,6 +165,12 @@ def meaning_of(error: Exception) -> Explanation:
     return Explanation(Meaning.REFUSED)
 
 
+def format_in(error: Exception) -> str | None:
+    """Return the lock's format if this is the error of lua/format.lua, and otherwise None."""
+    found = re.match(r"LOCKFORMAT (\S+)", str(error))
+    return found[1] if found else None
+
+
 def _explain_code(code: str, words: str) -> Explanation:
     """Look up a code. The result includes the code, unless the message ``words`` has it."""
     return _BY_CODE[code]._replace(code="" if code in words else code)

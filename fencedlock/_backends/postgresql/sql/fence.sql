@@ -172,6 +172,7 @@ DECLARE
     own_limit interval := current_setting('idle_in_transaction_session_timeout');
     idle_ms bigint;
 BEGIN
+    PERFORM fencedlock.check_format_v1();
     IF p_slot IS NOT NULL OR fencedlock.is_shared_v1(p_key) THEN
         hold := fencedlock.check_shared_v1(p_key, p_token, p_slot);
     ELSE

@@ -304,6 +304,7 @@ DECLARE
     blocker record;
     reply text := 'none';
 BEGIN
+    PERFORM fencedlock.check_format_v1();
     FOR blocker IN
         SELECT pid, usename FROM fencedlock.blockers LEFT JOIN pg_stat_activity USING (pid)
         WHERE key = p_key AND token = p_token ORDER BY pid
@@ -352,6 +353,7 @@ DECLARE
     waiters json;
     blockers json;
 BEGIN
+    PERFORM fencedlock.check_format_v1();
     SELECT * INTO l FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1;
     IF l.holders > 0 THEN
         SELECT json_agg(h) INTO holders FROM fencedlock.holders AS h
@@ -380,6 +382,7 @@ END $$;
 CREATE OR REPLACE FUNCTION fencedlock.names_v1(p_prefix text) RETURNS json
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' SET jit = off AS $$
 BEGIN
+    PERFORM fencedlock.check_format_v1();
     RETURN (
         SELECT json_agg(coalesce(long_name, key)) FROM fencedlock.locks
         WHERE starts_with(coalesce(long_name, key), p_prefix) AND (

@@ -2,8 +2,8 @@
 -- at once.
 --
 -- Each operation on a lock is one call of a function, and leaves no state in its session. The names
--- of the functions end in a version, so that clients of two versions can share the tables. Times
--- and durations are in microseconds, and times are counted from 1970 by the server's clock.
+-- of the functions end in the format that they implement (see version.sql). Times and durations are
+-- in microseconds, and times are counted from 1970 by the server's clock.
 --
 -- Nothing depends on the caller's search_path. A function sets its own, or qualifies every name if
 -- it must stay inlinable. schema.py sets the search_path for this script.
@@ -19,15 +19,6 @@
 --     confirm         call confirm_v1, which makes the operation durable
 --     notify <claim>  call notify_v1 for this waiter
 --     poll <claim>    this waiter gets no notifications: wake it if it is in your own process
-
-DO $$ BEGIN
-    PERFORM pg_advisory_xact_lock(hashtext('fencedlock'));
-    PERFORM set_config('client_min_messages', 'warning', true);
-    -- CREATE SCHEMA IF NOT EXISTS would need the privilege to create schemas even if it exists.
-    IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'fencedlock') THEN
-        CREATE SCHEMA fencedlock;
-    END IF;
-END $$;
 
 -- One row for each name. An exclusive lock is held if the row has a claim and until_us is in the
 -- future. For a shared lock, until_us is when a hold last began or ended, or all were counted.

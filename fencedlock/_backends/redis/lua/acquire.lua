@@ -28,8 +28,9 @@ if now_us > tonumber(ARGV[3]) then
 end
 
 local mode = string.sub(options, 1, 1)
-local state = mode == 'q' and call('HMGET', lock, 'owner', 'token', 'more', 'holder', 'beat', 'mute') or call('HMGET', lock, 'owner', 'token', 'more')
-local owner, token, more = state[1], state[2], state[3]
+local state = mode == 'q' and call('HMGET', lock, 'owner', 'token', 'more', 'format', 'holder', 'beat', 'mute') or call('HMGET', lock, 'owner', 'token', 'more', 'format')
+local owner, token, more, stored_format = state[1], state[2], state[3], state[4]
+--@include format
 if token and not owner and not more and mode ~= 'b' then
   -- The ordinary case is a fast path: the last hold was released, nobody waits, the last grant was
   -- in this period, and the next token is the current time. The functions below handle every case,
@@ -45,9 +46,9 @@ end
 if mode == 'q' and owner and owner ~= claim and more ~= 'a' then
   -- The ordinary wait is a fast path too: no waiter has sent a keepalive, and no claim has been
   -- withdrawn. The reply needs no advice.
-  local left_ms, whole_ms = left_of_lease(token, state[4], state[5])
+  local left_ms, whole_ms = left_of_lease(token, state[5], state[6])
   local last = more and tonumber(call('ZRANGE', queue, '-1', '-1', 'WITHSCORES')[2]) or 0
-  if left_ms > 0 and left_ms <= whole_ms and last < now_us and not state[6] and string.sub(options, 5, 5) == ' ' then
+  if left_ms > 0 and left_ms <= whole_ms and last < now_us and not state[7] and string.sub(options, 5, 5) == ' ' then
     if not more then
       call('HSET', lock, 'more', 'q')
     end

@@ -5,6 +5,8 @@
 -- Replies: forced | lost | pool (the name is a shared lock, so the client must use shared_lock.lua)
 -- The token makes the request safe to repeat: a duplicate never ends the next holder's hold.
 --@include keys
+local stored_format = call('HGET', lock, 'format')
+--@include format
 --@include now
 --@include lease
 --@include grant

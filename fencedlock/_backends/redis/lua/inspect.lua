@@ -6,6 +6,8 @@
 --           {claim, remaining_ms, holder, claim, ...}}
 -- A missing string is returned as ''. The inner list has three entries for each live waiter.
 --@include keys
+local stored_format = call('HGET', lock, 'format')
+--@include format
 --@include now
 --@include lease
 --@include grant

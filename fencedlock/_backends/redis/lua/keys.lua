@@ -23,6 +23,8 @@
 --                        there are only waiters, none of which has sent a keepalive. 'a' means that
 --                        any of the following fields and keys may exist.
 --              mute      the time at which a script last failed to publish (see polling.lua)
+--              format    the version of this layout, which is 1 if the field is missing. Every
+--                        script checks it before it writes (see format.lua).
 --              These fields exist only when needed: count (if not 1) and operation; abandoned (1 if
 --              the previous hold ended without a release); ahead (how many µs tokens are ahead of the
 --              clock, see raise_floor.lua); uses and last (for a young name, see forgetting.lua);

@@ -8,7 +8,9 @@
 --@include now
 --@include lease
 --@include ahead_of_clock
-local held = call('HMGET', lock, 'owner', 'token', 'holder', 'beat')
+local held = call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'format')
+local stored_format = held[5]
+--@include format
 if held[1] == ARGV[1] and held[2] == ARGV[3] then
   return { ok = 'lifted' }
 end

@@ -7,6 +7,8 @@
 -- abandoned or released. The script stores how far the floor is ahead of the clock. Tokens
 -- therefore still follow the clock, and even a token that was lost with its server is not repeated.
 --@include keys
+local stored_format = call('HGET', lock, 'format')
+--@include format
 --@include now
 --@include lease
 --@include grant

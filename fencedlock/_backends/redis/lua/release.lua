@@ -12,7 +12,9 @@
 -- also works at maxmemory.
 --@include keys
 local claim, token, channels = ARGV[1], ARGV[2], ARGV[4]
-local held = call('HMGET', lock, 'owner', 'token', 'more')
+local held = call('HMGET', lock, 'owner', 'token', 'more', 'format')
+local stored_format = held[4]
+--@include format
 local ours, more = held[1] == claim and held[2] == token, held[3]
 -- The ordinary case is a fast path that defines no functions: nobody waits.
 if ours and not more and ARGV[3] == '0' then

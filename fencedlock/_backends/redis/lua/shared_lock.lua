@@ -47,8 +47,9 @@ if is_acquire and now_us > tonumber(ARGV[3]) or OPERATION == 'renew' and now_us 
 end
 local lease_ms, wanted, limit, sponsor, who = string.match(is_acquire and ARGV[4] or '', DEMAND)
 local wanted_kind = (wanted == '0' or wanted == '-1') and 'rwlock' or 'semaphore'
-local kind, issued, ahead_us, abandoned, readers, pool, uses, last, own =
-  unpack(call('HMGET', lock, 'kind', 'token', 'ahead', 'abandoned', 'readers', 'pool', 'uses', 'last', 'held ' .. (claim or '')))
+local kind, issued, ahead_us, abandoned, readers, pool, uses, last, own, stored_format =
+  unpack(call('HMGET', lock, 'kind', 'token', 'ahead', 'abandoned', 'readers', 'pool', 'uses', 'last', 'held ' .. (claim or ''), 'format'))
+--@include format
 local is_other_kind = is_acquire and kind ~= wanted_kind
 local at_us, soonest_us, count, used, last_limit, widest, writer, slots, clients =
   string.match(not is_other_kind and pool or IDLE, SUMMARY)

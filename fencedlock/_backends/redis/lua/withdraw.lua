@@ -8,6 +8,8 @@
 -- Replies: withdrawn
 -- ZREM comes first, so that the script also works at maxmemory.
 --@include keys
+local stored_format = call('HGET', lock, 'format')
+--@include format
 --@include now
 --@include lease
 --@include grant
