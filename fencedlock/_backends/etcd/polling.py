@@ -16,7 +16,7 @@ from fencedlock._backends.etcd.connections import TXN
 from fencedlock._backends.etcd.entries import Queue
 from fencedlock._backends.etcd.lock import lock_of
 from fencedlock._backends.etcd.message_types import KeyValue, ResponseHeader
-from fencedlock._backends.etcd.messages import MAX_OPERATIONS, get, messages
+from fencedlock._backends.etcd.messages import MAX_OPERATIONS, get, messages, when
 from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._backends.etcd.waiter_leases import WAITER_TTL_SECONDS
 from fencedlock._core.claims import Claim
@@ -84,10 +84,17 @@ def _ranges_for(claim: Claim) -> tuple[_Range, ...]:
 
 
 def _read(session: EtcdSession, ranges: list[_Range], give_up_at: float) -> dict[_Range, _Reading]:
+    """Read these ranges, in as few requests as possible.
+
+    etcd 3.5 before 3.5.5 can crash on a read-only transaction (etcd issue 14110). An empty nested
+    transaction, which never runs, makes etcd treat the request as a write. It adds no revision.
+    """
     readings = {}
     for start in range(0, len(ranges), MAX_OPERATIONS):
         some = ranges[start : start + MAX_OPERATIONS]
-        request = messages().TxnRequest(success=[get(*each) for each in some])
+        request = messages().TxnRequest(
+            success=[get(*each) for each in some], failure=[when([], [])]
+        )
         response = session.connections.call(TXN, request, give_up_at - now_seconds())
         for each, found in zip(some, response.responses, strict=True):
             readings[each] = _Reading(found.response_range.kvs, response.header)

@@ -1,0 +1,39 @@
+"""The requests with which waiting claims poll their queues."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from fencedlock._backends.etcd.connections import TXN, Connections
+from tests.support.contenders import visit
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect
+from tests.support.waiting import eventually
+
+
+def only_reads(operations: Any) -> bool:
+    return all(each.HasField("request_range") for each in operations)
+
+
+def test_a_poll_is_not_a_read_only_transaction(
+    etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Old releases of etcd handle those badly. See ``_read`` in ``polling.py``."""
+    polls = []
+    call = Connections.call
+
+    def record(connections: Connections, method: Any, request: Any, seconds: float) -> Any:
+        if method is TXN and only_reads(request.success):
+            polls.append(request)
+        return call(connections, method, request, seconds)
+
+    monkeypatch.setattr(Connections, "call", record)
+    with ThreadPoolExecutor() as threads:
+        with connect(etcd_server.url).FairLock(name):
+            waiter = threads.submit(visit, connect(etcd_server.url).FairLock(name))
+            eventually(lambda: polls)
+        waiter.result(60)
+    assert not only_reads(polls[0].failure)
