@@ -95,14 +95,38 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
         def __init__(self, value: int = 1) -> None:
             super().__init__(f"asyncio/{next(_numbers)}", value, client=client)
             self._under_way, self._ends = 0, list[Any]()
+            self._leaving = 0
             locks.append(self)
 
         async def _take(self, *arguments: Any) -> bool:
             self._under_way += 1
             try:
-                return await super()._take(*arguments)
+                is_taken = await super()._take(*arguments)
+                if is_taken:
+                    await self._wait_for_exits()
+                return is_taken
             finally:
                 self._under_way -= 1
+
+        async def _leave(self, *arguments: Any) -> None:
+            self._leaving += 1
+            try:
+                await super()._leave(*arguments)
+            finally:
+                self._leaving -= 1
+
+        async def _wait_for_exits(self) -> None:
+            """Let a task that leaves ``async with`` continue before the next holder does.
+
+            In CPython, leaving does not yield. Here it waits for the server, which may respond to
+            the next holder first.
+            """
+            try:
+                while self._leaving:  # noqa: ASYNC110 - it waits for turns of the loop
+                    await asyncio.sleep(0)
+            except asyncio.CancelledError:
+                self.release()
+                raise
 
         def release(self, n: int = 1) -> Any:
             self._ends.append(super().release(n))
