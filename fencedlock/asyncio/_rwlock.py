@@ -107,7 +107,7 @@ class RWLock(BaseRWLock):
         on_lost: Called if the lease is lost. Defaults to the client's callback.
 
     Raises:
-        ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
+        ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
             If the client is not known yet, see :ref:`quorum-limitations`.
 
     Attributes:

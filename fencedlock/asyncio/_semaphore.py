@@ -131,7 +131,7 @@ class Semaphore(BaseSemaphore[Permit]):
         on_lost: Called if the lease is lost. Defaults to the client's callback.
 
     Raises:
-        ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
+        ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
             If the client is not known yet, see :ref:`quorum-limitations`.
 
     Attributes:
@@ -282,7 +282,7 @@ class BoundedSemaphore(Semaphore):
         on_lost: Called if the lease is lost. Defaults to the client's callback.
 
     Raises:
-        ConfigurationError: An argument is invalid, or the client uses PostgreSQL or a quorum.
+        ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
             If the client is not known yet, see :ref:`quorum-limitations`.
     """
 
