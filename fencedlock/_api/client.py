@@ -27,7 +27,7 @@ from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import BlockableLock, Hold
-from fencedlock._core.info import LockInfo, Waiter, grant_of, tokens_in_use
+from fencedlock._core.info import Holder, LockInfo, Waiter, grant_of, tokens_in_use
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
@@ -441,8 +441,7 @@ class Client(BaseClient):
             if is_meant and bound.force_release(grant_of(held), seconds):
                 text = "lock %r was taken from %s by force_release() (token %d)"
                 logger.warning(text, name, who(held.holder), held.token)
-                lock = slot_name(name, held.slots[0]) if held.slots else name
-                taken = taken or FencingToken(lock, held.token)
+                taken = taken or _token_of(name, held)
         return taken
 
     def raise_floor(self, token: FencingToken) -> None:
@@ -562,6 +561,11 @@ def _unblock(
             victims += [str(each) for each in info.blockers if each.token == meant]
             text = "lock %r was taken from %s by force_release() (token %d)"
             logger.warning(text, info.name, " and ".join(victims), meant)
-            slots = holders[0].slots if holders else ()
-            taken = FencingToken(slot_name(info.name, slots[0]) if slots else info.name, meant)
+            taken = _token_of(info.name, holders[0]) if holders else FencingToken(info.name, meant)
     return taken
+
+
+def _token_of(name: str, holder: Holder) -> FencingToken:
+    """Return a holder's fencing token. For several permits, it is the token of the first slot."""
+    lock = slot_name(name, holder.slots[0]) if holder.slots else name
+    return FencingToken(lock, holder.token)

@@ -140,9 +140,7 @@ def break_(options: argparse.Namespace) -> int:
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 return 1
         meant = tokens_in_use(info) if options.token is None else [options.token]
-        broken = [
-            token for token in dict.fromkeys(meant) if client.force_release(options.name, token)
-        ]
+        broken = [token for token in meant if client.force_release(options.name, token)]
     if options.json:
         print(json.dumps({"name": options.name, "broken": broken}))
     elif broken:
@@ -154,7 +152,7 @@ def break_(options: argparse.Namespace) -> int:
         print("If that holder is still running, it keeps working until its next lease renewal.")
         print("A fence rejects its writes once the fence has seen the next holder's token.")
     elif meant:
-        tokens = " or ".join(map(str, dict.fromkeys(meant)))
+        tokens = " or ".join(map(str, meant))
         print(f"nothing was released: lock {options.name!r} is not held with token {tokens}")
     else:
         print(f"nothing was released: lock {options.name!r} is free")

@@ -11,16 +11,17 @@ DECLARE
     reply text;
     owner text := CASE WHEN l.until_us > r.now_us THEN l.claim END;
     left_us bigint := l.until_us - r.now_us;
+    poll_us bigint;
 BEGIN
-    IF NOT fencedlock.fits_v1(l, r.permits, r.permit_limit, r.now_us) THEN
-        NULL;
-    ELSIF own.ticket IS NOT DISTINCT FROM l.queue_from THEN  -- It is first, or nobody waits.
-        admitted := ARRAY[r.claim];
-    ELSE
-        caller.claim := r.claim;
-        caller.permits := r.permits;
-        caller.permit_limit := r.permit_limit;
-        admitted := ARRAY(SELECT claim FROM fencedlock.admitted_v1(l, caller));
+    IF fencedlock.fits_v1(l, r.permits, r.permit_limit, r.now_us) THEN
+        IF own.ticket IS NOT DISTINCT FROM l.queue_from THEN  -- It is first, or nobody waits.
+            admitted := ARRAY[r.claim];
+        ELSE
+            caller.claim := r.claim;
+            caller.permits := r.permits;
+            caller.permit_limit := r.permit_limit;
+            admitted := ARRAY(SELECT claim FROM fencedlock.admitted_v1(l, caller));
+        END IF;
     END IF;
     IF l.kind = 'lock' THEN
         reply := fencedlock.grant_v1(l, r, r.claim = ANY (admitted));
@@ -29,17 +30,20 @@ BEGIN
     END IF;
     IF reply IS NOT NULL THEN
         RETURN reply;
-    ELSIF l.soonest_us > 0 THEN
+    END IF;
+    IF l.soonest_us > 0 THEN  -- A shared lock has holders, and none of them lingers.
         owner := array_to_string(l.clients, ',');
         left_us := l.soonest_us - r.now_us;
     END IF;
     IF r.mode = 'try' THEN
         RETURN concat_ws(' ', 'busy', r.now_us, owner);
     END IF;
-    RETURN concat_ws(
-        ' ', 'waiting', r.now_us, CASE WHEN owner IS NULL THEN 0 ELSE left_us END,
-        fencedlock.enqueue_v1(l, r, own, owner IS NULL OR admitted <> '{}'), owner
-    );
+    -- Nobody is notified when a checked transaction ends, or if an admitted waiter fails to enter.
+    poll_us := fencedlock.enqueue_v1(l, r, own, owner IS NULL OR admitted <> '{}');
+    IF owner IS NULL THEN
+        left_us := 0;
+    END IF;
+    RETURN concat_ws(' ', 'waiting', r.now_us, left_us, poll_us, owner);
 END $$;
 
 -- Returns the reply to a request for a lock with this row, which may be NULLs.
@@ -80,8 +84,9 @@ BEGIN
     RETURN fencedlock.enter_or_wait_v1(l, r, own);
 END $$;
 
--- Like answer_v1, after it has brought the holds of a shared lock up to date. If that makes room,
--- the client must wake the waiters, because this transaction may have to wait for the disk.
+-- Removes the expired holds of a shared lock, and then calls answer_v1. If that makes room for
+-- waiters, the reply has follow-ups that wake them. This transaction must not notify them itself,
+-- because it may have to wait for the disk.
 CREATE OR REPLACE FUNCTION fencedlock.expire_and_answer_v1(r fencedlock.request_v1)
 RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
