@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Final
 
@@ -70,8 +70,7 @@ class EtcdBackend(Backend):
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
     ) -> list[RenewResponse | Exception]:
         round_ = _Round(self.session, timeout_seconds)
-        renew = round_.renew_exactly if exact else round_.renew
-        return [round_.response_or_error(renew, hold) for hold in holds]
+        return [round_.response_or_error(hold, exact=exact) for hold in holds]
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         some = holds[:MAX_OPERATIONS]
@@ -180,43 +179,37 @@ class _Round:
         self._give_up_at = now_seconds() + timeout_seconds
         self._failed: dict[Lease, FencedLockError] = {}
 
-    def response_or_error(
-        self, renew: Callable[[Hold], RenewResponse], hold: Hold
-    ) -> RenewResponse | Exception:
+    def response_or_error(self, hold: Hold, *, exact: bool) -> RenewResponse | Exception:
         """Return the response to one renewal, or its error."""
         try:
-            return renew(hold)
+            with lock_of(hold).changing:
+                return self._renew(hold, exact=exact)
         except FencedLockError as error:
             return error
 
-    def renew(self, hold: Hold) -> RenewResponse:
-        """Renew a hold, and write its last operation if the server has not confirmed it yet."""
-        leases = self._session.leases
-        with lock_of(hold).changing:
-            lease = claim_state_of(hold).lease
-            # The lengths differ if an earlier change of the lease length got no response.
-            if lease.length != leases.length(hold.lease_seconds):
-                lease = leases.obtain(hold.lease_seconds, self._seconds_left())
-            self._refresh(lease)
-            return self._renewed(hold, lease)
+    def _renew(self, hold: Hold, *, exact: bool) -> RenewResponse:
+        """Renew a hold, and write its last operation if the server has not confirmed it yet.
 
-    def renew_exactly(self, hold: Hold) -> RenewResponse:
-        """Renew a hold for the full length of its lease, counted from now."""
+        An ``exact`` renewal lasts for the full length of the lease, counted from now.
+        """
         leases = self._session.leases
-        with lock_of(hold).changing:
-            asked_at = now_seconds()
-            lease = leases.obtain(hold.lease_seconds, self._seconds_left())
-            if lease.asked_at < asked_at:
-                leases.renew(lease, self._seconds_left())
-            return self._renewed(hold, lease)
-
-    def _renewed(self, hold: Hold, lease: Lease) -> RenewResponse:
         state = claim_state_of(hold)
-        bound = lock_of(hold)
-        if hold.operation != state.written_operation or lease is not state.lease:
-            ours = not lease.gone and bound.write(hold, lease, self._seconds_left())
-        else:
+        asked_at = now_seconds()
+        # The server accepts each operation only once, so all attempts to write an operation must
+        # use the same lease. The length is therefore read together with the operation's number.
+        update = hold.next_update()
+        lease = state.latest_lease
+        changes_length = lease.length != leases.length(update.lease_seconds)
+        if changes_length:
+            lease = leases.obtain(update.lease_seconds, self._seconds_left())
+        if not (exact or changes_length):
+            self._refresh(lease)
+        elif lease.asked_at < asked_at:
+            leases.renew(lease, self._seconds_left())
+        if update.operation == state.written_operation:
             ours = self._still_exists(hold)
+        else:
+            ours = not lease.gone and lock_of(hold).write(hold, update, lease, self._seconds_left())
         # The deadline is that of the lease to which the key is known to be tied.
         return Renewed(state.lease.deadline) if ours else NotOurs()
 

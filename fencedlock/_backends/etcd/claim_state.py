@@ -15,7 +15,7 @@ class EtcdClaimState:
 
     The object has no mutex. Up to the grant, the fields are changed by the thread that sends the
     claim's requests, except that the sender of keepalives sets ``polled_at`` and ``due_since``.
-    After the grant, ``maybe_lease`` and ``written_operation`` change under ``EtcdLock.changing``.
+    After the grant, the leases and ``written_operation`` change under ``EtcdLock.changing``.
     """
 
     # The defaults are class attributes, because every acquisition creates a state.
@@ -43,6 +43,8 @@ class EtcdClaimState:
     """A local time by which the entry had been tied to the lease of the hold."""
     written_operation: int = 0
     """The last operation of the hold that the server has confirmed."""
+    _sent_lease: Lease | None = None
+    """The lease in the last write of the hold, whether or not the server has confirmed it."""
 
     def __init__(self) -> None:
         self._name: list[bytes] = []
@@ -58,6 +60,11 @@ class EtcdClaimState:
         """The lease for the hold. It exists from the first request on."""
         assert self.maybe_lease is not None
         return self.maybe_lease
+
+    @property
+    def latest_lease(self) -> Lease:
+        """The lease to which the hold is tied once its last write has been executed."""
+        return self._sent_lease or self.lease
 
     @property
     def granted_entry(self) -> Entry:
@@ -120,6 +127,10 @@ class EtcdClaimState:
         self.successor = successor
         self.since = now
         self.is_granted = True
+
+    def begin_write(self, lease: Lease) -> None:
+        """Record that a request which ties the entry to this lease is about to be sent."""
+        self._sent_lease = lease
 
     def record_write(self, operation: int, lease: Lease) -> None:
         """Record that the entry contains this operation, and is tied to this lease."""

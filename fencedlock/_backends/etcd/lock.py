@@ -37,7 +37,7 @@ from fencedlock._backends.etcd.messages import (
 )
 from fencedlock._backends.etcd.queueing import QueueRequests, rewrite
 from fencedlock._backends.etcd.session import EtcdSession
-from fencedlock._core.claims import KEPT, LOST, Claim, Hold
+from fencedlock._core.claims import KEPT, LOST, Claim, Hold, HoldUpdate
 from fencedlock._core.failures import record_attempt
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import RELEASED, ClaimResponse, Gone, NotOurs, ReleaseResponse
@@ -61,7 +61,7 @@ class EtcdLock:
         self.requests: Final[QueueRequests] = QueueRequests(session, keys)
         self.changing: Final[AbstractContextManager[bool]] = make_mutex()
         """A reentrant mutex, held while a hold is renewed or moved to another lease. It guards
-        ``maybe_lease`` and ``written_operation`` in the :class:`EtcdClaimState` of each hold.
+        the leases and ``written_operation`` in the :class:`EtcdClaimState` of each hold.
         """
 
     # --- claims
@@ -116,21 +116,21 @@ class EtcdLock:
 
     # --- operations on a hold
 
-    def write(self, hold: Hold, lease: Lease, timeout_seconds: float) -> bool:
+    def write(self, hold: Hold, update: HoldUpdate, lease: Lease, timeout_seconds: float) -> bool:
         """Write the depth of the hold, and tie the hold to this lease.
 
         The caller holds :attr:`changing`. Return False if the hold has ended. Raises BackendError.
         """
         state = claim_state_of(hold)
         entry = state.granted_entry
-        update = hold.next_update()
+        state.begin_write(lease)
         value = _later_value(entry, update.operation)._replace(depth=update.depth)
         operations = [_write_if_newer(entry, value, lease.id), get(entry.key)]
         response = self.requests.transact(operations, timeout_seconds).response
         kvs = response.responses[-1].response_range.kvs
         if not kvs or kvs[0].create_revision != entry.created_at:
             return False
-        # Otherwise an earlier attempt of this operation, or a later one, has used another lease.
+        # Otherwise a later operation has moved the hold to another lease.
         if kvs[0].lease == lease.id:
             state.record_write(update.operation, lease)
         return True

@@ -50,6 +50,54 @@ def test_a_shorter_lease_whose_response_was_lost_does_not_outlive_the_longer_one
         lock.ensure_held()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("fate", [None, LOSE_REPLY], ids=["answered", "unanswered"])
+def test_a_longer_lease_is_granted_while_the_heartbeat_moves_the_hold_to_a_shorter_one(
+    wire: EtcdProxy,
+    client: fencedlock.Client,
+    connect: Connect,
+    name: str,
+    fate: str | None,
+) -> None:
+    lock = connect(wire.url, ttl=60, socket_timeout=1).RLock(name)
+    heartbeat_has_chosen = threading.Event()
+    fates = iter([fate])
+
+    def delay_the_heartbeat(request: Call) -> str | None:
+        if request.method.endswith("/LeaseGrant") and not heartbeat_has_chosen.is_set():
+            heartbeat_has_chosen.set()
+            eventually(lambda: hold.lease_seconds == 60)
+        return next(fates, None) if wire.is_call(request, "renew") else None
+
+    with lock:
+        hold = handle_of(lock).own_hold()
+        wire.rule = lambda request: HOLD_AND_CUT
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            lock.renew(ttl=10)
+        wire.rule = delay_the_heartbeat
+        assert heartbeat_has_chosen.wait(30)
+        lock.renew(ttl=60)
+        assert lock.remaining() > 30
+        assert client.inspect(name).remaining > 30
+
+
+@pytest.mark.slow
+def test_an_attached_hold_stays_on_a_lease_that_is_renewed_after_a_lost_response(
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
+) -> None:
+    """An attached hold has a lease of its own, beside the client's lease of the same length."""
+    first = client.RLock(name)
+    first.acquire()
+    lock = connect(wire.url, ttl=4, socket_timeout=0.5).RLock(name)
+    lock.attach(first.detach())
+    wire.rule = lambda request: LOSE_REPLY if wire.is_call(request, "renew") else None
+    with pytest.raises(fencedlock.BackendUnavailableError):
+        lock.renew()
+    wire.rule = lambda request: None
+    assert client.RLock(name).acquire(timeout=6) is False
+    lock.release()
+
+
 def test_a_manual_renewal_is_asked_again_while_a_member_has_no_leader(
     wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
