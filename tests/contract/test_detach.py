@@ -20,6 +20,7 @@ from fencedlock import LockLostError, NotOwnedError
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.capabilities import Feature
+from fencedlock._platform.clock import now_seconds
 from fencedlock.testing import lose
 from tests.support.contenders import Contender
 from tests.support.detaching import attached
@@ -550,7 +551,7 @@ class TestPackets:
         lock.acquire()
         token = lock.token
         (hold,) = remote._state.entry(name).holds.values()
-        hold.operation += 1  # so that the renewal writes the depth
+        hold.change_lease(hold.lease_seconds, now_seconds())  # so that the renewal is a write
         wire.rule = lambda request: HOLD if wire.is_operation(request) else None
         renewal = threading.Thread(target=remote._state.backend.renew, args=([hold], 5))
         renewal.start()

@@ -11,6 +11,7 @@ import pytest
 
 import fencedlock
 from fencedlock._core.capabilities import Feature
+from fencedlock._platform.clock import now_seconds
 from tests.support.contenders import Contender
 from tests.support.fixture_types import NewContender
 from tests.support.proxy import HOLD
@@ -203,7 +204,7 @@ def test_a_renewal_that_comes_late_does_not_lengthen_the_time(
     lock.acquire()
     lock.renew()  # so that the server has loaded the script
     (hold,) = remote._state.entry(name).holds.values()
-    hold.operation += 1  # so that the renewal writes the depth
+    hold.change_lease(hold.lease_seconds, now_seconds())  # so that the renewal is a write
     wire.rule = lambda request: HOLD if wire.is_operation(request) else None
     renewal = threading.Thread(target=lambda: remote._state.backend.renew([hold], 5))
     renewal.start()
