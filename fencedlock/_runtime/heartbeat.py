@@ -38,6 +38,7 @@ from fencedlock._runtime.scheduler import (
     Mail,
     Scheduler,
     expiry_of,
+    first_expiry,
 )
 from fencedlock._runtime.takeover import LivenessMonitor
 from fencedlock._runtime.withdrawing import displace, give_up
@@ -211,6 +212,11 @@ class Heartbeat:
         for target in due:
             by_server[self._state.backend.server_of(target.bound)].append(target)
         for server, targets in by_server.items():
+            if server is not None:
+                # The loop goes on during the request. A target that was scheduled for at once
+                # would be due in every round until the response, and start a thread each time.
+                for target in targets:
+                    self._scheduler.repeat(target, _usual_interval_seconds(target))
             self._run_for(server, partial(self._send_or_reschedule, send, targets))
 
     def _run_for(self, server: Hashable, work: Callable[[], None]) -> None:
@@ -243,7 +249,7 @@ class Heartbeat:
             return
         lease_seconds = min(hold.pace_seconds for hold in holds)
         operations = [hold.operation for hold in holds]
-        responses = state.backend.renew(holds, self._timeout_seconds(lease_seconds))
+        responses = state.backend.renew(holds, self._timeout_seconds(holds, lease_seconds))
         now = now_seconds()
         for hold, response, operation in zip(holds, responses, operations, strict=True):
             if isinstance(response, Renewed):
@@ -288,7 +294,8 @@ class Heartbeat:
 
     def _keep_alive(self, claims: list[Claim]) -> None:
         lease_seconds = min(claim.lease_seconds for claim in claims)
-        responses = self._state.backend.keep_alive(claims, self._timeout_seconds(lease_seconds))
+        timeout_seconds = self._timeout_seconds(claims, lease_seconds)
+        responses = self._state.backend.keep_alive(claims, timeout_seconds)
         for claim, response in zip(claims, responses, strict=True):
             self._keepalive_answered(claim, response)
         self._fail_overdue(responses)
@@ -301,17 +308,29 @@ class Heartbeat:
 
     # --- timeouts
 
-    def _timeout_seconds(self, lease_seconds: float) -> float:
-        """Return the timeout for renewing leases of this length.
+    def _timeout_seconds(self, targets: Sequence[Hold | Claim], lease_seconds: float) -> float:
+        """Return the timeout for renewing these targets, which are on one server.
 
-        With a single server, all other renewals wait for this request. The timeout is therefore at
-        most half of the time that is left of the most urgent lease.
+        It is at most half of the time that is left of the most urgent lease that waits for the
+        request. With a single server, all leases do. With several, a lease that runs out on a
+        silent server must not shorten the timeouts for the others.
         """
         now = now_seconds()
-        affordable = max(MIN_REQUEST_SECONDS, (self._scheduler.next_expiry(now) - now) / 2)
+        if self._state.backend.server_of(targets[0].bound) is None:
+            expiry = self._scheduler.next_expiry(now)
+        else:
+            expiry = first_expiry(targets, now)
+        affordable = max(MIN_REQUEST_SECONDS, (expiry - now) / 2)
         return min(self._state.request_seconds(lease_seconds), affordable)
 
     def _spare_seconds(self) -> float:
         """Return how long a request may take that is less important than the next renewal."""
         affordable = max(MIN_REQUEST_SECONDS, (self._scheduler.next_due() - now_seconds()) / 2)
         return min(self._state.backend.request_timeout_seconds, affordable)
+
+
+def _usual_interval_seconds(target: Hold | Claim) -> float:
+    """Return the time between two renewals or keepalives while nothing goes wrong."""
+    if isinstance(target, Hold):
+        return target.pace_seconds / 3
+    return target.keepalive_interval_seconds

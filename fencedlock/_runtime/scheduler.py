@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -388,7 +388,12 @@ class Scheduler:
         """Return the earliest future expiry among the holds and claims that are due next."""
         with self._mutex:
             targets = self._schedules.next_targets()
-        return min([end for end in map(expiry_of, targets) if end > now], default=math.inf)
+        return first_expiry(targets, now)
+
+
+def first_expiry(targets: Iterable[Hold | Claim], now: float) -> float:
+    """Return the earliest future expiry among these holds and claims, or infinity."""
+    return min([end for end in map(expiry_of, targets) if end > now], default=math.inf)
 
 
 def expiry_of(target: Hold | Claim) -> float:

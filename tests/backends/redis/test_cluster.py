@@ -23,7 +23,8 @@ from fencedlock import ConfigurationError
 from fencedlock._api.handle import handle_of
 from fencedlock._cli import main
 from fencedlock._cli.doctor import examine
-from fencedlock._platform.clock import Deadline
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._runtime.client_state import REQUEST_FRACTION_OF_LEASE
 from fencedlock.errors import BackendUnavailableError
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.hand_offs import notified_hand_off
@@ -163,6 +164,83 @@ def test_a_silent_master_costs_no_lock_at_the_others(
             lock.release()
 
 
+@pytest.mark.slow
+def test_leases_that_end_on_a_silent_master_do_not_shorten_the_timeouts_of_the_others(
+    own_server: Callable[..., Any], connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = own_server("cluster", cluster_require_full_coverage="no")
+    client = connect(cluster.url, ttl=4)
+    backend: Any = client._state.backend
+    client.inspect("x")  # loads the slot map
+    silent = backend._topology._map[0].master
+    locks = [client.RLock(f"job/{number}") for number in range(60)]
+    doomed = [lock for lock in locks if backend._topology.endpoint_of(lock_slot(lock)) == silent]
+    other = next(lock for lock in locks if lock not in doomed)
+    renew = backend.renew
+    shares = []
+
+    def record_timeout(holds: list[Any], timeout_seconds: float, **options: Any) -> Any:
+        if holds[0].bound.name == other.name:
+            shares.append(timeout_seconds / (holds[0].deadline - now_seconds()))
+        return renew(holds, timeout_seconds, **options)
+
+    monkeypatch.setattr(backend, "renew", record_timeout)
+    frozen = next(node for node in cluster.nodes if node.port == silent[1])
+    with other:
+        for number, lock in enumerate(doomed):
+            lock.acquire()
+            lock.renew(4 + number / 10)  # so that one of them is always about to end
+        frozen.freeze()
+        try:
+            assert all(lock.lost.wait(60) for lock in doomed)
+        finally:
+            frozen.thaw()
+    for lock in doomed:
+        with pytest.raises(fencedlock.LockLostError):
+            lock.release()
+    assert min(shares) > REQUEST_FRACTION_OF_LEASE * 0.9
+
+
+@pytest.mark.parametrize("request_name", ["renew", "keep_alive"])
+def test_a_request_that_is_under_way_is_not_sent_again_in_every_round(
+    request_name: str,
+    cluster: ClusterServer,
+    connect: Connect,
+    contender: NewContender,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    client = connect(cluster.url, ttl=3600)
+    state = client._state
+    send = getattr(state.backend, request_name)
+    maintain = state.backend.maintain
+    requests: list[object] = []
+    rounds: list[float] = []
+    may_respond = threading.Event()
+
+    def send_slowly(targets: list[Any], timeout_seconds: float) -> Any:
+        requests.append(targets)
+        may_respond.wait(60)
+        return send(targets, timeout_seconds)
+
+    def count_round(now: float) -> float:
+        rounds.append(now)
+        maintain(now)
+        return now + 0.001
+
+    with client.FairLock("x"):
+        queue_up(client, "x", contender("thread", client))
+        (target,) = (
+            state.scheduler.holds() if request_name == "renew" else state.registered_claims()
+        )
+        with monkeypatch.context() as patch, ExitStack() as stack:
+            stack.callback(may_respond.set)
+            patch.setattr(state.backend, request_name, send_slowly)
+            patch.setattr(state.backend, "maintain", count_round)
+            state.scheduler.add(target, 0.0)  # as after a connection has broken
+            eventually(lambda: requests and len(rounds) > 30)
+            assert len(requests) < 5
+
+
 def lock_slot(lock: fencedlock.RLock) -> int:
     bound: Any = handle_of(lock).settings.entry.bound
     slot: int = bound.slot
@@ -248,7 +326,7 @@ def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
         assert later > token
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_master_dies_and_its_replica_takes_over(
     cluster: ClusterServer, own_server: NewRedis, connect: Connect, contender: NewContender
 ) -> None:
