@@ -5,6 +5,7 @@ A wrong URL is refused before any I/O. Nothing shows a password.
 
 from __future__ import annotations
 
+import ast
 import json
 import logging
 import pickle
@@ -561,3 +562,11 @@ def test_text_of_another_class_is_a_url(connect: Connect) -> None:
     client = connect(Hidden("redis://:S3cret@h:1/0"))
     assert repr(client).startswith("<fencedlock.Client of 'redis://h:1/0'")
     assert type(recipe_of(client).url) is str
+
+
+def test_connecting_does_not_parse_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before Python 3.11.8, ``ast.parse`` may raise SystemError if two threads call it."""
+    with monkeypatch.context() as patch:
+        patch.delattr(ast, "parse")
+        for url in ("redis://localhost", "rediss://localhost"):
+            fencedlock.connect(url).close()

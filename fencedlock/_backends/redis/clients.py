@@ -82,7 +82,10 @@ def client_of(
     connection_class = redis.SSLConnection if with_tls else redis.Connection
     known: set[str] = set()
     for cls in connection_class.__mro__[:-1]:  # The last class is object.
-        known.update(inspect.signature(cls).parameters)
+        # For other classes, inspect would call ast.parse(), which is not thread-safe before Python
+        # 3.11.8 (CPython issue 106905).
+        if "__init__" in vars(cls):
+            known.update(inspect.signature(cls).parameters)
     address.refuse_other_options(known, "a Redis URL accepts redis-py's connection options and")
     if with_tls and address.options.get("ssl_cert_reqs") != "none":
         # By default, redis-py before 6 accepts a certificate for any host name.
