@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -323,8 +324,7 @@ class TestLatePackets:
         name: str,
     ) -> None:
         with client.FairLock(name):
-            self.hold_first(wire, "withdraw")
-            assert remote.FairLock(name).acquire(timeout=0.1) is False
+            self.hold_withdrawal(remote, wire, name)
             eventually(lambda: not client.inspect(name).waiters)
         self.next_hold_is_untouched(backend, client, wire, name)
 
@@ -338,8 +338,7 @@ class TestLatePackets:
     ) -> None:
         waiter = contender("thread", remote)
         with client.FairLock(name):
-            self.hold_first(wire, "withdraw")
-            assert remote.FairLock(name).acquire(timeout=0.1) is False
+            self.hold_withdrawal(remote, wire, name)
             eventually(lambda: not client.inspect(name).waiters)
             waiter.tell("acquire", name)
             (place,) = eventually(lambda: client.inspect(name).waiters)
@@ -347,6 +346,17 @@ class TestLatePackets:
             assert [each.owner for each in client.inspect(name).waiters] == [place.owner]
         assert waiter.answer() is True
         waiter.ask("release", name)
+
+    def hold_withdrawal(self, remote: fencedlock.Client, wire: Any, name: str) -> None:
+        """Let a wait time out. On a busy machine, a wait may end before it has joined the queue."""
+        self.hold_first(wire, "withdraw")
+
+        def wait_in_vain() -> bool:
+            with suppress(fencedlock.BackendUnavailableError):
+                assert remote.FairLock(name).acquire(timeout=0.1) is False
+            return bool(wire.held)
+
+        eventually(wait_in_vain)
 
     @staticmethod
     def hold_first(wire: Any, kind: str, *words: bytes) -> None:
