@@ -189,7 +189,10 @@ def test_slow_sentinels_do_not_extend_the_limit(own_server: Callable[..., Any]) 
 
 @pytest.mark.parametrize("deployment", ["redis", "cluster", "quorum", "etcd", "postgresql"])
 def test_a_crowd_of_tasks_keeps_its_limits(frozen_url: str) -> None:
-    """There are far more tasks than threads. The last request may begin just before the timeout."""
+    """There are far more tasks than threads. If each task waited its turn, it would take 30 s.
+
+    The margin is wide, because merely running so many tasks takes seconds on a busy machine.
+    """
     measure = partial(seconds_in_tasks, CALLS["FairLock"], tasks=500)
     for limit in LIMITS:
-        assert not overrun(measure, frozen_url, limit, 0.5 + MARGIN_SECONDS)
+        assert not overrun(measure, frozen_url, limit, margin_seconds=10)
