@@ -1,4 +1,4 @@
-# Runs the README's test command and the checks. .ci/run runs the slow tests too, but needs root.
+# Runs the checks, and all tests that are not slow. .ci/run runs slow tests too, but needs root.
 # weekly.yml runs everything.
 name: ci
 on:
@@ -32,7 +32,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install tox
-      - run: python -m tox run -e py
+      - run: python -m tox run -e py -- tests
   check:
     name: ${{ matrix.environment }}
     runs-on: ubuntu-latest

@@ -20,9 +20,10 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
+from tests.support.any_server import contract_kinds_and
 from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import POSTGRESQL_KINDS
-from tests.support.servers import SERVER_KINDS, LockServer
+from tests.support.servers import LockServer
 
 try:
     from test.test_asyncio import test_locks
@@ -172,7 +173,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
     return SimpleNamespace(**names)
 
 
-@pytest.fixture(params=list(dict.fromkeys([*SERVER_KINDS, *POSTGRESQL_KINDS])))
+@pytest.fixture(params=contract_kinds_and(*POSTGRESQL_KINDS))
 def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

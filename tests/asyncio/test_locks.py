@@ -563,6 +563,7 @@ def test_a_closed_client_ends_the_waiting(client: fencedlock.Client, name: str) 
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_crowd_of_tasks_on_a_healthy_server_meets_no_outage_and_keeps_its_order(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:

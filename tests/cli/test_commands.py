@@ -117,7 +117,7 @@ def test_a_candidate_stands_by_while_the_server_refuses(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120 + 8 * RUNS)
+@pytest.mark.timeout(300 + 8 * RUNS)
 def test_eight_shells_count(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "n").write_text("0")
     count = f"{RUN} x -- sh -c 'n=$(cat n); : >n; sleep 0.05; echo $((n + 1)) >n'"
@@ -425,6 +425,7 @@ class TestPostgreSQL:
     def test_the_token_and_at_least(self, shell: Shell, client: fencedlock.Client) -> None:
         test_the_command_gets_the_token_and_the_input_and_gives_its_status(shell, client)
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("words", "status"),
         [

@@ -12,9 +12,10 @@ import pytest
 
 import fencedlock
 from fencedlock._core.capabilities import Feature
+from tests.support.any_server import contract_kinds_and
 from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import POSTGRESQL_KINDS
-from tests.support.servers import SERVER_KINDS, LockServer
+from tests.support.servers import LockServer
 
 try:
     from test import lock_tests
@@ -26,7 +27,7 @@ needs_shared_locks = pytest.mark.needs(Feature.SHARED_LOCKS)
 _numbers = itertools.count(1)
 
 
-@pytest.fixture(params=list(dict.fromkeys([*SERVER_KINDS, *POSTGRESQL_KINDS, "memory"])))
+@pytest.fixture(params=[*contract_kinds_and(*POSTGRESQL_KINDS), "memory"])
 def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

@@ -300,7 +300,7 @@ def use(request: pytest.FixtureRequest, client: Client) -> Use:
         200,
         pytest.param(1_000, marks=pytest.mark.slow),
         # This takes a minute on etcd, where each of the 20,000 requests waits for the disk.
-        pytest.param(10_000, marks=[pytest.mark.slow, pytest.mark.release]),
+        pytest.param(10_000, marks=pytest.mark.release),
     ],
 )
 def test_a_multilock_of_many_names(

@@ -286,6 +286,7 @@ def test_a_statement_releases_its_own_permit(client: Client, name: str) -> None:
 # Python ignores an interrupt in the destructor of a permit, which has been released by then.
 @pytest.mark.filterwarnings("ignore:Exception ignored.*ObjectOwned.__del__")
 @pytest.mark.filterwarnings("ignore:lock .* was garbage-collected while held:ResourceWarning")
+@pytest.mark.slow
 @pytest.mark.parametrize("server_kind", ["valkey"])
 def test_an_interrupted_statement_keeps_no_permit(client: Client, name: str) -> None:
     semaphore = client.BoundedSemaphore(name, 2)

@@ -342,7 +342,6 @@ def end_lease(server: LockServer, name: str) -> None:
     connections.close()
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.not_in_memory
 def test_a_lock_does_what_its_model_does(backend: LockServer, connect: Connect) -> None:
     class Machine(LockMachine):

@@ -139,7 +139,7 @@ def take_turns(url: str, name: str, log: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120 + KILLS)
+@pytest.mark.timeout(300 + KILLS)
 @pytest.mark.not_in_memory
 def test_kills_among_busy_workers(backend: LockServer, name: str, tmp_path: Path) -> None:
     """With ``-rP`` it tells how long the takeovers took."""

@@ -13,7 +13,6 @@ from tests.support.servers import has_redis_server
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(240),
     pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here"),
 ]
 

@@ -35,7 +35,6 @@ def test_each_bug_in_sql_can_be_planted() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", NOT_SIMULATED)
 def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
@@ -55,8 +54,6 @@ def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.release
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     "sql",
     [

@@ -218,7 +218,6 @@ def galera() -> Iterator[list[Database]]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_on_galera_a_second_check_collides_too(
     galera: list[Database], open_store: Callable[..., Store]
 ) -> None:

@@ -154,6 +154,7 @@ def test_a_single_attempt_succeeds_in_spite_of_a_handler(stage: Stage) -> None:
     stage.at_each_place(act, act)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["RLock", "FairLock"])
 def test_a_handler_waits_only_for_the_other_holder(kind: str, stage: Stage) -> None:
     lock = getattr(stage.client, kind)(stage.name)

@@ -177,7 +177,6 @@ CALLS = {
 }
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "call",
     [

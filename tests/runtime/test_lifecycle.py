@@ -523,6 +523,7 @@ def test_closing_while_a_grant_becomes_a_hold_leaves_nothing(
     assert not connect(server.url).inspect(name).locked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "task"])
 def test_closing_beside_the_first_request_leaves_nothing(
     kind: str, server: LockServer, connect: Connect, name: str
@@ -568,6 +569,7 @@ def suppressed(action: Callable[[], object]) -> None:
 
 
 # gRPC keeps a mutex of its own, so closing a client of etcd there may take its 5 s.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "closes"),
     [

@@ -76,7 +76,6 @@ def test_all_faults_with_three_contenders_are_searched_to_the_end_on_postgresql(
 
 
 @pytest.mark.slow
-@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_all_faults_with_three_contenders_are_searched_to_the_end_for_shared_locks() -> None:
     found = search(postgresql_shared_lock.Model(3, "", postgresql_shared_lock.FAULTS), 400_000)

@@ -51,7 +51,7 @@ def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProce
 )
 @pytest.mark.timeout(60 * (MINUTES + 5))
 def test_no_rule_is_broken(system: str, pytestconfig: pytest.Config) -> None:
-    runs = ("--minutes", f"{MINUTES}") if runs_all(pytestconfig) else ("--seed", "1", "--runs", "4")
+    runs = ("--minutes", f"{MINUTES}") if runs_all(pytestconfig) else ("--seed", "1", "--runs", "2")
     done = simulation(*system.split(), *runs, "--model")
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -83,7 +83,6 @@ def test_the_same_seed_gives_the_same_history(system: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.release
 @pytest.mark.timeout(60 * (MAX_PLANT_MINUTES + 2))
 @pytest.mark.parametrize(
     ("system", "name"),

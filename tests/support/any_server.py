@@ -11,6 +11,7 @@ import pytest
 from tests.support.etcd_servers import EtcdServer, any_etcd, find_etcd
 from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer, any_postgresql
 from tests.support.servers import (
+    SERVER_KINDS,
     TOPOLOGIES,
     LockServer,
     NoServer,
@@ -31,6 +32,11 @@ _numbers = itertools.count(1)
 def for_release(*kinds: str) -> list[Any]:
     """Return these kinds of server as parameters that ``tox run -m ci`` leaves out."""
     return [pytest.param(kind, marks=pytest.mark.release) for kind in kinds]
+
+
+def contract_kinds_and(*others: str) -> list[Any]:
+    """Return the kinds of server of the contract, and for a release also these others."""
+    return [*SERVER_KINDS, *for_release(*[kind for kind in others if kind not in SERVER_KINDS])]
 
 
 def any_kind_of(family: str) -> str:
