@@ -1,14 +1,12 @@
-"""``python -m tests.benchmarks`` runs all benchmarks. It prints tables, and makes pictures for the
-documentation.
-"""
+"""``python -m tests.benchmarks`` runs the benchmarks, and prints their results as tables."""
 
 from __future__ import annotations
 
 import argparse
+import compileall
 import os
 import platform
 import shlex
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -16,12 +14,14 @@ from collections.abc import Callable
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
+import fencedlock
 from tests.benchmarks import (
     crowds,
     extras,
     handoff,
     holds,
     link,
+    overview,
     postgresql,
     server_side,
     start,
@@ -93,7 +93,7 @@ def found(distribution: str) -> bool:
 
 
 class Report:
-    """Prints each table. If there is a folder, also writes the table and its picture there."""
+    """Prints each table. If there is a folder, also writes the table there."""
 
     def __init__(self, folder: Path | None, *, with_postgresql: bool) -> None:
         self.folder = folder
@@ -105,55 +105,6 @@ class Report:
         table.show()
         if self.folder is not None:
             table.save(self.folder)
-
-    def rates(self, name: str, title: str, measured: handoff.Measured) -> None:
-        """Make a picture of hand-offs: their rate, and the longest wait of a contender."""
-        if self.folder is not None:
-            from tests.benchmarks import plots
-
-            rates = {label: [run.rate for run in runs] for label, runs in measured.runs.items()}
-            waits = {
-                label: [1000 * run.longest_wait for run in runs]
-                for label, runs in measured.runs.items()
-            }
-            plots.bars(
-                self.folder / f"{name}-rate.svg",
-                f"{title}: acquisitions/s",
-                "acquisitions/s",
-                rates,
-            )
-            plots.bars(
-                self.folder / f"{name}-wait.svg",
-                f"{title}: longest wait, ms",
-                "longest wait, ms",
-                waits,
-            )
-
-    def times(self, name: str, title: str, seconds: dict[str, list[float]]) -> None:
-        if self.folder is not None:
-            from tests.benchmarks import plots
-
-            plots.bars(
-                self.folder / f"{name}.svg",
-                title,
-                "µs",
-                {label: [1e6 * each for each in values] for label, values in seconds.items()},
-            )
-
-    def growth(self, table: Table, beside: str, others: list[int]) -> None:
-        self.add(table)
-        if self.folder is not None:
-            from tests.benchmarks import plots
-
-            rows = {row[0]: [float(cell) for cell in row[1:]] for row in table.rows}
-            plots.lines(
-                self.folder / f"{table.name}.svg",
-                "at the server, for each operation",
-                f"{beside} besides",
-                "µs",
-                others,
-                rows,
-            )
 
 
 def with_redis(
@@ -174,11 +125,6 @@ def on_redis_uncontended(server: RedisServer, report: Report, rounds: int, secon
         server, uncontended.free, [*OURS, *peers(), LEAST, WIRE, *LOCAL], rounds
     )
     report.add(uncontended.table("uncontended", "acquire and release", times, [REDIS_PY, WIRE]))
-    report.times(
-        "uncontended",
-        "acquire and release, nobody else around",
-        {label: each for label, each in times.items() if label not in LOCAL},
-    )
     times = uncontended.measure(server, uncontended.nested, [FAIR, PLAIN, PROCESS, HOST], rounds)
     report.add(uncontended.table("nested", "acquire and release while holding", times, [PLAIN]))
     times = uncontended.measure(server, uncontended.held, [FAIR, PLAIN, PEER, REDIS_PY], rounds)
@@ -207,8 +153,6 @@ def on_redis_handoff(server: RedisServer, report: Report, rounds: int, seconds: 
         title = f"{processes} processes, {section} section"
         name = f"handoff-{processes}-{section.replace(' ', '')}"
         report.add(handoff.table(name, title, measured, PEER))
-        if len(labels) > len(few):
-            report.rates(name, title, measured)
 
 
 def on_redis_threads(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
@@ -235,7 +179,7 @@ def on_redis_server(server: RedisServer, report: Report, rounds: int, seconds: f
         ("locks", [0, 100, 10_000, 100_000]),
         ("waiters", [0, 100, 1_000, 10_000]),
     ):
-        report.growth(server_side.growth(server.port, 100 * rounds, beside, others), beside, others)
+        report.add(server_side.growth(server.port, 100 * rounds, beside, others))
 
 
 def on_redis_start(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
@@ -344,23 +288,21 @@ def on_etcd(folder: Path, report: Report, rounds: int, seconds: float) -> None:
         server.kill()
 
 
+def on_all_servers(folder: Path, report: Report, rounds: int, seconds: float) -> None:
+    results = overview.measure(rounds, seconds)
+    report.add(overview.table(results))
+    if report.folder is not None:
+        overview.draw(results, report.folder)
+
+
 def on_crowds(folder: Path, report: Report, rounds: int, seconds: float) -> None:
-    report.add(crowds.compare(rounds))
+    report.add(crowds.measure(rounds))
 
 
 def on_etcd_service(folder: Path, report: Report, rounds: int, seconds: float) -> None:
     results = crowds.against_the_lock_service(rounds, 0.0, crowds.CLIENTS)
     title = "acquisitions/s, empty section"
     report.add(crowds.service_table("etcd-service", title, results))
-    if report.folder is not None:
-        from tests.benchmarks import plots
-
-        medians = {
-            "FairLock": [statistics.median(crowds.column(each.ours)) for each in results],
-            "Lock service": [statistics.median(crowds.column(each.service)) for each in results],
-        }
-        file = report.folder / "etcd-service.svg"
-        plots.lines(file, "one lock on etcd", "processes", title, crowds.CLIENTS, medians)
     results = crowds.against_the_lock_service(rounds, 0.02, [8, 64])
     title = "acquisitions/s, section of 20 ms"
     report.add(crowds.service_table("etcd-service-20ms", title, results))
@@ -375,6 +317,7 @@ def peers() -> list[str]:
 
 
 PARTS: dict[str, Callable[[Path, Report, int, float], None]] = {
+    "overview": on_all_servers,
     "uncontended": with_redis(on_redis_uncontended),
     "handoff": with_redis(on_redis_handoff),
     "threads": with_redis(on_redis_threads),
@@ -441,7 +384,10 @@ def main() -> None:
     chosen = set(options.parts or names)
     sizes = postgresql.Sizes(options.rounds, options.seconds, options.cycles, options.tasks)
     in_memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
-    report = Report(options.report, with_postgresql=not chosen.isdisjoint(postgresql.PARTS))
+    # pip has compiled the other libraries. Without this, a new process might compile ours.
+    compileall.compile_dir(Path(fencedlock.__file__).parent, quiet=1)
+    with_postgresql = not chosen.isdisjoint(["overview", *postgresql.PARTS])
+    report = Report(options.report, with_postgresql=with_postgresql)
     for name, part in PARTS.items():
         if name in chosen:
             with tempfile.TemporaryDirectory(prefix="flb", dir=in_memory) as folder:

@@ -11,7 +11,7 @@ import multiprocessing
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -48,6 +48,13 @@ def ours(scheme: str, kind: str, port: int, name: str) -> Lock:
     client = fencedlock.connect(f"{scheme}://127.0.0.1:{port}", ttl=LEASE_SECONDS)
     lock = getattr(client, kind)(name)
     return Lock(lock.acquire, lock.release, partial(lock.acquire, False))
+
+
+def on_quorum(ports: Sequence[int], name: str) -> Lock:
+    hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
+    url = f"redis+quorum://{hosts}/0?quarantine=0"
+    lock = fencedlock.connect(url, ttl=LEASE_SECONDS).RLock(name)
+    return Lock(lock.acquire, lock.release)
 
 
 def redis_py(port: int, name: str, sleep_seconds: float = 0.1) -> Lock:

@@ -1,7 +1,6 @@
 """One workload of ``crowds.py``: ``python crowd_worker.py FUNCTION '[arguments as JSON]'``.
 
-It uses only the public API, so it runs with an older version of the library on PYTHONPATH too. It
-prints a line when the measured part begins, and its results as JSON when that has ended.
+It prints a line when the measured part begins, and its results as JSON when that has ended.
 """
 
 from __future__ import annotations
@@ -146,19 +145,6 @@ def new_names(url: str, name: str, count: int) -> Figures:
         with client.RLock(f"{name}/{number}"):
             pass
     return {"sections": count}
-
-
-def free(url: str, name: str) -> Figures:
-    """Acquire and release a free lock a hundred times for each line that is read."""
-    lock = fencedlock.connect(url).RLock(name)
-    begin()
-    for _ in sys.stdin:
-        began_at = time.perf_counter()
-        for _ in range(100):
-            with lock:
-                pass
-        print(json.dumps({"seconds": (time.perf_counter() - began_at) / 100}), flush=True)
-    return {}
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Measures crowds of waiters, holders and names, in turns with an earlier commit.
+"""Measures crowds of waiters, holders and names.
 
-The earlier commit is taken from git. Each workload is a process of ``crowd_worker.py`` on a server
-of its own. CPU is that of the clients and the server together, for each critical section.
+Each workload is a process of ``crowd_worker.py`` on a server of its own. CPU is that of the clients
+and the server together, for each critical section.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -31,14 +30,8 @@ from tests.benchmarks.uncontended import on_one_cpu
 from tests.support.etcd_servers import EtcdServer, any_etcd
 from tests.support.servers import RedisServer, any_redis_server, find_redis_server
 
-BASELINE = "12da736"
-"""The last commit before crowds were dealt with."""
-
-BEFORE_THE_QUEUE = "fcd98da2"
-"""A commit at which a lock on etcd was a holder key beside a queue. See decision 37."""
-
 ROOT = Path(__file__).parents[2]
-CLIENTS = [2, 4, 8, 16, 32, 64]
+CLIENTS = [2, 8, 32, 64]
 
 RATE = "sections/s"
 CPU = "CPU a section, ms"
@@ -47,12 +40,12 @@ SCRIPTS = "scripts a section"
 
 
 @contextmanager
-def worker(library: Path, function: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
-    """Start a workload with the library of this folder, and wait until it has begun."""
+def worker(function: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
+    """Start a workload, and wait until it has begun."""
     script = Path(__file__).with_name("crowd_worker.py")
     with subprocess.Popen(
         [sys.executable, "-P", script, function, json.dumps(arguments)],
-        env=os.environ | {"PYTHONPATH": str(library)},
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -99,10 +92,10 @@ def requests_of(server: Any) -> float:
     return sum(float(line.split()[-1]) for line in counts)
 
 
-def contention(family: str, function: str, arguments: tuple[Any, ...], library: Path) -> Figures:
+def contention(family: str, function: str, arguments: tuple[Any, ...]) -> Figures:
     with (
         new_server(family) as server,
-        worker(library, function, server.url, "x", *arguments) as run,
+        worker(function, server.url, "x", *arguments) as run,
     ):
         parent = psutil.Process(run.pid)
         everybody = [parent, *parent.children(), psutil.Process(server.process.pid)]
@@ -118,12 +111,12 @@ def contention(family: str, function: str, arguments: tuple[Any, ...], library: 
     }
 
 
-def killed_worker(library: Path) -> Figures:
+def killed_worker() -> Figures:
     """Kill the first of two workers whose 1,000 tasks wait for a semaphore, and then free it."""
     with new_server("redis") as server, ExitStack() as stack:
         raw = stack.enter_context(server.client())
-        holder = stack.enter_context(worker(library, "hold_all", server.url, "x"))
-        waiting = partial(worker, library, "tasks", server.url, "x", "Semaphore", 1000, 60, 60)
+        holder = stack.enter_context(worker("hold_all", server.url, "x"))
+        waiting = partial(worker, "tasks", server.url, "x", "Semaphore", 1000, 60, 60)
         workers = []
         for _ in range(2):
             workers.append(stack.enter_context(waiting()))
@@ -140,24 +133,27 @@ def killed_worker(library: Path) -> Figures:
         after = commands_in(10 / 3)
         print("release", file=holder.stdin, flush=True)
         seconds = figures_of(holder)["seconds"]
-    return {"commands, x those before": after / calm, "next one holds after, ms": 1000 * seconds}
+    return {
+        "commands, x those before the kill": after / calm,
+        "next one holds after, ms": 1000 * seconds,
+    }
 
 
-def permit_beside_holders(library: Path) -> Figures:
+def permit_beside_holders() -> Figures:
     times = []
     for holders in (10, 10_000):
         with on_one_cpu_with_server() as server:
-            with worker(library, "permit_beside", server.url, "x", holders) as run:
+            with worker("permit_beside", server.url, "x", holders) as run:
                 times.append(figures_of(run))
     few, many = times
     return {f"time if {case}, x that beside 10": many[case] / few[case] for case in few}
 
 
-def memory(library: Path) -> Figures:
+def memory() -> Figures:
     """Measure the size and the time to live of 10,000 names, and scale them to a million a day."""
     with new_server("redis") as server, server.client() as raw:
         before = raw.info()["used_memory"]
-        with worker(library, "new_names", server.url, "orders", 10_000) as run:
+        with worker("new_names", server.url, "orders", 10_000) as run:
             figures_of(run)
         size = (raw.info()["used_memory"] - before) / 10_000
         days = raw.ttl("fencedlock:{orders/9999}") / 86400
@@ -170,30 +166,9 @@ def on_one_cpu_with_server() -> Iterator[Any]:
         yield server
 
 
-def free_lock(libraries: list[Path]) -> list[float]:
-    """Return the rate of each library. Their blocks alternate, because the machine drifts."""
-    with on_one_cpu_with_server() as server, ExitStack() as stack:
-        runs = [
-            stack.enter_context(worker(each, "free", server.url, str(at)))
-            for at, each in enumerate(libraries)
-        ]
-        times: list[list[float]] = [[] for _ in runs]
-        for _ in range(100):
-            for run, own in zip(runs, times, strict=True):
-                print(file=run.stdin, flush=True)
-                own.append(figures_of(run)["seconds"])
-    return [1 / statistics.median(each) for each in times]
-
-
-def two_processes(library: Path) -> Figures:
-    return {RATE: contention("redis", "processes", ("FairLock", 2, 0, 0.5), library)[RATE]}
-
-
 class Workload(NamedTuple):
     title: str
-    run: Callable[[Path], Figures]
-    repeats: int = 1
-    """How often it runs in each round, because a small difference has to be seen."""
+    run: Callable[[], Figures]
 
 
 def _contention(title: str, family: str, function: str, *arguments: Any) -> Workload:
@@ -217,40 +192,15 @@ WORKLOADS = [
     Workload("a worker with 1,000 waiters is killed", killed_worker),
     Workload("a permit beside 10,000 holders", permit_beside_holders),
     Workload("a million new names a day", memory),
-    Workload("Redis, 2 processes, FairLock", two_processes, repeats=4),
 ]
 
 
-@contextmanager
-def library_at(commit: str) -> Iterator[Path]:
-    """Yield a folder that contains the library as it was at this commit."""
-    with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.check_output(["git", "archive", commit, "fencedlock"], cwd=ROOT)
-        subprocess.run(["tar", "x", "-C", folder], input=archive, check=True)
-        yield Path(folder)
-
-
-def compare(rounds: int, workloads: list[Workload] = WORKLOADS) -> Table:
-    table = Table("crowds", ["workload", "figure", "before", "now", "x before"])
-    with library_at(BASELINE) as baseline:
-        libraries = [baseline, ROOT]
-        for title, run, repeats in workloads:
-            found: dict[str, dict[Path, list[float]]] = defaultdict(lambda: defaultdict(list))
-            for turn in range(rounds * repeats):
-                for library in libraries[:: -1 if turn % 2 else 1]:
-                    for figure, value in run(library).items():
-                        found[figure][library].append(value)
-            for figure, values in found.items():
-                before, now = (values[library] for library in libraries)
-                table.rows.append(
-                    [title, figure, median_cell(before), median_cell(now), ratio(now, before)]
-                )
-        before, now = map(
-            list, zip(*[free_lock(libraries) for _ in range(2 * rounds)], strict=True)
-        )
-        table.rows.append(
-            ["a free lock", RATE, median_cell(before), median_cell(now), ratio(now, before)]
-        )
+def measure(rounds: int) -> Table:
+    table = Table("crowds", ["workload", "figure", "median"])
+    for title, run in WORKLOADS:
+        results = [run() for _ in range(rounds)]
+        for figure in results[0]:
+            table.rows.append([title, figure, median_cell(column(results, figure))])
     return table
 
 
@@ -260,24 +210,18 @@ class Contention(NamedTuple):
     processes: int
     ours: list[Figures]
     service: list[Figures]
-    before: list[Figures]
 
 
 def against_the_lock_service(
     rounds: int, section_seconds: float, clients: list[int]
 ) -> list[Contention]:
-    """Run FairLock, etcd's Lock service and our earlier protocol in turns."""
-    results = [Contention(count, [], [], []) for count in clients]
-    with library_at(BEFORE_THE_QUEUE) as before:
-        for result in results:
-            for _ in range(rounds):
-                for kind, library, figures in (
-                    ("FairLock", ROOT, result.ours),
-                    (LOCK_SERVICE, ROOT, result.service),
-                    ("FairLock", before, result.before),
-                ):
-                    arguments = (kind, result.processes, section_seconds, 2)
-                    figures.append(contention("etcd", "processes", arguments, library))
+    """Run FairLock and etcd's Lock service in turns."""
+    results = [Contention(count, [], []) for count in clients]
+    for result in results:
+        for _ in range(rounds):
+            for kind, figures in (("FairLock", result.ours), (LOCK_SERVICE, result.service)):
+                arguments = (kind, result.processes, section_seconds, 2)
+                figures.append(contention("etcd", "processes", arguments))
     return results
 
 
@@ -286,9 +230,9 @@ def column(rounds: list[Figures], figure: str = RATE) -> list[float]:
 
 
 def service_table(name: str, title: str, results: list[Contention]) -> Table:
-    headings = ["fencedlock FairLock", "etcd's Lock service", "x the service", "x before"]
-    table = Table(name, [title, *headings, "messages a turn", "CPU a turn, x before"])
-    for count, ours, service, before in results:
+    headings = ["fencedlock FairLock", "etcd's Lock service", "x the service"]
+    table = Table(name, [title, *headings, "messages a turn"])
+    for count, ours, service in results:
         rates = column(ours)
         table.rows.append(
             [
@@ -296,9 +240,7 @@ def service_table(name: str, title: str, results: list[Contention]) -> Table:
                 median_cell(rates),
                 median_cell(column(service)),
                 ratio(rates, column(service)),
-                ratio(rates, column(before)),
                 median_cell(column(ours, MESSAGES)),
-                ratio(column(ours, CPU), column(before, CPU)),
             ]
         )
     return table

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import statistics
 import subprocess
@@ -61,29 +60,16 @@ def command(*words: str) -> float:
     return time.perf_counter() - began
 
 
-def suite(mark: str, *options: str, count: int = 200) -> float:
+def suite(mark: str, *, with_plugin: bool = False, count: int = 200) -> float:
     """Return the seconds for each of the last 200 of so many tests."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "test_it.py").write_text(TESTS.format(mark=mark, count=count))
         Path(folder, "conftest.py").write_text(CLOCK)
-        own = os.environ | {"PYTEST_ADDOPTS": f"--fencedlock-url=embedded://{folder}/locks"}
-        words = [
-            sys.executable,
-            "-m",
-            "pytest",
-            "--disable-plugin-autoload",
-            "-pxdist",
-            "-n4",
-            *options,
-        ]
-        return (
-            float(
-                re.findall(
-                    r"took (\S+)", subprocess.check_output(words, cwd=folder, env=own, text=True)
-                )[0]
-            )
-            / 200
-        )
+        words = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-pxdist", "-n4"]
+        if with_plugin:
+            words += ["-pfencedlock", f"--fencedlock-url=embedded://{folder}/locks"]
+        output = subprocess.check_output(words, cwd=folder, text=True)
+        return float(re.findall(r"took (\S+)", output)[0]) / 200
 
 
 def measure(url: str, rounds: int) -> list[Table]:
@@ -107,8 +93,8 @@ def measure(url: str, rounds: int) -> list[Table]:
     file, mark = "@pytest.mark.usefixtures('file')", "@pytest.mark.fencedlock('benchmark')"
     suites = {
         "without the plugin": partial(suite, ""),
-        "unmarked": partial(suite, "", "-pfencedlock"),
-        "marked": partial(suite, mark, "-pfencedlock"),
+        "unmarked": partial(suite, "", with_plugin=True),
+        "marked": partial(suite, mark, with_plugin=True),
         "filelock": partial(suite, file),
     }
     return [

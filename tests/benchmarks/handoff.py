@@ -13,13 +13,17 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
-from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.synchronize import Barrier
 
 from tests.benchmarks.contestants import CONTESTANTS, OURS, PROCESS, Lock
 from tests.benchmarks.tables import Table, ratio
 
-_spawn = multiprocessing.get_context("spawn")
+# With spawn, the imports of 32 processes would take longer than their measurement.
+forkserver = multiprocessing.get_context("forkserver")
+forkserver.set_forkserver_preload(["tests.benchmarks.__main__", "psycopg", "pottery"])
+
+WARM_UP_SECONDS = 0.3
+"""A client connects for notifications when it first has to wait, which should not be measured."""
 
 BYSTANDER_SECONDS = 0.005
 """How long a thread that does not use locks sleeps each time. It reports how late it woke."""
@@ -38,23 +42,18 @@ class Run:
 
 
 def among_processes(
-    make: Callable[[], Lock],
-    processes: int,
-    seconds: float,
-    section_seconds: float,
-    *,
-    warm_up_seconds: float = 0.0,
-    context: SpawnContext | ForkServerContext = _spawn,
+    make: Callable[[], Lock], processes: int, seconds: float, section_seconds: float
 ) -> Run:
     """Run processes that each make a lock and contend for it. The warm-up is not measured."""
-    barrier = context.Barrier(processes)
+    barrier = forkserver.Barrier(processes)
     results = []
     for _ in range(processes):
-        ours_, theirs = context.Pipe(duplex=False)
-        arguments = (make, warm_up_seconds, seconds, section_seconds, barrier, theirs)
-        process = context.Process(target=_contender, args=arguments)
+        receiving, sending = forkserver.Pipe(duplex=False)
+        arguments = (make, seconds, section_seconds, barrier, sending)
+        process = forkserver.Process(target=_contender, args=arguments, daemon=True)
         process.start()
-        results.append((process, ours_))
+        sending.close()
+        results.append((process, receiving))
     counts, waits = zip(*(receiving.recv() for _, receiving in results), strict=True)
     for process, _ in results:
         process.join()
@@ -63,15 +62,13 @@ def among_processes(
 
 def _contender(
     make: Callable[[], Lock],
-    warm_up_seconds: float,
     seconds: float,
     section_seconds: float,
     barrier: Barrier,
     results: Connection,
 ) -> None:
     lock = make()
-    if warm_up_seconds:
-        _contend(lock, warm_up_seconds, section_seconds, barrier)
+    _contend(lock, WARM_UP_SECONDS, section_seconds, barrier)
     results.send(_contend(lock, seconds, section_seconds, barrier))
 
 
@@ -94,15 +91,16 @@ def _contend(
         if section_seconds:
             time.sleep(section_seconds)
         release()
-        count += 1
         now = time.perf_counter()
+        if now < end:  # the turns that only empty the queue would inflate the rate
+            count += 1
     return count, longest
 
 
 def among_threads(label: str, port: int, threads: int, seconds: float) -> Run:
     """Run threads that contend for a lock, in a child process of their own."""
-    receiving, sending = _spawn.Pipe(duplex=False)
-    process = _spawn.Process(target=_crowd, args=(label, port, threads, seconds, sending))
+    receiving, sending = forkserver.Pipe(duplex=False)
+    process = forkserver.Process(target=_crowd, args=(label, port, threads, seconds, sending))
     process.start()
     run = receiving.recv()
     process.join()
@@ -139,8 +137,8 @@ def ping_pong(port: int, seconds: float) -> float:
     """Return the messages per second between two processes that answer each other over pub/sub. An
     exchange is two messages.
     """
-    receiving, sending = _spawn.Pipe(duplex=False)
-    process = _spawn.Process(target=_player, args=(port, b"pong", b"ping", seconds, sending))
+    receiving, sending = forkserver.Pipe(duplex=False)
+    process = forkserver.Process(target=_player, args=(port, b"pong", b"ping", seconds, sending))
     process.start()
     threading.Thread(
         target=_player, args=(port, b"ping", b"pong", seconds, None), daemon=True

@@ -25,10 +25,10 @@ from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any
 
-import fencedlock
 from tests.benchmarks.contestants import (
     LEASE_SECONDS,
     Lock,
+    on_quorum,
     ours,
     pottery_redlock,
     redis_py,
@@ -59,13 +59,6 @@ def _nested(ports: Sequence[int]) -> Lock:
     return lock
 
 
-def _quorum(ports: Sequence[int]) -> Lock:
-    hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
-    url = f"redis+quorum://{hosts}/0?quarantine=0"
-    lock = fencedlock.connect(url, ttl=LEASE_SECONDS).RLock(NAME)
-    return Lock(lock.acquire, lock.release)
-
-
 def _redlock_py(ports: Sequence[int]) -> Lock:
     import redlock
 
@@ -83,7 +76,7 @@ CONTESTANTS: dict[str, tuple[Make, str]] = {
     "fencedlock RLock": (lambda ports: ours("redis", "RLock", ports[0], NAME), ""),
     "fencedlock RLock, nested": (_nested, ""),
     "redis-py Lock": (lambda ports: redis_py(ports[0], NAME), ""),
-    "fencedlock RLock, quorum of 3": (_quorum, ""),
+    "fencedlock RLock, quorum of 3": (lambda ports: on_quorum(ports, NAME), ""),
     "redlock-py, 3 servers": (_redlock_py, "redlock-py"),
     "pottery Redlock, 3 servers": (
         lambda ports: pottery_redlock(ports[0], NAME, *ports[1:]),

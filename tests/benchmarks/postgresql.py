@@ -7,7 +7,6 @@ the disk. The server's files are in the temporary folder. If that folder is kept
 
 from __future__ import annotations
 
-import multiprocessing
 import statistics
 import tempfile
 import time
@@ -34,22 +33,16 @@ from tests.support.servers import system_program, wait_for
 
 FREE_CYCLES = 1_000
 SNAPSHOT_CYCLES = 100_000
-LONG_CYCLES = 1_000_000
+LONG_CYCLES = 300_000
 
 STANDBY_SECONDS = 0.05
 """How long each confirmation of the distant standby is held back."""
-
-WARM_UP_SECONDS = 0.3
-"""A client connects for notifications when it first has to wait, which should not be measured."""
 
 ADVISORY = "pg_advisory_lock"
 FAST = "fencedlock, durable=false"
 DURABLE = "fencedlock, durable"
 POLLING = "fencedlock, durable=false, PgBouncer, polling"
 LISTENING = "fencedlock, durable=false, PgBouncer, listen_url"
-
-CONNECTIONS = "max_connections=5"
-"""The limit that the published tables were measured with."""
 
 _DEFAULT_SETTINGS = {
     "fsync": "on",
@@ -60,10 +53,6 @@ _DEFAULT_SETTINGS = {
 """PostgreSQL's defaults for the settings that the servers of the tests change."""
 
 _TABLES = ("locks", "waiters")
-
-# With spawn, the imports of eight processes would take longer than their measurement.
-_forkserver = multiprocessing.get_context("forkserver")
-_forkserver.set_forkserver_preload(["tests.benchmarks.__main__", "psycopg"])
 
 Server = PostgreSQLLockServer | PgBouncerServer
 
@@ -103,9 +92,9 @@ def new_server(*, with_pooler: bool) -> Iterator[Server]:
 
 def our_urls(server: Server) -> dict[str, str]:
     direct = server.direct.url
-    urls = {FAST: f"{direct}?{CONNECTIONS}&durable=false", DURABLE: f"{direct}?{CONNECTIONS}"}
+    urls = {FAST: f"{direct}?durable=false", DURABLE: direct}
     if isinstance(server, PgBouncerServer):
-        urls[POLLING] = f"{server.url}?{CONNECTIONS}&durable=false"
+        urls[POLLING] = f"{server.url}?durable=false"
         urls[LISTENING] = f"{urls[POLLING]}&listen_url={quote(direct, safe='')}"
     return urls
 
@@ -169,13 +158,13 @@ def free_permit(sizes: Sizes) -> Iterator[Table]:
 
 
 def handoffs(sizes: Sizes) -> Iterator[Table]:
-    contend = partial(handoff.among_processes, warm_up_seconds=WARM_UP_SECONDS, context=_forkserver)
     with new_server(with_pooler=True) as server:
         for section, section_seconds in (("2 ms", 0.002), ("empty", 0.0)):
             runs: dict[str, list[handoff.Run]] = defaultdict(list)
             for _ in range(sizes.rounds):
                 for label, make in contestants(server).items():
-                    runs[label].append(contend(make, 8, sizes.seconds, section_seconds))
+                    result = handoff.among_processes(make, 8, sizes.seconds, section_seconds)
+                    runs[label].append(result)
             name = f"postgresql-handoff-8-{section.replace(' ', '')}"
             title = f"8 processes, {section} section, PostgreSQL"
             yield handoff.table(name, title, handoff.Measured(runs, []), ADVISORY)
@@ -264,8 +253,8 @@ def _open_snapshot(server: Server) -> Iterator[None]:
 
 def _cycle_in_processes(url: str, processes: int, cycles: int) -> list[float]:
     """Let the processes share the cycles of one lock. Return when each cycle ended, in order."""
-    barrier = _forkserver.Barrier(processes)
-    with ProcessPoolExecutor(processes, _forkserver, initializer=barrier.wait) as pool:
+    barrier = handoff.forkserver.Barrier(processes)
+    with ProcessPoolExecutor(processes, handoff.forkserver, initializer=barrier.wait) as pool:
         futures = [pool.submit(_cycle, url, cycles // processes) for _ in range(processes)]
         return sorted(end for future in futures for end in future.result())
 
@@ -390,7 +379,7 @@ def _crowd(
     with fencedlock.connect(server.direct.url) as client, client.RLock("creates the tables"):
         pass
     arguments = (kind, sizes.tasks, section_seconds, periods * sizes.seconds)
-    with crowds.worker(crowds.ROOT, "tasks", url, "x", *arguments) as worker:
+    with crowds.worker("tasks", url, "x", *arguments) as worker:
         pids = {worker.pid, *(each.process.pid for each in (server, server.direct) if each.process)}
         cpu = sum(map(_cpu_with_children, pids))
         figures = crowds.figures_of(worker)

@@ -1,0 +1,56 @@
+"""Each figure about speed in the README is the one in the tables of the benchmarks."""
+
+from __future__ import annotations
+
+import csv
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+COMPARED = ["Redis: fencedlock RLock", "Redis: redis-py Lock", "Redis: python-redis-lock"]
+"""The rows of the overview that are the columns of the README's table."""
+
+
+def readme() -> str:
+    """Return the README on one line, without bold type."""
+    return " ".join((ROOT / "README.md").read_text(encoding="utf-8").replace("**", "").split())
+
+
+def cell(table: str, row: str, column: str) -> str:
+    with (ROOT / "docs" / "speed" / f"{table}.csv").open(encoding="utf-8", newline="") as file:
+        headings, *rows = csv.reader(file)
+    (found,) = [cells for cells in rows if cells[0] == row]
+    return found[headings.index(column)]
+
+
+@pytest.mark.parametrize(
+    ("label", "column", "unit"),
+    [
+        ("Acquire and release a free lock", "Free lock, µs", " µs"),
+        ("Acquisitions per second, 2 processes", "Per second, 2 processes", ""),
+        ("Acquisitions per second, 32 processes", "Per second, 32 processes", ""),
+        ("Longest wait, 8 processes", "Longest wait, 8 processes, ms", " ms"),
+    ],
+)
+def test_the_comparison(label: str, column: str, unit: str) -> None:
+    cells = [cell("overview", row, column) + unit for row in COMPARED]
+    assert f"| {label} | {' | '.join(cells)} |" in readme()
+
+
+def test_the_figures_of_etcd() -> None:
+    ours = cell("etcd-service", "64 processes", "fencedlock FairLock")
+    theirs = cell("etcd-service", "64 processes", "etcd's Lock service")
+    assert f"grants {theirs} locks per second, and fencedlock grants {ours}." in readme()
+
+
+def test_the_figures_of_postgresql() -> None:
+    durable = cell("overview", "PostgreSQL: fencedlock RLock", "Free lock, µs")
+    advisory = cell("overview", "PostgreSQL: pg_advisory_lock", "Free lock, µs")
+    assert f"takes {durable} µs with fencedlock, and {advisory} µs with" in readme()
+
+
+def test_the_startup_time() -> None:
+    ours = cell("start", "fencedlock: first acquire and release", "ms")
+    theirs = cell("start", "redis-py: first acquire and release", "ms")
+    assert f"takes {ours} ms with fencedlock, and {theirs} ms with redis-py" in readme()
