@@ -5,8 +5,6 @@ wrote down.
 from __future__ import annotations
 
 import argparse
-import dataclasses
-import json
 import logging
 import os
 import random
@@ -16,13 +14,14 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.faults import crowds
 from tests.faults.nemeses import Nemesis
 from tests.faults.plants import PLANTS
-from tests.faults.report import table
-from tests.faults.run import Run, prepared_stores, why_not
-from tests.faults.targets import TARGETS
+from tests.faults.report import write_table
+from tests.faults.run import Report, Run, prepared_stores, why_not
+from tests.faults.targets import DEPLOYMENTS, TARGETS
 from tests.faults.targets.base import Target
 from tests.support.databases import PostgreSQLServer
 
@@ -30,19 +29,29 @@ ALONE_FRACTION = 0.4
 TOGETHER_SECONDS = 60.0
 
 
+class Plan(NamedTuple):
+    """One run that is to be made."""
+
+    target: Target
+    nemeses: tuple[Nemesis, ...]
+    seconds: float
+    seed: int
+    shared_locks: bool
+
+
 def main() -> int:
     """Do the runs. Return the exit status, which is 1 if a promise was broken."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
     parser.add_argument(
         "target",
-        choices=[*TARGETS, "table"],
-        help="lock servers to run on; or print the table of all reports",
+        choices=[*TARGETS, "deployments"],
+        help="lock servers to run on, or 'deployments' for a run with all faults on each",
     )
     parser.add_argument(
         "--seconds",
         type=float,
         default=60.0,
-        help="total time, without the starts and ends of runs (default: %(default)s)",
+        help="time for each target, without the starts and ends of runs (default: %(default)s)",
     )
     parser.add_argument(
         "--seed", type=int, default=1, help="seed of all random choices (default: %(default)s)"
@@ -57,7 +66,7 @@ def main() -> int:
         "--report",
         type=Path,
         metavar="FILE",
-        help="append the result of each run as a line of JSON",
+        help="write the results of the runs as a CSV table",
     )
     parser.add_argument(
         "--keep", action="store_true", help="also keep the folders of runs without violations"
@@ -79,14 +88,11 @@ def main() -> int:
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # Outages are the purpose of a run.
     if options.crowded:
         os.environ[crowds.VARIABLE] = "1"
-    if options.target == "table":
-        print(table([json.loads(line) for line in options.report.read_text().splitlines()]))
-        return 0
-    broken = False
+    reports: list[Report] = []
     with tempfile.TemporaryDirectory(prefix="flpg") as database_folder:
         database = PostgreSQLServer(Path(database_folder))
         try:
-            for target, nemeses, seconds, seed in _plan(options):
+            for target, nemeses, seconds, seed, shared_locks in _plan(options):
                 stores = prepared_stores(target.folder, database.new_database())
                 run = Run(
                     target,
@@ -96,28 +102,39 @@ def main() -> int:
                     stores,
                     plant=options.plant,
                     threads=options.threads,
-                    shared_locks=options.shared_locks,
+                    shared_locks=shared_locks,
                 )
                 if options.model:
                     run.compare_with_model()
                 report = run.last(seconds)
                 print(report.line(), flush=True)
                 for violation in report.violations:
-                    broken = True
                     print(f"  {violation.rule}: {violation.text}\n  in {report.folder}", flush=True)
                 if not report.violations and not options.keep:
                     shutil.rmtree(target.folder)
+                reports.append(report)
                 if options.report is not None:
-                    with options.report.open("a") as file:
-                        file.write(json.dumps(dataclasses.asdict(report)) + "\n")
+                    write_table(reports, options.report)
         finally:
             database.stop()
-    return 1 if broken else 0
+    return 1 if any(report.violations for report in reports) else 0
 
 
-def _plan(options: argparse.Namespace) -> Iterator[tuple[Target, tuple[Nemesis, ...], float, int]]:
+def _plan(options: argparse.Namespace) -> Iterator[Plan]:
+    if options.target != "deployments":
+        yield from _plan_for(options.target, options.nemeses, options.shared_locks, options)
+        return
+    for kind in DEPLOYMENTS:
+        yield from _plan_for(kind, "all", False, options)
+        if kind != "quorum":  # it has no shared locks
+            yield from _plan_for(kind, "all", True, options)
+
+
+def _plan_for(
+    kind: str, names: str, shared_locks: bool, options: argparse.Namespace
+) -> Iterator[Plan]:
     def target() -> Target:
-        return TARGETS[options.target](Path(tempfile.mkdtemp(prefix="flrun")))
+        return TARGETS[kind](Path(tempfile.mkdtemp(prefix="flrun")))
 
     first = target()
     possible = []
@@ -127,25 +144,22 @@ def _plan(options: argparse.Namespace) -> Iterator[tuple[Target, tuple[Nemesis, 
             possible.append(nemesis)
         else:
             print(f"without {nemesis.name}: {reason}")
-    if options.nemeses:
-        wanted = options.nemeses.split(",")
+    if names:
+        wanted = names.split(",")
         chosen = tuple(nemesis for nemesis in possible if nemesis.name in wanted)
         if wanted == ["all"]:
             chosen = together(possible, random.Random(options.seed))
-        yield first, chosen, options.seconds, options.seed
+        yield Plan(first, chosen, options.seconds, options.seed, shared_locks)
         return
     shutil.rmtree(first.folder)
+    alone_seconds = ALONE_FRACTION * options.seconds / len(possible)
     for nemesis in possible:
-        yield target(), (nemesis,), ALONE_FRACTION * options.seconds / len(possible), options.seed
+        yield Plan(target(), (nemesis,), alone_seconds, options.seed, shared_locks)
     rest = (1 - ALONE_FRACTION) * options.seconds
     rounds = max(1, round(rest / TOGETHER_SECONDS))
     for number in range(rounds):
-        yield (
-            target(),
-            together(possible, random.Random(f"{options.seed} {number}")),
-            rest / rounds,
-            options.seed + number,
-        )
+        chosen = together(possible, random.Random(f"{options.seed} {number}"))
+        yield Plan(target(), chosen, rest / rounds, options.seed + number, shared_locks)
 
 
 def together(nemeses: list[Nemesis], rng: random.Random) -> tuple[Nemesis, ...]:

@@ -168,6 +168,9 @@ class LockDatabaseRegister(SQLRegister):
             raise UnconfirmedError(str(error)) from error
         except psycopg.Error as error:
             self.close()
+            # psycopg raises this if the session is terminated right after the result of BEGIN.
+            if isinstance(error, psycopg.InternalError) and "received 2 results" in str(error):
+                raise UnconfirmedError(str(error)) from error
             if error.sqlstate != "FL001":
                 raise
             raise RefusedError(str(error)) from error

@@ -72,6 +72,7 @@ class Report:
     """The number of grants that one thread or task has handed to another."""
     reads: int = 0
     """The number of checked transactions that readers have completed."""
+    shared_locks: bool = False
 
     def line(self) -> str:
         """Return a line about the run, for people."""
@@ -415,6 +416,7 @@ class Run:
             ),
             violations=violations(history, self.target.bounds) + self._impossible(),
             folder=str(self.folder),
+            shared_locks=self.shared_locks,
         )
 
 

@@ -41,3 +41,10 @@ TARGETS: dict[str, Callable[[Path], Target]] = {
     "pgbouncer": PgBouncerTarget,
     "pgbouncer-listen": ListeningPgBouncerTarget,
 }
+
+DEPLOYMENTS = (
+    *("valkey", "sentinel", "sentinel-confirmed", "cluster", "quorum", "etcd", "etcd-cluster"),
+    *("postgresql", "postgresql-nondurable", "postgresql-sync", "postgresql-async"),
+    *("pgbouncer", "pgbouncer-listen"),
+)
+"""One target for each way to deploy the lock servers. The others differ only in their versions."""
