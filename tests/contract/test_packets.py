@@ -189,14 +189,18 @@ class TestLatePackets:
         self,
         backend: LockServer,
         client: fencedlock.Client,
-        remote: fencedlock.Client,
+        connect: Connect,
         wire: Any,
         name: str,
     ) -> None:
         """The packet arrives before its time is up.
 
         It has no effect only because the release has told the server that this claim has ended.
+        The server remembers that until the request's timeout, so the timeout is long here.
         """
+        remote = connect(wire.url, ttl=60, socket_timeout=15)
+        with remote.RLock("warm up"):
+            remote._state.listen(15)
         wire.rule = lambda request: (
             HOLD_AND_CUT if not wire.held and wire.is_call(request, "acquire") else None
         )
