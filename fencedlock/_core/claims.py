@@ -759,12 +759,17 @@ class Hold:
         """
         return self.lease_seconds / 2 if self.owner.is_candidate else self.lease_seconds
 
+    @property
+    def renewal_interval_seconds(self) -> float:
+        """The time between two renewals while nothing goes wrong."""
+        return self.pace_seconds / 3
+
     def next_renewal_seconds(self, now: float) -> float:
         """Return the delay from a successful renewal to the next one.
 
         The last renewal that ``max_hold`` allows is sent just before :attr:`renew_until`.
         """
-        usual = self.pace_seconds / 3
+        usual = self.renewal_interval_seconds
         last = (self.renew_until - now) - LAST_RENEWAL_FRACTION * self.lease_seconds
         return last if 0 < last < usual else usual
 

@@ -213,8 +213,8 @@ class Heartbeat:
             by_server[self._state.backend.server_of(target.bound)].append(target)
         for server, targets in by_server.items():
             if server is not None:
-                # The loop goes on during the request. A target that was scheduled for at once
-                # would be due in every round until the response, and start a thread each time.
+                # The loop continues during the request. A target whose interval is zero would be
+                # due in every round until the response arrives, and would start a thread each time.
                 for target in targets:
                     self._scheduler.repeat(target, _usual_interval_seconds(target))
             self._run_for(server, partial(self._send_or_reschedule, send, targets))
@@ -332,5 +332,5 @@ class Heartbeat:
 def _usual_interval_seconds(target: Hold | Claim) -> float:
     """Return the time between two renewals or keepalives while nothing goes wrong."""
     if isinstance(target, Hold):
-        return target.pace_seconds / 3
+        return target.renewal_interval_seconds
     return target.keepalive_interval_seconds

@@ -322,7 +322,7 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float 
             token = hold.fencing_tokens[0]
             add_context(error, lock=hold.bound.name, token=token, owner=hold.claim_id)
         raise
-    state.scheduler.add(hold, hold.pace_seconds / 3)
+    state.scheduler.add(hold, hold.renewal_interval_seconds)
 
 
 def _send_renewal(
