@@ -326,7 +326,7 @@ def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
         assert later > token
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_master_dies_and_its_replica_takes_over(
     cluster: ClusterServer, own_server: NewRedis, connect: Connect, contender: NewContender
 ) -> None:

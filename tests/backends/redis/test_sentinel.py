@@ -58,7 +58,7 @@ def is_monitored(server: RedisServer) -> bool:
         return any(each["name"].startswith("sentinel-") for each in raw.client_list())
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [kill, freeze, fail_over])
 def test_a_failover_within_the_lease_costs_nobody_the_lock(
     fault: Callable[[SentinelService], None],
