@@ -237,7 +237,9 @@ def test_a_request_that_is_under_way_is_not_sent_again_in_every_round(
             patch.setattr(state.backend, request_name, send_slowly)
             patch.setattr(state.backend, "maintain", count_round)
             state.scheduler.add(target, 0.0)  # as after a connection has broken
-            eventually(lambda: requests and len(rounds) > 30)
+            eventually(lambda: requests)
+            rounds.clear()
+            eventually(lambda: len(rounds) > 30)
             assert len(requests) < 5
 
 
