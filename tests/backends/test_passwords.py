@@ -116,9 +116,12 @@ def test_holders_and_waiters_survive_a_rotation(
             login.rotate("second")
             passwords.append("second")
         lock.renew()
+        # A waiter is skipped until it has reconnected, so either one can be the next holder.
+        for waiter in waiters:
+            waiter.tell("release", "x")
     for waiter in waiters:
-        assert waiter.answer()
-        waiter.ask("release", "x")
+        assert waiter.answer() is True
+        waiter.answer()
 
 
 @pytest.mark.slow
