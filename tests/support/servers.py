@@ -58,14 +58,16 @@ START_SECONDS = 60
 
 
 def system_program(name: str) -> str | None:
-    """Return the path of the system's own program, not of one that a wheel has put into this
-    environment. None if there is none.
+    """Return the path of the system's own program, or None if there is none.
+
+    Programs that wheels have installed do not count. They can be in this environment, or in the
+    virtual environment from which tox was started.
     """
     ours = Path(sysconfig.get_path("scripts")).resolve()
     folders = [
         folder
         for folder in os.environ.get("PATH", os.defpath).split(os.pathsep)
-        if Path(folder).resolve() != ours
+        if Path(folder).resolve() != ours and not (Path(folder).parent / "pyvenv.cfg").exists()
     ]
     return shutil.which(name, path=os.pathsep.join(folders))
 
