@@ -368,9 +368,7 @@ def test_hundreds_of_waiting_claims_need_one_stream_two_leases_and_one_connectio
     leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
     before = threading.active_count()
-    old_limit = threading.stack_size(256 * 1024)
     waiters = [threading.Thread(target=visit, args=(crowd.FairLock(each),)) for each in names]
-    threading.stack_size(old_limit)
     for waiter in waiters:
         waiter.start()
     eventually(

@@ -43,11 +43,9 @@ def test_a_thousand_waiters_on_a_thousand_locks_need_two_threads_and_two_connect
         hold.acquire()
     with server.client() as raw:
         threads_before = threading.active_count()
-        old_limit = threading.stack_size(256 * 1024)
         waiters = [
             threading.Thread(target=visit, args=(crowd.FairLock(hold.name),)) for hold in holds
         ]
-        threading.stack_size(old_limit)
         for waiter in waiters:
             waiter.start()
         eventually(lambda: all(client.inspect(hold.name).waiters for hold in holds), 60)
