@@ -23,9 +23,17 @@ from tests.support.everyday import runs_all
 
 SYSTEMS = pytest.mark.parametrize("system", ["redis", "etcd"])
 MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.1"))
-MAX_PLANT_MINUTES = 2
-FIRST_SEEDS = {"depth of another": "81", "renewal from the answer": "74"}
-"""Where the search begins for a bug that only one in dozens of runs shows. It is 1 otherwise."""
+MAX_PLANT_RUNS = 100
+"""The limit of a search. It is not a time, so that the result does not depend on the machine."""
+FIRST_SEEDS = {
+    "depth of another": "81",
+    "release of any hold": "13",
+    "renewal from the answer": "13",
+}
+"""Where the search begins for a bug that only one in dozens of runs shows. It is 1 otherwise.
+
+This only saves time. After a change of the protocol, other seeds show the bug.
+"""
 OF_STORES = {"check after the read"}
 """The planted bugs that are in stores, which are not simulated."""
 
@@ -83,7 +91,7 @@ def test_the_same_seed_gives_the_same_history(system: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(60 * (MAX_PLANT_MINUTES + 2))
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("system", "name"),
     [
@@ -97,7 +105,7 @@ def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> Non
     nemeses = ",".join(name for name in plant.nemeses if name != "step-client-clock")
     done = simulation(
         *(system, "--seed", seed, "--nemeses", nemeses, "--plant", name, "--first"),
-        *("--minutes", f"{MAX_PLANT_MINUTES}", "--threads", str(plant.threads)),
+        *("--runs", f"{MAX_PLANT_RUNS}", "--threads", str(plant.threads)),
     )
     assert done.returncode == 1, done.stdout + done.stderr
     rules = {line.strip().partition(":")[0] for line in done.stdout.splitlines()}
