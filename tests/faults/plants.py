@@ -41,6 +41,8 @@ class Plant:
     """A part of PostgreSQL's SQL, and its wrong replacement."""
     shared_locks: bool = False
     """True if only a run with shared locks can show it."""
+    long_holds: bool = False
+    """True if only a hold that outlasts a fault can show it. Most holds are then long."""
 
     def ddl(self) -> str:
         """Return the SQL that a run installs in PostgreSQL before any client connects."""
@@ -278,7 +280,9 @@ PLANTS: dict[str, Plant] = {
     ),
     "passed to a member": Plant(passed_to_a_member, ("delay",), ("batches",), threads=6),
     "passed and released": Plant(passed_and_released, ("delay",), ("exclusion",), threads=6),
-    "no quarantine": Plant(no_quarantine, ("wipe-some",), ("exclusion",), "quorum"),
+    "no quarantine": Plant(
+        no_quarantine, ("wipe-some",), ("exclusion",), "quorum", long_holds=True
+    ),
     "one server is enough": Plant(one_server_is_enough, ("cut",), ("exclusion",), "quorum"),
     "check after the read": Plant(
         check_after_the_read, ("wipe-server", "freeze-client"), ("read-modify-write",)

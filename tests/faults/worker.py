@@ -379,6 +379,8 @@ class Contender:
         }
         self.in_crowd = worker.settings.threads > 2
         """True if most holds are short ones of an RLock, so that they are passed on."""
+        plant = worker.settings.plant
+        self.holds_long = plant in plants.PLANTS and plants.PLANTS[plant].long_holds
         self.locks = [self._lock(name) for name in worker.settings.locks]
         self._values = itertools.count(1)
         self._used: list[tuple[AnyLock, str]] = []
@@ -522,7 +524,7 @@ class Contender:
             (8, self.write_register),
             (1, self.ask),
             (0.1, self.linger),
-            (0.03, self.doze),
+            (20 if self.holds_long else 0.03, self.doze),
         ]
         for _ in range(self.random.randint(0, 1 if self._hurries() else 8)):
             (_, step), *_ = self.random.choices(steps, [weight for weight, _ in steps])
