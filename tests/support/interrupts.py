@@ -33,6 +33,9 @@ _PACKAGES = (
     "queue",
 )
 
+_OPENERS = ("redis.connection", "fencedlock._backends.redis.connector")
+"""The modules through whose local variables a new socket passes."""
+
 _TRACES_ARE_INCOMPLETE = sys.version_info >= (3, 14)
 """True if ``sys.settrace`` leaves out instructions of a function in which a trace function has
 raised an exception. ``sys.monitoring`` is then used instead.
@@ -249,9 +252,12 @@ class Handler(_AtPlace):
 
 
 def _close_sockets(error: BaseException) -> None:
-    """Close the sockets that redis-py was about to open. The traceback keeps them alive."""
+    """Close the sockets that were opened, but not yet stored in their connection.
+
+    Only the traceback refers to them. Python would close them together with it, but with a warning.
+    """
     for frame, _ in traceback.walk_tb(error.__traceback__):
-        if str(frame.f_globals.get("__name__")) == "redis.connection":
+        if frame.f_globals.get("__name__") in _OPENERS:
             for value in frame.f_locals.values():
                 if isinstance(value, socket.socket):
                     value.close()
