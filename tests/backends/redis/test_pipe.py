@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import queue
+import socket
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._backends.redis import pipe as pipe_module
 from fencedlock._backends.redis.pipe import Pipe
 from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import now_seconds
@@ -69,10 +72,28 @@ def test_a_connection_that_was_cut_is_opened_anew(
     run(main)
 
 
-@pytest.mark.parametrize("method", ["_read", "_send"])
+def _size_of_responses(pipe: Pipe, count: int) -> int:
+    """Wait until this many responses have arrived, and return their size without reading them."""
+
+    def complete_lines() -> list[bytes]:
+        with suppress(BlockingIOError):
+            lines: list[bytes] = pipe._sock.recv(4096, socket.MSG_PEEK).split(b"\r\n")
+            return lines[:-1]
+        return []
+
+    eventually_here(lambda: len(complete_lines()) >= count)
+    return sum(len(line + b"\r\n") for line in complete_lines()[:count])
+
+
+@pytest.mark.parametrize(
+    ("method", "responses"),
+    [("_send", 0), ("_read", 1), ("_read", 2)],
+    ids=["send", "read one response", "read two responses"],
+)
 @pytest.mark.parametrize("kind", [TimeLimit, TimeLimitError])
 def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
     method: str,
+    responses: int,
     kind: type[Exception],
     client: fencedlock.Client,
     connect: Connect,
@@ -83,11 +104,14 @@ def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
     """The event loop goes on after what a signal handler raises in one of its callbacks."""
     undisturbed, interrupts = getattr(Pipe, method), list[Interrupt]()
 
-    def disturbed(*arguments: object) -> None:
-        if interrupts:
-            interrupts.pop().run(lambda: undisturbed(*arguments))
-        else:
-            undisturbed(*arguments)
+    def disturbed(pipe: Pipe, *arguments: object) -> None:
+        if not interrupts or (responses and len(pipe._in_flight) < 2):
+            undisturbed(pipe, *arguments)
+            return
+        with monkeypatch.context() as patch:
+            if responses:  # A read takes another path if it finds exactly one response.
+                patch.setattr(pipe_module, "_CHUNK_BYTES", _size_of_responses(pipe, responses))
+            interrupts.pop().run(lambda: undisturbed(pipe, *arguments))
 
     monkeypatch.setattr(Pipe, method, disturbed)
 
@@ -99,7 +123,6 @@ def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
 
     async def main() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-        in_vain = 0
         for number in range(1, 1000):
             await use(free)
             interrupt = Interrupt(number, kind)
@@ -107,10 +130,9 @@ def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
             tried, used = await asyncio.gather(use(held), use(free), return_exceptions=True)
             assert tried is False or isinstance(tried, kind), f"{tried} at {interrupt.where}"
             assert used is True or isinstance(used, kind), f"{used} at {interrupt.where}"
-            in_vain += not interrupt.came
-            if in_vain == 5:  # some calls are short, since they find half a response
+            if not interrupt.came:
                 break
-        assert number - in_vain >= 10
+        assert number > 5
         await own.aclose()
 
     own = connect(server.url, ttl=10)
