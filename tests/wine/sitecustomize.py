@@ -15,8 +15,8 @@ for option in ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"):
     socket.__all__.remove(option)
 
 # Wine's server may crash, and all processes with it, if one thread closes a socket while another
-# one is in recv(). The proxy of the tests does that all the time. Its sockets have no timeout, and
-# those of the package have one, so the package still calls the real recv().
+# one is using it. The proxy of the tests does that all the time. Its sockets have no timeout, and
+# those of the package have one, so the package's calls are passed on unchanged.
 _not_closing = _thread.RLock()
 
 
@@ -29,10 +29,28 @@ def _recv(sock: socket.socket, *arguments: int) -> bytes:
         return _socket.socket.recv(sock, *arguments)
 
 
+def _sendall(sock: socket.socket, data: bytes) -> None:
+    if sock.gettimeout() is not None:
+        _socket.socket.sendall(sock, data)
+        return
+    # Sending may block, so it can't hold the mutex. A socket stays open while it has a file object.
+    with _not_closing:
+        keeps_open = sock.makefile("wb", buffering=0)
+    try:
+        _socket.socket.sendall(sock, data)
+    finally:
+        with _not_closing:
+            keeps_open.close()
+
+
+_plain_close = socket.socket.close
+
+
 def _close(sock: socket.socket) -> None:
     with _not_closing:
-        _socket.socket.close(sock)
+        _plain_close(sock)
 
 
 socket.socket.recv = _recv  # type: ignore[assignment]
-socket.socket._real_close = _close  # type: ignore[attr-defined]
+socket.socket.sendall = _sendall  # type: ignore[assignment]
+socket.socket.close = _close  # type: ignore[assignment]
