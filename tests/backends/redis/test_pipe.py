@@ -86,14 +86,15 @@ def _size_of_responses(pipe: Pipe, count: int) -> int:
 
 
 @pytest.mark.parametrize(
-    ("method", "responses"),
-    [("_send", 0), ("_read", 1), ("_read", 2)],
+    ("method", "responses", "min_places"),
+    [("_send", 0, 10), ("_read", 1, 9), ("_read", 2, 10)],
     ids=["send", "read one response", "read two responses"],
 )
 @pytest.mark.parametrize("kind", [TimeLimit, TimeLimitError])
 def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
     method: str,
     responses: int,
+    min_places: int,
     kind: type[Exception],
     client: fencedlock.Client,
     connect: Connect,
@@ -109,7 +110,7 @@ def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
             undisturbed(pipe, *arguments)
             return
         with monkeypatch.context() as patch:
-            if responses:  # A read takes another path if it finds exactly one response.
+            if responses:  # A read takes a shorter path if it finds exactly one response.
                 patch.setattr(pipe_module, "_CHUNK_BYTES", _size_of_responses(pipe, responses))
             interrupts.pop().run(lambda: undisturbed(pipe, *arguments))
 
@@ -132,7 +133,7 @@ def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
             assert used is True or isinstance(used, kind), f"{used} at {interrupt.where}"
             if not interrupt.came:
                 break
-        assert number > 5
+        assert number > min_places
         await own.aclose()
 
     own = connect(server.url, ttl=10)
