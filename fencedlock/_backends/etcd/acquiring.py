@@ -252,9 +252,8 @@ def accept_grant(claim: Claim, entry: Entry, queue: Queue) -> Grant:
     else:
         assert entry.value.allocation is not None
         claim.shared.allot(grant, entry.value.allocation)
-    now = now_seconds()
-    state.record_grant(entry, successor, now)
-    is_brief = not state.lease.is_recently_renewed(now)
+    state.record_grant(entry, successor)
+    is_brief = not state.lease.is_recently_renewed(now_seconds())
     return grant, state.lease.deadline, follows_abandoned_hold(entry, queue), is_brief
 
 

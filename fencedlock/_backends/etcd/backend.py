@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Final
@@ -69,7 +70,7 @@ class EtcdBackend(Backend):
     def renew(
         self, holds: Sequence[Hold], timeout_seconds: float, *, exact: bool = False
     ) -> list[RenewResponse | Exception]:
-        round_ = _Round(self.session, timeout_seconds)
+        round_ = _Round(self.session, holds, timeout_seconds)
         return [round_.response_or_error(hold, exact=exact) for hold in holds]
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
@@ -156,7 +157,7 @@ class EtcdBackend(Backend):
         self.session.inbox.open(listener, timeout_seconds)
 
     def was_disconnected(self) -> bool:
-        return self.session.was_disconnected()
+        return self.connections.was_disconnected()
 
     def maintain(self, now: float) -> float | None:
         return self.session.maintain(now)
@@ -171,12 +172,18 @@ class EtcdBackend(Backend):
 class _Round:
     """The renewals that are sent together. Only one thread uses a round.
 
-    Holds that are tied to the same lease share one renewal of the lease, or its error.
+    A lease outlives the entry of a lock that was broken. Each renewal therefore also reads or
+    writes the entry, and fails if that fails. Nothing that was read is kept beyond the round.
+
+    Holds that are tied to the same lease share one renewal of the lease and one list of its keys,
+    or the error of these requests.
     """
 
-    def __init__(self, session: EtcdSession, timeout_seconds: float) -> None:
+    def __init__(self, session: EtcdSession, holds: Sequence[Hold], timeout_seconds: float) -> None:
         self._session = session
         self._give_up_at = now_seconds() + timeout_seconds
+        self._hold_counts = Counter([claim_state_of(hold).lease for hold in holds])
+        self._keys: dict[Lease, frozenset[bytes]] = {}
         self._failed: dict[Lease, FencedLockError] = {}
 
     def response_or_error(self, hold: Hold, *, exact: bool) -> RenewResponse | Exception:
@@ -214,18 +221,24 @@ class _Round:
         return Renewed(state.lease.deadline) if ours else NotOurs()
 
     def _refresh(self, lease: Lease) -> None:
-        if (
-            lease.is_recently_renewed(now_seconds())
-            and lease.asked_at >= self._session.disconnected_at
-        ):
-            return
         if lease in self._failed:
             raise self._failed[lease]
+        if lease in self._keys or lease.is_recently_renewed(now_seconds()):
+            return
         try:
             self._session.leases.renew(lease, self._seconds_left())
         except FencedLockError as error:
             self._failed[lease] = error
             raise
+
+    def _keys_of(self, lease: Lease) -> frozenset[bytes]:
+        if lease not in self._keys:
+            try:
+                self._keys[lease] = self._session.leases.keys_of(lease, self._seconds_left())
+            except FencedLockError as error:
+                self._failed[lease] = error
+                raise
+        return self._keys[lease]
 
     def _still_exists(self, hold: Hold) -> bool:
         """Return True if the hold's entry still exists. No other claim uses its key meanwhile."""
@@ -234,10 +247,9 @@ class _Round:
         lease = state.lease
         if lease.gone:
             return False
-        if key in lease.keys or state.since >= lease.checked_at:
+        if self._hold_counts[lease] > 1 and key in self._keys_of(lease):
             return True
-        # The list of a lease's keys may be older than the last transaction, so a key that is
-        # missing from the list has to be read from the server.
+        # A key that is missing from the list may have been moved to this lease during the round.
         response = self._session.connections.call(
             RANGE, messages().RangeRequest(key=key), self._seconds_left()
         )

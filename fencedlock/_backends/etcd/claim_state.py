@@ -39,8 +39,6 @@ class EtcdClaimState:
     due_since: float = 0.0
     """When a keepalive first found that the claimant should send a request, or 0."""
     is_granted: bool = False
-    since: float = 0.0
-    """A local time by which the entry had been tied to the lease of the hold."""
     written_operation: int = 0
     """The last operation of the hold that the server has confirmed."""
     _sent_lease: Lease | None = None
@@ -120,12 +118,11 @@ class EtcdClaimState:
         self.polled_at = now
         self.due_since = (self.due_since or now) if is_due else 0.0
 
-    def record_grant(self, entry: Entry, successor: Entry | None, now: float) -> None:
+    def record_grant(self, entry: Entry, successor: Entry | None) -> None:
         """Record that the claim holds the lock with this entry."""
         self.key = entry.key
         self.entry = entry
         self.successor = successor
-        self.since = now
         self.is_granted = True
 
     def begin_write(self, lease: Lease) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -148,8 +148,6 @@ class Renewal(NamedTuple):
     """The local time from which the new term counts."""
     seconds: int
     """The length of the new term. 0 if the lease is gone."""
-    keys: Sequence[bytes] | None
-    """The keys that are tied to the lease, or None if they could not be read."""
 
 
 class LeaseGoneError(BackendError):
@@ -322,20 +320,28 @@ class Connections:
         """
         probe = messages().RangeRequest(key=read_key, count_only=True)
         request = messages().LeaseKeepAliveRequest(ID=lease_id)
-        ttl_request = messages().LeaseTimeToLiveRequest(ID=lease_id, keys=True)
 
         def attempt(index: int, seconds: float) -> Renewal:
             asked_at = now_seconds()
-            give_up_at = asked_at + seconds
-            before = self._call_endpoint(index, RANGE, probe, seconds)
-            lasts = self._renewed_seconds(index, request, give_up_at)
-            found = None
-            if lasts:
-                try:
-                    found = self._leases(index, probe, before, [ttl_request], give_up_at)
-                except self._grpc.RpcError:
-                    pass  # the renewal is valid even without the list of keys
-            return Renewal(asked_at, lasts, None if found is None else found[lease_id].keys)
+            self._call_endpoint(index, RANGE, probe, seconds)
+            return Renewal(asked_at, self._renewed_seconds(index, request, asked_at + seconds))
+
+        return self._try_all(attempt, timeout_seconds, 1).response
+
+    def keys_of(self, lease_id: int, read_key: bytes, timeout_seconds: float) -> frozenset[bytes]:
+        """Return the keys that were tied to a lease at some moment during this call.
+
+        The leader responds without consulting the other members. As in :meth:`keep_alive`, a read
+        therefore shows first that it is still the leader. Raises the same errors as :meth:`call`.
+        """
+        probe = messages().RangeRequest(key=read_key, count_only=True)
+        request = messages().LeaseTimeToLiveRequest(ID=lease_id, keys=True)
+
+        def attempt(index: int, seconds: float) -> frozenset[bytes]:
+            give_up_at = now_seconds() + seconds
+            self._call_endpoint(index, RANGE, probe, seconds)
+            lease = self._call_endpoint(index, LEASE_TIME_TO_LIVE, request, _rest(give_up_at))
+            return frozenset(lease.keys)
 
         return self._try_all(attempt, timeout_seconds, 1).response
 

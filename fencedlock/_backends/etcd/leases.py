@@ -45,8 +45,8 @@ timeout of each attempt.
 """
 
 RECENT_FRACTION = 1 / 6
-"""The fraction of a lease after its renewal during which further renewals send no request. All
-locks share the lease, so they would only renew it again.
+"""The fraction of a lease after its renewal during which it is not renewed again. All locks
+share the lease, so their renewals then only check that their entries exist.
 """
 
 MARK_SECONDS = 90 * 24 * 3600
@@ -67,7 +67,7 @@ class Lease:
     the fields.
     """
 
-    __slots__ = ("asked_at", "checked_at", "deadline", "gone", "id", "keys", "length", "seconds")
+    __slots__ = ("asked_at", "deadline", "gone", "id", "length", "seconds")
 
     def __init__(self, lease_id: int, length: int, seconds: int, asked_at: float) -> None:
         self.id: int = lease_id
@@ -81,9 +81,6 @@ class Lease:
         """The local time at which the lease ends."""
         self.gone: bool = False
         """True after the lease has expired by the local clock, or has ended on the server."""
-        self.keys: frozenset[bytes] = frozenset()
-        """The keys that were tied to the lease at ``checked_at``, or a little earlier."""
-        self.checked_at: float = 0.0
 
     def is_recently_renewed(self, now: float) -> bool:
         """Return True if the lease was renewed so recently that it needs no further renewal."""
@@ -166,7 +163,7 @@ class Leases:
         return self._under_mutex(length, timeout_seconds, renew_or_replace)
 
     def renew(self, lease: Lease, timeout_seconds: float) -> None:
-        """Renew this lease, and read which keys are tied to it.
+        """Renew this lease. That does not show which of its keys still exist.
 
         Does nothing if another thread has renewed the lease since this call began. Raises
         BackendError.
@@ -178,6 +175,11 @@ class Leases:
                 self._renew(lease, asked_at + timeout_seconds - now_seconds())
 
         self._under_mutex(lease.length, timeout_seconds, renew)
+
+    def keys_of(self, lease: Lease, timeout_seconds: float) -> frozenset[bytes]:
+        """Read which keys are tied to this lease. Raises BackendError."""
+        read_key = locks_prefix(self._namespace, "")
+        return self._connections.keys_of(lease.id, read_key, timeout_seconds)
 
     def maintain(self, now: float) -> float | None:
         """Revoke the leases that have expired locally. Return when to call this again, or None.
@@ -328,7 +330,7 @@ class Leases:
         self._give_up_if_over(lease)
         if lease.gone:
             return
-        asked_at, seconds, keys = self._connections.keep_alive(
+        asked_at, seconds = self._connections.keep_alive(
             lease.id, locks_prefix(self._namespace, ""), timeout_seconds
         )
         seconds -= self.delay_seconds
@@ -337,6 +339,3 @@ class Leases:
             return
         lease.asked_at = asked_at
         lease.deadline = max(lease.deadline, asked_at + seconds * TRUSTED_FRACTION)
-        if keys is not None:  # otherwise the next renewal reads them again
-            lease.keys = frozenset(keys)
-            lease.checked_at = asked_at

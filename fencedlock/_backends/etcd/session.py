@@ -11,7 +11,6 @@ from fencedlock._backends.etcd.inbox import Inbox
 from fencedlock._backends.etcd.leases import Leases
 from fencedlock._backends.etcd.message_types import TxnResponse
 from fencedlock._backends.etcd.waiter_leases import WaiterLeases
-from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendMisconfiguredError
 
 CLOSING_SECONDS = 1.0
@@ -21,8 +20,8 @@ CLOSING_SECONDS = 1.0
 class EtcdSession:
     """The connections, leases, entry names and inbox of one client.
 
-    Any thread may update :attr:`highest_revision` and :attr:`disconnected_at`, without a mutex. If
-    two threads race, the older value may win, which at worst makes a later check less strict.
+    Any thread may update :attr:`highest_revision`, without a mutex. If two threads race, the older
+    value may win, which at worst makes a later check less strict.
     """
 
     def __init__(
@@ -42,10 +41,6 @@ class EtcdSession:
         self.waiter_leases: Final[WaiterLeases] = WaiterLeases(connections)
         self.names: Final[EntryNames] = EntryNames(self.client)
         self.inbox: Final[Inbox] = Inbox(connections, namespace, self.client)
-        self.disconnected_at: float = 0.0
-        """The local time at which a broken connection was last noticed. A lease that was renewed
-        before that time may be gone.
-        """
         self.highest_revision: int = 0
         """The highest revision of the cluster that this client has seen, or 0 before the first."""
 
@@ -70,13 +65,6 @@ class EtcdSession:
     def inherit(self, parent: EtcdSession) -> None:
         """In a forked child, remember the highest revision that the parent process has seen."""
         self.highest_revision = parent.highest_revision
-
-    def was_disconnected(self) -> bool:
-        """Return True if the connection has broken since the last check, and record the time."""
-        if not self.connections.was_disconnected():
-            return False
-        self.disconnected_at = now_seconds()
-        return True
 
     def maintain(self, now: float) -> float | None:
         """Do the periodic work that is due. Return the local time of the next call, or None."""

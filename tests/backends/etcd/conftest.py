@@ -13,6 +13,7 @@ from fencedlock._backends.etcd.message_types import WatchResponse
 from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._core.claims import Claim
 from fencedlock._core.responses import Waiting
+from tests.support.etcd_proxy import EtcdProxy
 from tests.support.etcd_servers import EtcdCluster, EtcdServer
 from tests.support.fixture_types import NewEtcd
 
@@ -26,6 +27,13 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 def start(server_kind: str, own_server: NewEtcd) -> NewEtcd:
     """A function that starts servers for this test alone."""
     return lambda **settings: own_server(server_kind, **settings)
+
+
+@pytest.fixture
+def wire(backend: EtcdServer) -> Iterator[EtcdProxy]:
+    proxy = backend.proxy()
+    yield proxy
+    proxy.close()
 
 
 @pytest.fixture

@@ -68,10 +68,10 @@ class TestCalls:
             first.header.revision,
             lease.ID,
         )
-        assert [connection.keep_alive(each, b"p/", 10)[1:] for each in (lease.ID, 12345)] == [
-            (60, [b"p/1"]),
-            (0, None),
-        ]
+        assert connection.keep_alive(lease.ID, b"p/", 10).seconds == 60
+        assert connection.keys_of(lease.ID, b"p/", 10) == {b"p/1"}
+        assert connection.keep_alive(12345, b"p/", 10).seconds == 0
+        assert connection.keys_of(12345, b"p/", 10) == set()
         connection.call(wire.LEASE_REVOKE, M.LeaseRevokeRequest(ID=lease.ID), 10)
         assert connection.call(wire.RANGE, M.RangeRequest(key=b"p/1"), 10).count == 0
 

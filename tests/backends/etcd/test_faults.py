@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -20,13 +19,6 @@ from tests.support.etcd_servers import EtcdServer, any_etcd
 from tests.support.fixture_types import Connect, NewContender, NewEtcd
 from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 from tests.support.waiting import eventually
-
-
-@pytest.fixture
-def wire(backend: EtcdServer) -> Iterator[EtcdProxy]:
-    proxy = backend.proxy()
-    yield proxy
-    proxy.close()
 
 
 @pytest.fixture
