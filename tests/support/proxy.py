@@ -8,6 +8,8 @@ client). If it returns bytes, these are the reply, and the server gets no reques
 
 ``reply_rule`` does the same for replies of the server. ``SPLIT`` passes the first bytes on and
 keeps the others until :meth:`Proxy.deliver_replies`.
+
+``round_trip_seconds`` makes the server a distant one. That works for any protocol, including gRPC.
 """
 
 from __future__ import annotations
@@ -15,8 +17,10 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from functools import partial
+from queue import SimpleQueue
 
 from fencedlock._backends.redis.scripts import Script, scripts_of
 
@@ -40,6 +44,8 @@ class Proxy:
         self.port = self._listener.getsockname()[1]
         self.rule: Rule = lambda request: None
         self.reply_rule: Rule = lambda reply: None
+        self.round_trip_seconds = 0.0
+        """All bytes are under way for half of this time. Their order and throughput are kept."""
         self.requests: list[bytes] = []
         self.held: list[tuple[socket.socket, bytes]] = []
         self.held_replies: list[tuple[socket.socket, bytes]] = []
@@ -140,10 +146,26 @@ class Proxy:
                     target=self._pump_replies, args=(client, server), daemon=True
                 ).start()
 
+    def _arrivals(self, source: socket.socket) -> Iterator[bytes]:
+        """Yield what a socket receives, half a round trip later. Its end is delayed as well."""
+        while (chunk := source.recv(1 << 20)) and not self.round_trip_seconds:
+            yield chunk
+        if not self.round_trip_seconds and not chunk:
+            return
+        under_way: SimpleQueue[tuple[float, bytes]] = SimpleQueue()
+        # Another thread goes on reading, so that the delays of successive chunks do not add up.
+        threading.Thread(target=_read_ahead, args=(source, chunk, under_way), daemon=True).start()
+        while True:
+            sent_at, chunk = under_way.get()
+            time.sleep(max(0.0, sent_at + self.round_trip_seconds / 2 - time.monotonic()))
+            if not chunk:
+                return
+            yield chunk
+
     def _pump_requests(self, client: socket.socket, server: socket.socket) -> None:
         keep = False
         with contextlib.suppress(OSError):
-            while request := client.recv(1 << 20):
+            for request in self._arrivals(client):
                 if client in self._forgotten or (keep and request == self.goodbye):
                     continue
                 fate = self.rule(request)
@@ -169,7 +191,7 @@ class Proxy:
 
     def _pump_replies(self, client: socket.socket, server: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            while reply := server.recv(1 << 20):
+            for reply in self._arrivals(server):
                 if client in self._forgotten:
                     continue
                 fate = self.reply_rule(reply)
@@ -187,6 +209,17 @@ class Proxy:
                     client.sendall(reply)
         if server not in self._deaf:
             hang_up(client)
+
+
+def _read_ahead(
+    source: socket.socket, chunk: bytes, under_way: SimpleQueue[tuple[float, bytes]]
+) -> None:
+    """Queue this chunk and all later ones with their times. An empty chunk marks the end."""
+    with contextlib.suppress(OSError):
+        while chunk:
+            under_way.put((time.monotonic(), chunk))
+            chunk = source.recv(1 << 20)
+    under_way.put((time.monotonic(), b""))
 
 
 def hang_up(end: socket.socket) -> None:
