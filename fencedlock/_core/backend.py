@@ -173,6 +173,14 @@ class Backend(ABC):
         """
         return None
 
+    def group_of(self, target: Claim | Hold) -> Hashable:
+        """Identify the renewals or keepalives that are sent together with this one, without I/O.
+
+        The heartbeat sends the group None itself. Every other group is sent by a thread of its own,
+        so that it does not delay the others.
+        """
+        return self.server_of(target.bound)
+
     def forgets_at(self, target: Claim | Hold, since: float) -> float:
         """Return the local time by which the server forgets the target without a request.
 

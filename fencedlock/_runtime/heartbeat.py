@@ -37,8 +37,6 @@ from fencedlock._runtime.scheduler import (
     CloseClient,
     Mail,
     Scheduler,
-    expiry_of,
-    first_expiry,
 )
 from fencedlock._runtime.takeover import LivenessMonitor
 from fencedlock._runtime.withdrawing import displace, give_up
@@ -80,7 +78,7 @@ class Heartbeat:
         self._overdue: set[Hold | Claim] = set()
         """The targets that are due, but have not fitted into a round trip yet.
 
-        It stays empty for backends with several servers, whose requests run in other threads.
+        It stays empty for backends whose requests run in other threads.
         """
 
     def run(self) -> None:
@@ -120,8 +118,8 @@ class Heartbeat:
         self._verify_if_disconnected()
         now = now_seconds()
         due = self._most_urgent(self._scheduler.take_due(now))
-        self._send_by_server(self._renew, [each for each in due if isinstance(each, Hold)])
-        self._send_by_server(self._keep_alive, [each for each in due if isinstance(each, Claim)])
+        self._send_by_group(self._renew, [each for each in due if isinstance(each, Hold)])
+        self._send_by_group(self._keep_alive, [each for each in due if isinstance(each, Claim)])
         self._retry_cleanups()
         if not self._has_checked_settings:
             self._has_checked_settings = True
@@ -140,7 +138,7 @@ class Heartbeat:
             return due
         overdue = self._overdue
         overdue.update(due)
-        urgent = heapq.nsmallest(most, overdue, key=expiry_of)
+        urgent = heapq.nsmallest(most, overdue, key=_expiry_of)
         overdue.difference_update(urgent)
         return urgent
 
@@ -206,27 +204,27 @@ class Heartbeat:
 
     # --- renewals and keepalives
 
-    def _send_by_server(self, send: Callable[[list[_Target]], None], due: list[_Target]) -> None:
-        """Call ``send`` once for each server, with the targets of that server."""
-        by_server: dict[Hashable, list[_Target]] = defaultdict(list)
+    def _send_by_group(self, send: Callable[[list[_Target]], None], due: list[_Target]) -> None:
+        """Call ``send`` once for each group of targets. See ``Backend.group_of``."""
+        by_group: dict[Hashable, list[_Target]] = defaultdict(list)
         for target in due:
-            by_server[self._state.backend.server_of(target.bound)].append(target)
-        for server, targets in by_server.items():
-            if server is not None:
+            by_group[self._state.backend.group_of(target)].append(target)
+        for group, targets in by_group.items():
+            if group is not None:
                 # The loop continues during the request. A target whose interval is zero would be
                 # due in every round until the response arrives, and would start a thread each time.
                 for target in targets:
                     self._scheduler.repeat(target, _usual_interval_seconds(target))
-            self._run_for(server, partial(self._send_or_reschedule, send, targets))
+            self._run_for(group, partial(self._send_or_reschedule, send, targets))
 
-    def _run_for(self, server: Hashable, work: Callable[[], None]) -> None:
-        """Do work that waits for a server. With several servers, it gets a thread of its own."""
+    def _run_for(self, group: Hashable, work: Callable[[], None]) -> None:
+        """Do work that waits for a server. Unless its group is None, it gets its own thread."""
 
         def work_and_wake() -> None:
             work()
             self._scheduler.wake()
 
-        if server is not None:
+        if group is not None:
             with suppress(RuntimeError):  # the system cannot start another thread
                 Worker(work_and_wake, "fencedlock-heartbeat").start()
                 return
@@ -309,17 +307,18 @@ class Heartbeat:
     # --- timeouts
 
     def _timeout_seconds(self, targets: Sequence[Hold | Claim], lease_seconds: float) -> float:
-        """Return the timeout for renewing these targets, which are on one server.
+        """Return the timeout for renewing these targets, which are in one group.
 
-        It is at most half of the time that is left of the most urgent lease that waits for the
-        request. With a single server, all leases do. With several, a lease that runs out on a
-        silent server must not shorten the timeouts for the others.
+        It is at most half of the time that is left of the most urgent hold that waits for the
+        request. If this thread sends the request, all holds do. Waiters never shorten a timeout,
+        because a held lock matters more than a place in a queue.
         """
         now = now_seconds()
-        if self._state.backend.server_of(targets[0].bound) is None:
-            expiry = self._scheduler.next_expiry(now)
+        if self._state.backend.group_of(targets[0]) is None:
+            holds = self._scheduler.next_holds()
         else:
-            expiry = first_expiry(targets, now)
+            holds = [each for each in targets if isinstance(each, Hold)]
+        expiry = min([hold.deadline for hold in holds if hold.deadline > now], default=math.inf)
         affordable = max(MIN_REQUEST_SECONDS, (expiry - now) / 2)
         return min(self._state.request_seconds(lease_seconds), affordable)
 
@@ -334,3 +333,8 @@ def _usual_interval_seconds(target: Hold | Claim) -> float:
     if isinstance(target, Hold):
         return target.renewal_interval_seconds
     return target.keepalive_interval_seconds
+
+
+def _expiry_of(target: Hold | Claim) -> float:
+    """Return when a hold or a waiting claim expires without a renewal or a keepalive."""
+    return target.deadline if isinstance(target, Hold) else target.alive_until

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -364,9 +364,8 @@ class Scheduler:
         if check_at is not None and now < check_at:
             return False
         self._connection_check_at = None  # first, so that a hold that begins now sets it again
-        with self._mutex:
-            if not self._schedules.has_expiring_hold():
-                return False
+        if not self.next_holds():
+            return False
         self._connection_check_at = now + CONNECTION_CHECK_SECONDS
         return True
 
@@ -384,18 +383,7 @@ class Scheduler:
         with self._mutex:
             return self._schedules.next_due()
 
-    def next_expiry(self, now: float) -> float:
-        """Return the earliest future expiry among the holds and claims that are due next."""
+    def next_holds(self) -> list[Hold]:
+        """Return the hold that is due next for each interval, ignoring those that never expire."""
         with self._mutex:
-            targets = self._schedules.next_targets()
-        return first_expiry(targets, now)
-
-
-def first_expiry(targets: Iterable[Hold | Claim], now: float) -> float:
-    """Return the earliest future expiry among these holds and claims, or infinity."""
-    return min([end for end in map(expiry_of, targets) if end > now], default=math.inf)
-
-
-def expiry_of(target: Hold | Claim) -> float:
-    """Return when a hold or a waiting claim expires without a renewal or a keepalive."""
-    return target.deadline if isinstance(target, Hold) else target.alive_until
+            return self._schedules.next_expiring_holds()

@@ -76,26 +76,25 @@ class Schedules(Generic[_Target]):
         queued = [target for queue in list(self._queues.values()) for target in list(queue)]
         return newcomers + queued
 
-    def has_expiring_hold(self) -> bool:
-        """Return True if one of the targets is a hold whose lease can end."""
+    def next_expiring_holds(self) -> list[Hold]:
+        """Return, for each interval, the first target that is a hold whose lease can end."""
         self._settle()
+        holds: list[Hold] = []
         for queue in self._queues.values():
             for target in queue:
                 if isinstance(target, Hold) and target.deadline != math.inf:
-                    return True
-        return False
+                    holds.append(target)
+                    break
+        return holds
 
-    def next_targets(self) -> dict[_Target, float]:
-        """Return the first target of each interval, with its due time."""
+    def next_due(self) -> float:
+        """Return when the next target is due, or infinity if there is none."""
         self._settle()
         unused = [interval for interval, queue in self._queues.items() if not queue]
         for interval in unused:
             del self._queues[interval]
-        return dict([next(iter(queue.items())) for queue in self._queues.values()])
-
-    def next_due(self) -> float:
-        """Return when the next target is due, or infinity if there is none."""
-        return min(self.next_targets().values(), default=math.inf)
+        firsts = [next(iter(queue.values())) for queue in self._queues.values()]
+        return min(firsts, default=math.inf)
 
     def take_due(self, now: float) -> list[_Target]:
         """Return the targets that are due, and schedule each of them again after its interval."""

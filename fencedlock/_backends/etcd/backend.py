@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Final
 
@@ -12,7 +12,7 @@ from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
 from fencedlock._backends.etcd.diagnose import EtcdDiagnosis
 from fencedlock._backends.etcd.keys import after, lock_keys, locks_prefix, name_of
-from fencedlock._backends.etcd.leases import Lease
+from fencedlock._backends.etcd.leases import Lease, Leases
 from fencedlock._backends.etcd.lock import EtcdLock, lock_of
 from fencedlock._backends.etcd.messages import MAX_OPERATIONS, messages
 from fencedlock._backends.etcd.session import EtcdSession
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 _PAGE = 1000
 """The number of keys that one request of :meth:`EtcdBackend.lock_names` reads."""
+
+_FEW_HOLDS = 2
+"""Reading this many entries takes no more round trips than listing the keys of their lease."""
 
 
 class EtcdBackend(Backend):
@@ -72,6 +75,10 @@ class EtcdBackend(Backend):
     ) -> list[RenewResponse | Exception]:
         round_ = _Round(self.session, holds, timeout_seconds)
         return [round_.response_or_error(hold, exact=exact) for hold in holds]
+
+    def group_of(self, target: Claim | Hold) -> Hashable:
+        # Each lease takes several round trips. One after another, they could outlast a lease.
+        return Leases.length(target.lease_seconds) if isinstance(target, Hold) else "waiters"
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         some = holds[:MAX_OPERATIONS]
@@ -181,7 +188,8 @@ class _Round:
 
     def __init__(self, session: EtcdSession, holds: Sequence[Hold], timeout_seconds: float) -> None:
         self._session = session
-        self._give_up_at = now_seconds() + timeout_seconds
+        self._began_at = now_seconds()
+        self._give_up_at = self._began_at + timeout_seconds
         self._hold_counts = Counter([claim_state_of(hold).lease for hold in holds])
         self._keys: dict[Lease, frozenset[bytes]] = {}
         self._failed: dict[Lease, FencedLockError] = {}
@@ -209,24 +217,26 @@ class _Round:
         changes_length = lease.length != leases.length(update.lease_seconds)
         if changes_length:
             lease = leases.obtain(update.lease_seconds, self._seconds_left())
+        is_found = False
         if not (exact or changes_length):
-            self._refresh(lease)
+            is_found = self._refresh(lease, state.key)
         elif lease.asked_at < asked_at:
             leases.renew(lease, self._seconds_left())
         if update.operation == state.written_operation:
-            ours = self._still_exists(hold)
+            ours = is_found or self._still_exists(hold)
         else:
             ours = not lease.gone and lock_of(hold).write(hold, update, lease, self._seconds_left())
         # The deadline is that of the lease to which the key is known to be tied.
         return Renewed(state.lease.deadline) if ours else NotOurs()
 
-    def _refresh(self, lease: Lease) -> None:
+    def _refresh(self, lease: Lease, key: bytes) -> bool:
+        """Renew the lease if it needs that. Return True if doing so has found this key."""
         if lease in self._failed:
             raise self._failed[lease]
-        if lease in self._keys or lease.is_recently_renewed(now_seconds()):
-            return
+        if lease.is_recently_renewed(self._began_at):
+            return False
         try:
-            self._session.leases.renew(lease, self._seconds_left())
+            return self._session.leases.renew(lease, self._seconds_left(), key)
         except FencedLockError as error:
             self._failed[lease] = error
             raise
@@ -247,7 +257,7 @@ class _Round:
         lease = state.lease
         if lease.gone:
             return False
-        if self._hold_counts[lease] > 1 and key in self._keys_of(lease):
+        if self._hold_counts[lease] > _FEW_HOLDS and key in self._keys_of(lease):
             return True
         # A key that is missing from the list may have been moved to this lease during the round.
         response = self._session.connections.call(

@@ -33,6 +33,7 @@ from fencedlock._backends.etcd.message_types import (
     TimeToLiveResponse,
 )
 from fencedlock._backends.etcd.messages import messages
+from fencedlock._backends.etcd.round_trips import MIN_TRY_SECONDS, RoundTrips
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._core.failures import as_final, is_final, record_attempt
 from fencedlock._core.passwords import Password
@@ -73,9 +74,6 @@ _BUSY: Final = re.compile(
     "too many requests|context (deadline exceeded|canceled)|request timed out|leader changed"
 )
 
-MIN_TRY_SECONDS = 0.1
-"""The shortest timeout of one attempt. With less time left, a failed call is not retried."""
-
 STALE_SECONDS = 1.0
 """The idle time after which a NAT or a load balancer may have silently dropped a connection."""
 
@@ -84,8 +82,8 @@ PROBE_SECONDS = 0.5
 a new connection.
 """
 
-RENEWAL_SECONDS = 0.5
-"""The minimum age of a channel before it may be replaced by a new channel."""
+PROXY_DELAY_SECONDS = 0.5
+"""How long etcd's ``grpc-proxy`` may hold back the renewal of a lease."""
 
 RETIREMENT_SECONDS = 10.0
 """How long a replaced channel stays open, because other threads may still have calls on it."""
@@ -136,11 +134,6 @@ MEMBER_LIST = Method("Cluster", "MemberList")
 STATUS = Method("Maintenance", "Status")
 
 
-def _rest(give_up_at: float) -> float:
-    """Return the timeout for the next of several calls that together make up one attempt."""
-    return max(MIN_TRY_SECONDS, give_up_at - now_seconds())
-
-
 class Renewal(NamedTuple):
     """The result of renewing a lease."""
 
@@ -148,6 +141,8 @@ class Renewal(NamedTuple):
     """The local time from which the new term counts."""
     seconds: int
     """The length of the new term. 0 if the lease is gone."""
+    found_key: bool
+    """True if the key that was read before the renewal existed."""
 
 
 class LeaseGoneError(BackendError):
@@ -233,6 +228,7 @@ class Connections:
     def __init__(self, settings: Settings, contact: Contact | None = None) -> None:
         self._settings = settings
         self._contact = contact or Contact(is_made=True)
+        self.round_trips: Final[RoundTrips] = RoundTrips()
         self._refusing: set[int] = set()
         """Until contact is made, the endpoints whose last failure suggests a wrong address."""
         self._mutex = make_mutex()
@@ -323,8 +319,9 @@ class Connections:
 
         def attempt(index: int, seconds: float) -> Renewal:
             asked_at = now_seconds()
-            self._call_endpoint(index, RANGE, probe, seconds)
-            return Renewal(asked_at, self._renewed_seconds(index, request, asked_at + seconds))
+            found = self._call_endpoint(index, RANGE, probe, seconds)
+            term_seconds = self._renewed_seconds(index, request, asked_at + seconds)
+            return Renewal(asked_at, term_seconds, found.count > 0)
 
         return self._try_all(attempt, timeout_seconds, 1).response
 
@@ -340,7 +337,7 @@ class Connections:
         def attempt(index: int, seconds: float) -> frozenset[bytes]:
             give_up_at = now_seconds() + seconds
             self._call_endpoint(index, RANGE, probe, seconds)
-            lease = self._call_endpoint(index, LEASE_TIME_TO_LIVE, request, _rest(give_up_at))
+            lease = self._call_endpoint(index, LEASE_TIME_TO_LIVE, request, self._rest(give_up_at))
             return frozenset(lease.keys)
 
         return self._try_all(attempt, timeout_seconds, 1).response
@@ -367,7 +364,9 @@ class Connections:
         if index not in self._proxies:
             try:
                 return int(
-                    self._call_endpoint(index, LEASE_KEEP_ALIVE, request, _rest(give_up_at)).TTL
+                    self._call_endpoint(
+                        index, LEASE_KEEP_ALIVE, request, self._rest(give_up_at)
+                    ).TTL
                 )
             except self._grpc.RpcError as error:
                 if error.details() != "context canceled":
@@ -377,8 +376,9 @@ class Connections:
         requests.put(request.SerializeToString())
         with self._mutex:
             call = self._channel(index).stream_stream(LEASE_KEEP_ALIVE.path)
+        seconds = self.round_trips.timeout(give_up_at, delay_seconds=PROXY_DELAY_SECONDS)
         try:
-            bodies = call(iter(requests.get, None), _rest(give_up_at), self._metadata())
+            bodies = call(iter(requests.get, None), seconds, self._metadata())
             return int(LEASE_KEEP_ALIVE.response.FromString(next(bodies, b"")).TTL)
         finally:
             requests.put(None)
@@ -399,7 +399,7 @@ class Connections:
         def attempt(index: int, seconds: float) -> RangeWithLeases:
             give_up_at = now_seconds() + seconds
             while True:
-                response = self._call_endpoint(index, RANGE, request, _rest(give_up_at))
+                response = self._call_endpoint(index, RANGE, request, self._rest(give_up_at))
                 ttl_requests = [
                     classes.LeaseTimeToLiveRequest(ID=each) for each in leases_of(response)
                 ]
@@ -428,12 +428,12 @@ class Connections:
         """
         found = {
             ttl_request.ID: self._call_endpoint(
-                index, LEASE_TIME_TO_LIVE, ttl_request, _rest(give_up_at)
+                index, LEASE_TIME_TO_LIVE, ttl_request, self._rest(give_up_at)
             )
             for ttl_request in ttl_requests
         }
         if found:
-            after = self._call_endpoint(index, RANGE, probe, _rest(give_up_at))
+            after = self._call_endpoint(index, RANGE, probe, self._rest(give_up_at))
             if after.header.raft_term != before.header.raft_term:
                 return None
         return found
@@ -517,9 +517,10 @@ class Connections:
             try:
                 gate.admit(visit, give_up_at)
                 now = now_seconds()
-                seconds = max(MIN_TRY_SECONDS, (give_up_at - now) / tries)
-                if seconds > PROBE_SECONDS and now - self._used_at.get(index, now) > STALE_SECONDS:
-                    seconds = PROBE_SECONDS
+                seconds = self.round_trips.timeout(give_up_at, tries)
+                probe_seconds = max(PROBE_SECONDS, self.round_trips.call_seconds)
+                if seconds > probe_seconds and now - self._used_at.get(index, now) > STALE_SECONDS:
+                    seconds = probe_seconds
                     is_probe = True
                 auth_token = self._authenticated(index, seconds)
                 sent += 1
@@ -541,6 +542,10 @@ class Connections:
                     raise BackendUnavailableError("the connection to etcd was closed") from error
             finally:
                 gate.leave(visit, None)
+
+    def _rest(self, give_up_at: float) -> float:
+        """Return the timeout for the next of several calls that together make up one attempt."""
+        return self.round_trips.timeout(give_up_at)
 
     def _has_changed(self, error: _RpcError, auth_token: str | None, forks: int) -> bool:
         """Return True if the call failed because of an expired token or a fork.
@@ -587,10 +592,10 @@ class Connections:
         def log_in() -> str | None:
             if self._auth_token is None:  # otherwise another thread has logged in meanwhile
                 request = messages().AuthenticateRequest(
-                    name=self._settings.user, password=self._password(_rest(give_up_at))
+                    name=self._settings.user, password=self._password(self._rest(give_up_at))
                 )
                 self._auth_token = self._call_endpoint(
-                    index, AUTHENTICATE, request, _rest(give_up_at), metadata=()
+                    index, AUTHENTICATE, request, self._rest(give_up_at), metadata=()
                 ).token
             return self._auth_token
 
@@ -675,6 +680,7 @@ class Connections:
         exception from a signal handler for a malformed message.
         """
         call = self._callable(index, method)
+        sent_at = now_seconds()
         try:
             body = call(
                 request.SerializeToString(),
@@ -688,6 +694,7 @@ class Connections:
             if not isinstance(error, ValueError) or raised_by_handler(error) is not None:
                 core.record_interrupted_call()
             raise
+        self.round_trips.responded(now_seconds() - sent_at)
         return method.response.FromString(body)
 
     def _callable(self, index: int, method: Method) -> Callable[..., Any]:
@@ -728,12 +735,13 @@ class Connections:
 
         The new channel resolves the host name, reads the certificates and connects again.
         """
+        self.round_trips.failed()
         with self._mutex:
             self._has_failed = True
             now = now_seconds()
             if (
                 index not in self._channels
-                or now - self._opened_at.get(index, now) < RENEWAL_SECONDS
+                or now - self._opened_at.get(index, now) < self.round_trips.connect_seconds
             ):
                 return
             self._retired.append(_Retired(now, self._channels.pop(index)))

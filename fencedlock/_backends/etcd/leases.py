@@ -40,9 +40,7 @@ MIN_FRACTION = 2 / 3
 """The fraction of a lease that must remain for the lease to be used for a grant."""
 
 END_SECONDS = 0.25
-"""The interval between attempts to revoke a lease that has expired by the local clock, and also the
-timeout of each attempt.
-"""
+"""The interval between attempts to revoke a lease that has expired by the local clock."""
 
 RECENT_FRACTION = 1 / 6
 """The fraction of a lease after its renewal during which it is not renewed again. All locks
@@ -162,19 +160,20 @@ class Leases:
 
         return self._under_mutex(length, timeout_seconds, renew_or_replace)
 
-    def renew(self, lease: Lease, timeout_seconds: float) -> None:
-        """Renew this lease. That does not show which of its keys still exist.
+    def renew(self, lease: Lease, timeout_seconds: float, key: bytes = b"") -> bool:
+        """Renew this lease, unless another thread has done so since this call began.
 
-        Does nothing if another thread has renewed the lease since this call began. Raises
-        BackendError.
+        A renewal has to read some key, so it can check ``key`` without a further request. Return
+        True if it has found that key. False proves nothing. Raises BackendError.
         """
         asked_at = now_seconds()
 
-        def renew() -> None:
-            if lease.asked_at < asked_at:
-                self._renew(lease, asked_at + timeout_seconds - now_seconds())
+        def renew() -> bool:
+            if lease.asked_at >= asked_at:
+                return False
+            return self._renew(lease, asked_at + timeout_seconds - now_seconds(), key)
 
-        self._under_mutex(lease.length, timeout_seconds, renew)
+        return self._under_mutex(lease.length, timeout_seconds, renew)
 
     def keys_of(self, lease: Lease, timeout_seconds: float) -> frozenset[bytes]:
         """Read which keys are tied to this lease. Raises BackendError."""
@@ -194,7 +193,7 @@ class Leases:
         unended = self._unended  # revoke_all may replace the list in the meantime
         while unended and now >= self._end_at:
             try:
-                self._revoke(unended[0].id, END_SECONDS)
+                self._revoke(unended[0].id, self._revocation_seconds())
             except BackendUnavailableError:
                 self._end_at = now_seconds() + END_SECONDS
             else:
@@ -205,6 +204,12 @@ class Leases:
             if not lease.gone
         ]
         return min([*due, self._end_at] if self._unended else due, default=None)
+
+    def _revocation_seconds(self) -> float:
+        """Return a timeout that suits the link, but does not outlast a lease that is in use."""
+        deadlines = [lease.deadline for lease in list(self._by_length.values()) if not lease.gone]
+        affordable = (min(deadlines, default=math.inf) - now_seconds()) / 2
+        return max(END_SECONDS, min(self._connections.round_trips.call_seconds, affordable))
 
     def give_up_if_over(self, lease: Lease) -> bool:
         """Give up a lease whose local deadline has passed.
@@ -309,6 +314,8 @@ class Leases:
         self, length: int, timeout_seconds: float, action: Callable[[], _Result]
     ) -> _Result:
         mutex = self._mutexes.setdefault(length, make_mutex())
+        if timeout_seconds:  # the other thread's renewal takes its time on a slow link
+            timeout_seconds = self._connections.round_trips.timeout(now_seconds() + timeout_seconds)
         return call_under(mutex, timeout_seconds, "the renewal of a shared lease", action)
 
     def _grant(self, length: int, timeout_seconds: float) -> Lease:
@@ -324,18 +331,18 @@ class Leases:
             raise BackendUnavailableError("the connection to etcd is closed")
         return response
 
-    def _renew(self, lease: Lease, timeout_seconds: float) -> None:
+    def _renew(self, lease: Lease, timeout_seconds: float, key: bytes = b"") -> bool:
         # After its local deadline the lease counts as gone, even if the server still has it.
         # Renewing it would keep locks that their holders have given up.
         self._give_up_if_over(lease)
         if lease.gone:
-            return
-        asked_at, seconds = self._connections.keep_alive(
-            lease.id, locks_prefix(self._namespace, ""), timeout_seconds
-        )
-        seconds -= self.delay_seconds
+            return False
+        read_key = key or locks_prefix(self._namespace, "")
+        renewal = self._connections.keep_alive(lease.id, read_key, timeout_seconds)
+        seconds = renewal.seconds - self.delay_seconds
         if seconds <= 0:
             lease.gone = True
-            return
-        lease.asked_at = asked_at
-        lease.deadline = max(lease.deadline, asked_at + seconds * TRUSTED_FRACTION)
+            return False
+        lease.asked_at = renewal.asked_at
+        lease.deadline = max(lease.deadline, renewal.asked_at + seconds * TRUSTED_FRACTION)
+        return renewal.found_key

@@ -46,7 +46,8 @@ def keep_alive(
     """
     # After the end of the lease, a response from a silent member would be useless.
     give_up_at = now_seconds() + min(timeout_seconds, WAITER_TTL_SECONDS)
-    leases = [session.waiter_leases.obtain(each, give_up_at) for each in claims]
+    # All claims have the same sender, which is the heartbeat or an event loop.
+    lease = session.waiter_leases.obtain(claims[0], give_up_at)
     # Renewing the leases for holds now keeps that request out of the hand-off.
     for seconds in {each.lease_seconds for each in claims}:
         session.leases.obtain(seconds, give_up_at - now_seconds())
@@ -61,7 +62,7 @@ def keep_alive(
     joined = {own for claim, own in ranges.items() if own_entry(claim, queues[own])}
     admitted = {own: {each.value.owner for each in queues[own].admitted()} for own in joined}
     responses: list[ClaimResponse] = []
-    for claim, lease in zip(claims, leases, strict=True):
+    for claim in claims:
         is_due = False
         if claim in ranges:
             queue = queues[ranges[claim]]

@@ -1,0 +1,104 @@
+"""A distant etcd is an ordinary deployment, and waiting for a lock never costs a held one."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from fencedlock._api.handle import handle_of
+from fencedlock._backends.etcd import polling
+from fencedlock._backends.etcd.round_trips import MIN_TRY_SECONDS, RoundTrips
+from fencedlock._core.claims import Hold
+from fencedlock._platform.clock import now_seconds
+from tests.support.contenders import visit
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect
+from tests.support.proxy import Proxy
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+def distant_url(backend: EtcdServer) -> Iterator[str]:
+    """Three endpoints, each with round trips of 300 ms."""
+    links = [Proxy(backend.port) for _ in range(3)]
+    for link in links:
+        link.round_trip_seconds = 0.3
+    yield "etcd://" + ",".join(f"127.0.0.1:{link.port}" for link in links)
+    for link in links:
+        link.close()
+
+
+def wait_for_renewal(hold: Hold) -> None:
+    deadline = hold.deadline
+    eventually(lambda: hold.deadline > deadline or not hold.remaining(now_seconds()))
+    assert hold.remaining(now_seconds()), "the lock was lost"
+
+
+@pytest.mark.slow
+def test_a_distant_client_keeps_its_locks_while_it_waits_for_another(
+    backend: EtcdServer, distant_url: str, connect: Connect, name: str
+) -> None:
+    near, far = connect(backend.url), connect(distant_url)
+    first, second = far.Lock(f"{name}/1", ttl=9), far.Lock(f"{name}/2", ttl=10)
+    with ThreadPoolExecutor() as threads:
+        with near.Lock(name), first, second:
+            waiter = threads.submit(visit, far.FairLock(name))
+            eventually(lambda: near.inspect(name).waiters)
+            for _ in range(4):
+                wait_for_renewal(handle_of(first).own_hold())
+        waiter.result(60)
+    far.close()
+
+
+def test_a_timeout_that_is_shorter_than_a_round_trip_is_extended(
+    distant_url: str, connect: Connect
+) -> None:
+    far = connect(distant_url, socket_timeout=60)
+    far.ping()
+    far._state.backend.ping(0.02)
+    assert not far._state.backend.was_disconnected()
+
+
+def test_a_timeout_is_not_extended_after_a_failure() -> None:
+    round_trips = RoundTrips()
+    round_trips.responded(0.3)
+    assert round_trips.timeout(now_seconds()) == 0.6
+    round_trips.failed()
+    assert round_trips.timeout(now_seconds()) == MIN_TRY_SECONDS
+    assert round_trips.timeout(now_seconds() + 100, tries=1000) == 0.6
+
+
+def test_a_single_slow_call_does_not_extend_timeouts() -> None:
+    round_trips = RoundTrips()
+    round_trips.responded(0.001)
+    round_trips.responded(3.0)
+    assert round_trips.timeout(now_seconds()) == MIN_TRY_SECONDS
+
+
+def test_a_slow_poll_does_not_delay_a_renewal(
+    backend: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_polling, may_continue = threading.Event(), threading.Event()
+    keep_alive = polling.keep_alive
+
+    def slow_poll(*arguments: Any) -> Any:
+        is_polling.set()
+        may_continue.wait(60)
+        return keep_alive(*arguments)
+
+    monkeypatch.setattr(polling, "keep_alive", slow_poll)
+    client = connect(backend.url)
+    held = client.Lock(f"{name}/held", ttl=6)
+    with ThreadPoolExecutor() as threads:
+        with connect(backend.url).Lock(name), held:
+            waiter = threads.submit(visit, client.FairLock(name))
+            try:
+                assert is_polling.wait(60)
+                wait_for_renewal(handle_of(held).own_hold())
+            finally:
+                may_continue.set()
+        waiter.result(60)
