@@ -12,6 +12,7 @@ After a join without a response, the client writes that key before it does anyth
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 
 from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.connections import LeaseGoneError
@@ -142,7 +143,8 @@ class ClaimRequest:
         if self._claim.shared is None:
             self._state.waits_behind(queue.key_at(ahead - 1))
         position = max(0, ahead - len(queue.holders))
-        return waiting(is_notified=self._session.inbox.is_open, position=position)
+        response = waiting(is_notified=self._session.inbox.is_open, position=position)
+        return replace(response, asked_at=lease.renewed_at)  # determines the first keepalive
 
     # --- transactions
 
@@ -220,7 +222,12 @@ class ClaimRequest:
         return [put(self._state.key, value.encode(), self._state.lease.id), *grouped(marks)]
 
     def _waiter_lease(self) -> WaiterLease:
-        lease = self._session.waiter_leases.obtain(self._claim, self._give_up_at)
+        session = self._session
+        if session.connections.delays_renewals and session.inbox.is_open:
+            # The claimant could not enter during a renewal, so the lock would stand idle.
+            lease = session.waiter_leases.obtain_without_renewal(self._claim, self._give_up_at)
+        else:
+            lease = session.waiter_leases.obtain(self._claim, self._give_up_at)
         self._state.use_waiter_lease(lease)
         return lease
 

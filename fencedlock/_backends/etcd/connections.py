@@ -269,6 +269,11 @@ class Connections:
         """The configured endpoints, each as ``host:port``."""
         return self._settings.endpoints
 
+    @property
+    def delays_renewals(self) -> bool:
+        """True if the endpoint in use is known to be a ``grpc-proxy``, which holds them back."""
+        return self._index in self._proxies
+
     def only_to(self, endpoint: str) -> Connections:
         """Return new connections to a single endpoint. The caller must close them."""
         return Connections(replace(self._settings, endpoints=(endpoint,)))

@@ -76,18 +76,33 @@ class WaiterLeases:
             self._mutex, give_up_at - now_seconds(), "the renewal of a lease", renew_or_replace
         )
 
+    def obtain_without_renewal(self, claim: Claim, give_up_at: float) -> WaiterLease:
+        """Return a lease that lasts until a keepalive has renewed it. Raises BackendError.
+
+        If the current lease is too old for that, it is replaced.
+        """
+
+        def replace() -> WaiterLease:
+            return self.fresh(claim, JOIN_SECONDS) or self._replace(claim, give_up_at)
+
+        return self.fresh(claim, JOIN_SECONDS) or call_under(
+            self._mutex, give_up_at - now_seconds(), "the renewal of a lease", replace
+        )
+
     def _renew(self, claim: Claim, give_up_at: float) -> WaiterLease:
-        sender = client_id_of(claim.id)
-        lease = self._by_sender.get(sender)
+        lease = self._by_sender.get(client_id_of(claim.id))
         now = now_seconds()
         is_usable = lease is not None and not lease.is_over(now)
         if lease and is_usable and self._connections.keep_alive_once(lease.id, give_up_at - now):
             lease.renewed_at = now
             return lease
+        return self._replace(claim, give_up_at)
+
+    def _replace(self, claim: Claim, give_up_at: float) -> WaiterLease:
         now = now_seconds()
         request = messages().LeaseGrantRequest(TTL=WAITER_TTL_SECONDS)
         lease = WaiterLease(self._connections.call(LEASE_GRANT, request, give_up_at - now).ID, now)
         known = self._by_sender.copy()
         in_use = {other: each for other, each in known.items() if not each.is_over(now)}
-        self._by_sender = in_use | {sender: lease}
+        self._by_sender = in_use | {client_id_of(claim.id): lease}
         return lease

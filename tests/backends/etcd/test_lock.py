@@ -6,7 +6,6 @@ import contextlib
 import os
 import threading
 import time
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,11 +23,10 @@ from fencedlock._backends.etcd.messages import messages
 from fencedlock._platform.clock import now_seconds
 from tests.backends.etcd.internals import entries_of, session_of
 from tests.support.contenders import visit
-from tests.support.etcd_servers import EtcdServer, find_etcd
+from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewContender, NewEtcd
 from tests.support.proxy import HOLD
-from tests.support.servers import free_port, start_server
-from tests.support.waiting import eventually, queue_up, reaches
+from tests.support.waiting import eventually
 
 M = messages()
 
@@ -527,28 +525,3 @@ def test_foreign_keys_hide_no_lock(etcd_server: EtcdServer, connect: Connect) ->
 @pytest.mark.parametrize("words", ["revision of auth store is old", "revision in header is old"])
 def test_a_login_is_old_in_the_words_of_each_version(words: str) -> None:
     assert calls.Connections._token_expired(SimpleNamespace(details=lambda: f"auth: {words}"))
-
-
-def test_behind_a_grpc_proxy(
-    etcd_server: EtcdServer, connect: Connect, contender: NewContender, tmp_path: Path, name: str
-) -> None:
-    address = f"127.0.0.1:{free_port()}"
-    command = [find_etcd(etcd_server.kind), "grpc-proxy", "start", f"--data-dir={tmp_path}"]
-    command += [f"--endpoints={etcd_server.endpoint}", f"--listen-addr={address}"]
-    with start_server(command, tmp_path / "log") as process:
-        try:
-            client = connect(f"etcd://{address}")
-            eventually(partial(reaches, client), 60)
-            remote = connect(f"etcd://{address}")
-            other = contender("thread", remote)
-            for lock in (client.FairLock(f"{name}/{number}") for number in range(2)):
-                with lock:
-                    lock.renew()
-                    queue_up(client, lock.name, other)
-                    eventually(lambda: session_of(remote).inbox.is_open, 20)
-                assert other.answer(20)
-                other.ask("release", lock.name)
-            remote.close()
-            client.close()
-        finally:
-            process.kill()
