@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 from operator import attrgetter
 
+from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.waits import acquire_within
 
 
@@ -39,8 +40,8 @@ class Wakeup:
         """End the sleep without setting :attr:`woken`, so that the thread checks its claim."""
         try:
             self._lock.release()
-        except RuntimeError:
-            pass  # the thread is awake, or is about to wake
+        except RuntimeError as error:
+            raise_if_handlers(error)  # otherwise the thread is awake, or is about to wake
         alarm = self.alarm
         if alarm is not None:
             alarm()

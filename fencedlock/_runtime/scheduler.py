@@ -11,21 +11,22 @@ import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import NamedTuple, TypeAlias
 
 from fencedlock._core.backend import Backend
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker, interpreter_ends
+from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.cleanups import Cleanup, Cleanups
 from fencedlock._runtime.owners import Dropped
 from fencedlock._runtime.schedules import Schedules
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
-MAX_SLEEP_SECONDS = 3600.0
-"""The longest sleep of the heartbeat thread when it has nothing to do."""
+MAILBOX_SECONDS = 0.2
+"""The interval at which the sleeping heartbeat thread checks for mail that has not woken it."""
 
 STANDSTILL_SECONDS = 1.0
 """If the heartbeat thread wakes this much too late, the log says that the process stood still."""
@@ -110,13 +111,15 @@ class Scheduler:
         """The holds whose depth has changed, each with the time at which to send it."""
         self.cleanups: Cleanups = Cleanups()
         self._mailbox: SimpleQueue[Mail | None] = SimpleQueue()
-        """None only wakes the thread."""
+        """None only ends the thread's sleep."""
+        self._wakeup = Wakeup()
         self._post = self._mailbox.put
         self.dropped: Callable[[Unwanted], None] = self._post_and_start
         """Has the thread clean up something. It takes no mutex, so destructors may call it.
 
         Once the thread has been started, this is ``SimpleQueue.put`` itself. That is C code, so no
-        signal handler can raise an exception before the message is queued.
+        signal handler can raise an exception before the message is queued. It does not wake the
+        thread, which finds the message within :data:`MAILBOX_SECONDS`.
         """
         self._wake_at = math.inf
         """When the thread plans to wake. Whoever needs it earlier must also send it mail."""
@@ -202,6 +205,7 @@ class Scheduler:
     def wake(self) -> None:
         """Wake the thread now."""
         self._mailbox.put(None)
+        self._wakeup.nudge()
 
     def clean_up(
         self,
@@ -219,11 +223,12 @@ class Scheduler:
         self.cleanups.add(Cleanup(what, action, expires_at), server)
         if not self._worker.running:
             self.start()
-        self._mailbox.put(None)
+        self.wake()
 
     def close_client(self, deadline: Deadline) -> None:
         """Have the thread release everything and end. Destructors may call this."""
         self._mailbox.put(CloseClient(deadline))
+        self.wake()
 
     def _post_and_start(self, mail: Unwanted) -> None:
         """Post mail while the thread has not been started yet."""
@@ -241,7 +246,7 @@ class Scheduler:
         """
         if due < self._wake_at:
             self._wake_at = due
-            self._mailbox.put(None)
+            self.wake()
         if not self._worker.running:
             self.start()
 
@@ -284,7 +289,7 @@ class Scheduler:
         """
         self.stop_by = deadline
         if self._worker.started and not self._worker.is_current():
-            self._mailbox.put(None)
+            self.wake()
             self.wait(deadline)
         else:
             self.cleanups.finish(deadline, self._backend.request_timeout_seconds)
@@ -318,20 +323,21 @@ class Scheduler:
             self._wake_at = due
 
     def sleep(self, receive: Callable[[Mail], object]) -> None:
-        """Sleep until the planned time or until mail arrives, and pass all mail to ``receive``."""
-        seconds = min(MAX_SLEEP_SECONDS, max(0.0, self._wake_at - now_seconds()))
+        """Sleep until the planned time or until mail arrives, and pass all mail to ``receive``.
+
+        The thread must not wait in ``SimpleQueue.get`` with a timeout, because that call can fail
+        to return on CPython 3.11 and 3.12. No lease would be renewed, and no loss reported.
+        """
         # An idle client may be frozen without harm, as serverless platforms do between requests.
         is_idle = self._connection_check_at is None and self.next_due() == math.inf
-        self._sleeps_until = math.inf if is_idle else now_seconds() + seconds
-        with suppress(Empty):
-            try:
-                mail = self._mailbox.get(timeout=seconds)
-            finally:
-                self.log_standstill()
-            while True:
-                if mail is not None:
-                    receive(mail)
-                mail = self._mailbox.get_nowait()
+        self._sleeps_until = math.inf if is_idle else max(now_seconds(), self._wake_at)
+        while self._mailbox.empty() and (seconds := self._wake_at - now_seconds()) > 0:
+            self._wakeup.sleep(min(seconds, MAILBOX_SECONDS))
+        self.log_standstill()
+        while not self._mailbox.empty():
+            mail = self._mailbox.get_nowait()
+            if mail is not None:
+                receive(mail)
 
     def log_standstill(self) -> None:
         """Log once if the thread should have woken long ago. Any thread may call this."""

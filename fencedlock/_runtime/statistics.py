@@ -17,13 +17,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import NamedTuple, Protocol, TypeAlias
 
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import Worker
+from fencedlock._platform.wakeup import Wakeup
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -198,6 +199,7 @@ class Recorder:
             for group in (*self.groups, _DEFAULT_GROUP)
         }
         self._events: SimpleQueue[tuple[contextvars.Context, Event]] = SimpleQueue()
+        self._wakeup = Wakeup()
         self._worker = Worker(self._call_observers, "fencedlock-observers", is_service=False)
 
     # --- recording
@@ -315,15 +317,16 @@ class Recorder:
         kind, _ = self._labels(claim)
         event = Event(claim.bound.name, kind, outcome, seconds, time.time())
         self._events.put((contextvars.copy_context(), event))
+        self._wakeup.nudge()
         with suppress(RuntimeError):  # the system cannot start another thread
             self._worker.start()
 
     def _call_observers(self) -> None:
         while not (self._is_client_gone() and self._events.empty()):
-            try:
-                context, event = self._events.get(timeout=1)
-            except Empty:
+            if self._events.empty():
+                self._wakeup.sleep(1.0)
                 continue
+            context, event = self._events.get_nowait()
             for observer in self._observers:
                 try:
                     context.run(observer, event)

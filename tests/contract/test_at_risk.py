@@ -7,7 +7,7 @@ import pickle
 import threading
 import time
 from collections.abc import Callable
-from queue import SimpleQueue
+from queue import Queue
 from typing import Any
 
 import pytest
@@ -182,7 +182,7 @@ def test_a_failing_callback_does_not_keep_the_next_ones_from_being_called(
 
 
 def test_the_callbacks_of_a_client_receive_the_object_that_acquired(connect: Connect) -> None:
-    told: SimpleQueue[object] = SimpleQueue()
+    told: Queue[object] = Queue()
     client = connect("memory://", on_at_risk=lambda lock, _: told.put(lock), on_safe=told.put)
     rw = client.RWLock("rw")
     with client.Election("election").campaign() as term, client.Semaphore("s").permit() as permit:

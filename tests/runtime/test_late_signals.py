@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
-from queue import SimpleQueue
+from queue import Queue
 from typing import Any, TypeAlias
 
 import pytest
@@ -64,7 +64,7 @@ def assert_runs_handler(monkeypatch: pytest.MonkeyPatch) -> Iterator[Check]:
     def check(
         block: Callable[[], object], is_ready: Callable[[], object] = lambda: True, signals: int = 1
     ) -> None:
-        handled: SimpleQueue[None] = SimpleQueue()
+        handled: Queue[None] = Queue()
         left = signals
 
         def handler(*_: object) -> None:

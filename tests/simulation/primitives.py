@@ -14,7 +14,7 @@ from typing import Any, Self
 import fencedlock._platform.clock
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform import interrupts, threads
-from fencedlock._runtime import blocking, deadlocks, owners
+from fencedlock._runtime import blocking, deadlocks, owners, scheduler
 from tests.simulation.world import Thread, World
 
 WALL_CLOCK_SECONDS = 1_700_000_000.0
@@ -145,13 +145,12 @@ class Queue:
         self._items.append(item)
         self._waiters.wake_all()
 
-    def get(self, timeout: float | None = None) -> Any:
-        until = None if timeout is None else here().now + timeout
+    def empty(self) -> bool:
+        return not self._items
+
+    def get(self) -> Any:
         while not self._items:
-            left = None if until is None else until - here().now
-            if left is not None and left <= 0:
-                raise Empty
-            self._waiters.wait(left)
+            self._waiters.wait(None)
         return self._items.popleft()
 
     def get_nowait(self) -> Any:
@@ -363,6 +362,7 @@ def system_of(*modules: Any) -> Iterator[Patches]:
 
         patches.set(CallerOwned, "owner", staticmethod(current_owner))
         patches.set(blocking, "Wakeup", Wakeup)
+        patches.set(scheduler, "Wakeup", Wakeup)
         patches.set(blocking, "this_thread", ThisThread())
         patches.set(deadlocks, "this_thread", ThisThread())
         for module in library:

@@ -9,7 +9,7 @@ import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 
 import psutil
 import pytest
@@ -54,7 +54,7 @@ class Program:
                 env=os.environ | {"PYTHONPATH": str(ROOT)} | environment,
                 start_new_session=True,  # so that its children can be ended with it
             )
-        self._said: SimpleQueue[str] = SimpleQueue()
+        self._said: Queue[str] = Queue()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import NamedTuple
 
 from fencedlock._backends.contact import Contact
@@ -21,7 +21,7 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import Worker
-from fencedlock._platform.waits import wait_in_slices
+from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -131,17 +131,23 @@ class Sentinels:
 
     def _ask_all(self, timeout_seconds: float = REQUEST_SECONDS) -> _Master:
         responses: SimpleQueue[_Master | Exception] = SimpleQueue()
+        wakeup = Wakeup()
+
+        def ask(client: RedisClient) -> None:
+            responses.put(self._ask(client))
+            wakeup.nudge()
+
         for client in self._clients:
-            Worker(partial(self._ask, client, responses), "fencedlock-sentinel").start()
+            Worker(partial(ask, client), "fencedlock-sentinel").start()
         found: list[_Master] = []
         errors: list[Exception] = []
         give_up_at = now_seconds() + timeout_seconds
         while len(found) + len(errors) < len(self._clients):
-            response = wait_in_slices(
-                partial(_next_response, responses), give_up_at - now_seconds()
-            )
-            if response is None:
+            while responses.empty() and now_seconds() < give_up_at:
+                wakeup.sleep(give_up_at - now_seconds())
+            if responses.empty():
                 break
+            response = responses.get_nowait()
             if isinstance(response, _Master):
                 found.append(response)
                 give_up_at = min(give_up_at, now_seconds() + LAGGARD_SECONDS)
@@ -154,18 +160,17 @@ class Sentinels:
         agreed = len(found) > len(self._clients) // 2 and len(set(found)) == 1
         return self._newest(max(found), agreed=agreed)
 
-    def _ask(self, client: RedisClient, responses: SimpleQueue[_Master | Exception]) -> None:
+    def _ask(self, client: RedisClient) -> _Master | Exception:
         try:
             # During a failover, the leading sentinel reports the new epoch together with the old
             # address. The second command returns the new address.
             epoch = int(client.sentinel_master(self.service_name)["config-epoch"])
             host, port = client.sentinel_get_master_addr_by_name(self.service_name)
-            responses.put(_Master(epoch, (_text(host), int(port))))
+            return _Master(epoch, (_text(host), int(port)))
         except Exception as error:
             if self._contact.is_made:
-                responses.put(error)
-            else:
-                responses.put(Connector(client, self._contact).connecting_error(error))
+                return error
+            return Connector(client, self._contact).connecting_error(error)
         finally:
             self._disconnect_if_closed(client)
 
@@ -274,15 +279,6 @@ class SentinelConnector(Connector):
     @property
     def where(self) -> str:
         return self.sentinels.where
-
-
-def _next_response(
-    responses: SimpleQueue[_Master | Exception], timeout_seconds: float
-) -> _Master | Exception | None:
-    try:
-        return responses.get(timeout=timeout_seconds)
-    except Empty:
-        return None
 
 
 def _master_only(
