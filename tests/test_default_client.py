@@ -23,7 +23,7 @@ from fencedlock._platform.process import CAN_FORK
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock.testing import hold_elsewhere, lose
 from tests.support.fixture_types import ServerOf
-from tests.support.interrupts import Handler, Interrupt, TimeLimit
+from tests.support.interrupts import Handler, Interrupt, TimeLimit, exit_of_statement
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
@@ -347,7 +347,7 @@ def test_the_new_client_releases_after_a_dropped_exit(
 ) -> None:
     lock = LOCKS[kind](fencedlock, name)
     old = configure()
-    exit_ = lock.__exit__
+    exit_ = exit_of_statement(lock)
     old.close()
     new = configure()
     lock.__enter__()

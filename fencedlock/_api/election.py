@@ -131,7 +131,7 @@ class Term(BaseTerm, ObjectOwnedLock):
 
     def __enter__(self) -> Self:  # type: ignore[override]
         try:
-            self._handle.enter_thread(self._handle.own_hold(), current_owner().take_statement())
+            self._handle.enter_thread(self._handle.own_hold(), current_owner().take_statement(self))
             self._handle.begin_statement()
         except BaseException:  # an interrupt, after which Python does not call __exit__
             hold = self._handle.settings.latest

@@ -298,7 +298,7 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
         _end_all(list(self._group.in_order), lambda lock: lock.release())
 
     def __enter__(self) -> tuple[FencingToken, ...]:
-        tokens = self._acquire_all(self._timeout, None, current_owner().take_statement())
+        tokens = self._acquire_all(self._timeout, None, current_owner().take_statement(self))
         if tokens is None:
             raise self._group.timeout_error(self._timeout)
         return tokens

@@ -308,7 +308,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
 
     def __enter__(self) -> FencingToken:
         caller = current_owner()
-        watch = caller.take_statement()
+        watch = caller.take_statement(self)
         permit = self.permit()
         handle = handle_of(permit)
         token: FencingToken

@@ -8,16 +8,21 @@ have this problem, because it is written in C.
 Each statement therefore gets an ``__exit__`` of its own, which Python looks up before it enters the
 lock, and drops at the end of the statement whatever happens. If that ``__exit__`` is dropped
 without having run, a weak reference to it notifies the heartbeat, which releases the lock.
+
+Other code that looks up ``__exit__`` may drop it on purpose and keep the lock, as
+``ExitStack.pop_all()`` allows. A wrong release is worse than a leaked lock, so only the instruction
+of a real ``with`` statement gets a watched ``__exit__``.
 """
 
 from __future__ import annotations
 
+import dis
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from types import TracebackType
+from types import MethodType, TracebackType
 from typing import TYPE_CHECKING, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
@@ -34,6 +39,9 @@ from fencedlock.errors import FencedLockError, NotOwnedError
 # For cleanups that must not run Python code. Looking up a member of an enum can do that.
 ACTIVE_STATES = (LeaseState.HELD, LeaseState.UNKNOWN)
 RELEASED_STATE = LeaseState.RELEASED
+
+_WITH_OPCODE = dis.opmap.get("LOAD_SPECIAL" if sys.version_info >= (3, 14) else "BEFORE_WITH")
+"""The instruction with which a ``with`` statement looks up ``__exit__``, if it is known."""
 
 
 class _BlockingLock(HasHandle[Handle], Protocol):
@@ -83,17 +91,20 @@ class _ExitOfWith:
 
     def __get__(self, manager: WithStatement | None, _cls: type) -> Callable[..., None]:
         if manager is None:
-            return _exit_of_class  # contextlib.ExitStack looks it up in the class
+            return _unwatched_exit
+        caller = sys._getframe().f_back  # noqa: SLF001 - documented in spite of its underscore
+        if caller is None or caller.f_code.co_code[caller.f_lasti] != _WITH_OPCODE:
+            return MethodType(_unwatched_exit, manager)
         watches: list[Dropped] = []
         exit_ = partial(manager._leave, watches)  # noqa: SLF001 - a class of this module
         watch = ExitWatch(exit_, manager._client_state().scheduler.dropped)  # noqa: SLF001 - ditto
         watch.hold = None
         watches.append(watch)
-        current_owner().expect_statement(watch)
+        current_owner().expect_statement(watch, manager)
         return exit_
 
 
-def _exit_of_class(
+def _unwatched_exit(
     manager: WithStatement,
     kind: type[BaseException] | None,
     error: BaseException | None,
@@ -115,7 +126,7 @@ class WithStatement:
         """End the statement, and empty ``watches``.
 
         ``watches`` contains the statement's :class:`ExitWatch`. It is empty if ``__exit__`` was
-        looked up in the class.
+        not looked up by a ``with`` statement.
         """
         raise NotImplementedError
 
@@ -132,15 +143,19 @@ class WithStatement:
         __exit__ = _ExitOfWith()
 
 
-def enter(lock: _BlockingLock, acquire: Callable[[], object] | None = None) -> FencingToken:
+def enter(
+    lock: _BlockingLock, acquire: Callable[[], object] | None = None, manager: object = None
+) -> FencingToken:
     """Begin the ``with`` statement of a lock, and return the token.
 
     ``acquire`` gets the lock or raises an error, and defaults to the lock's own method. It must be
     written in Python, because a signal handler can raise an exception when C code returns.
+    ``manager`` is the context manager of the statement, if that is not the lock itself.
     """
     handle = lock._handle  # noqa: SLF001 - as in leave()
     owner = handle.owner()
-    watch = (owner if isinstance(owner, Caller) else current_owner()).take_statement()
+    caller = owner if isinstance(owner, Caller) else current_owner()
+    watch = caller.take_statement(lock if manager is None else manager)
     (acquire or lock.acquire)()
     try:
         # No call may come before the watch knows the hold.
@@ -259,7 +274,7 @@ class _Statement(WithStatement):
         raise NotImplementedError
 
     def __enter__(self) -> FencingToken:
-        return enter(self._lock, self.acquire)
+        return enter(self._lock, self.acquire, self)
 
     def _client_state(self) -> ClientState:
         return self._state

@@ -22,7 +22,7 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.cleanups import MIN_REQUEST_SECONDS
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import release_collected, release_dropped, release_in_background
+from fencedlock._runtime.holding import release_collected, release_dropped, release_interrupted
 from fencedlock._runtime.local_queues import inherited_grant
 from fencedlock._runtime.loss import (
     renewal_failed,
@@ -105,7 +105,7 @@ class Heartbeat:
         elif isinstance(mail, Claim):
             give_up(self._state, mail, reachable=False)
         elif isinstance(mail, Hold):
-            release_in_background(self._state, mail)
+            release_interrupted(self._state, mail)
         elif isinstance(mail, Dropped):
             hold = mail.take_hold()
             if hold is not None:

@@ -174,6 +174,7 @@ def release_in_background(state: ClientState, hold: Hold) -> None:
         # In a batch, the server knows the hold by the first token until it has been detached.
         for token in sorted({hold.server_token, hold.token}):
             clean_up(state, hold, partial(hold.bound.force_release, token))
+        logger.warning("lock %r could not be detached, and is being released", hold.bound.name)
     elif not hold.is_settled:
         release_later(state, hold)
 
@@ -215,11 +216,21 @@ def release_dropped(state: ClientState, hold: Hold) -> None:
     if hold.state is LeaseState.LOST and hold.depth == 1:
         release_lost(state, hold)  # or else the owner could never acquire the lock again
         return
+    text = "a 'with' statement has ended without releasing lock %r, so it is being released now"
+    logger.warning(text, hold.bound.name)
     hold.drop_level()
     if hold.state is _RELEASED:
         release_in_background(state, hold)
     elif hold.is_active():
         depth_changed(state, hold)
+
+
+def release_interrupted(state: ClientState, hold: Hold) -> None:
+    """Release a hold that a call has left behind when it ended with an exception."""
+    is_unreleased = hold.is_with_owner()
+    release_in_background(state, hold)
+    if is_unreleased:
+        logger.warning("lock %r is being released, because a call was interrupted", hold.bound.name)
 
 
 def release_collected(state: ClientState, hold: Hold) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import sys
 import time
 import weakref
@@ -26,6 +27,8 @@ from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.scheduler import Scheduler
 from fencedlock._runtime.withdrawing import displace
 from fencedlock.errors import ConfigurationError, FencedLockError
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 CLOSE_SECONDS = 5.0
 """How long closing a client waits for a server that does not respond.
@@ -185,9 +188,18 @@ def _take_away(state: ClientState, hold: Hold) -> bool:
         if hold.owner.is_candidate and closer is not None and not is_being_released:
             hold.give_notice(CLOSED_REASON)  # a signal handler may close while the leader waits
         forget(state, hold)
+        if not is_being_released:
+            _log_release(state, hold)
     else:  # another thread or task is still working under the lock, and must learn that it is gone
         report_lost(state, hold, LeaseEvent.NOT_OURS, CLOSED_REASON)
     return now_seconds() < hold.deadline
+
+
+def _log_release(state: ClientState, hold: Hold) -> None:
+    if state.at_exit:  # many programs hold a lock for as long as they run
+        logger.info("lock %r is being released, because the process is exiting", hold.bound.name)
+    else:
+        logger.warning("lock %r is being released, because its client was closed", hold.bound.name)
 
 
 # --- forking

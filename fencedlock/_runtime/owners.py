@@ -77,7 +77,7 @@ class Dropped(weakref.ref[partial[None]]):
 class Caller(Owner):
     """A thread or a task: an owner that runs code, as opposed to a handle."""
 
-    __slots__ = ("entering",)
+    __slots__ = ("_manager_id", "entering")
 
     def __init__(self, holder: str, thread: Owner) -> None:
         super().__init__(next(_numbers), holder, thread)
@@ -86,13 +86,18 @@ class Caller(Owner):
 
         Only the thread or task itself changes it, so it needs no mutex.
         """
+        self._manager_id = 0
+        """Identifies the context manager of that statement, without keeping it alive."""
 
-    def expect_statement(self, statement: Dropped) -> None:
-        """Record that Python has looked up the ``__exit__`` of a ``with`` statement."""
+    def expect_statement(self, statement: Dropped, manager: object) -> None:
+        """Record that a ``with`` statement has looked up the ``__exit__`` of this manager."""
+        self._manager_id = id(manager)
         self.entering = statement
 
-    def take_statement(self) -> Dropped | None:
-        """Return the statement that was last expected, unless it has ended, and forget it."""
+    def take_statement(self, manager: object) -> Dropped | None:
+        """Return the statement that is entering this manager, if there is one, and forget it."""
+        if id(manager) != self._manager_id:
+            return None  # the __enter__ of a subclass may enter another lock first
         statement = self.entering
         self.entering = None
         # The heartbeat may be about to read an ended statement, and would release its hold.

@@ -24,7 +24,7 @@ from fencedlock._runtime import blocking, local_queues
 from fencedlock._runtime.scheduler import CONNECTION_CHECK_SECONDS, Scheduler
 from tests.support.contenders import Contender, visit
 from tests.support.fixture_types import Connect, NewContender, NewRedis
-from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.interrupts import Interrupt, TimeLimit, exit_of_statement
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
@@ -354,7 +354,7 @@ def test_a_thread_is_served_after_a_hold_that_is_not_passed_on(
     lock = client.RLock(name, ttl=LONG_TTL_SECONDS)
 
     def hold_and_end() -> Contender:
-        exits = [lock.__exit__]
+        exits = [exit_of_statement(lock)]
         lock.__enter__()
         waiter = join_backlog()
         if end == "detach":

@@ -19,6 +19,7 @@ import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
 from fencedlock._runtime.owners import current_owner
 from tests.support.contenders import Contender
+from tests.support.interrupts import exit_of_statement
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
@@ -203,7 +204,7 @@ def test_an_exit_that_was_looked_up_in_vain_ends_no_later_hold(
 ) -> None:
     """Such a look-up comes before each statement, also before one that can't get the lock."""
     lock = client.RLock(name)
-    assert lock.__exit__ is not None
+    assert exit_of_statement(lock) is not None
     in_vain = current_owner().entering
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock)
@@ -227,7 +228,7 @@ def test_a_generator_that_is_closed_elsewhere_ends_one_level(
         in_thread(generator.close)  # type: ignore[attr-defined]
         eventually(lambda: lock.depth == 1)
         with client.RLock(f"{name}/other") as _:
-            exit_ = client.RLock(f"{name}/dropped").__exit__
+            exit_ = exit_of_statement(client.RLock(f"{name}/dropped"))
             del exit_  # the heartbeat hears of it after all that came before
         lock.renew()
         assert lock.depth == 1

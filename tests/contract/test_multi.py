@@ -22,7 +22,7 @@ from fencedlock import ConfigurationError, MultiLock
 from fencedlock._api.handle import handle_of
 from fencedlock._platform.clock import Deadline
 from tests.support.fixture_types import NewContender, NewServer
-from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.interrupts import Interrupt, TimeLimit, exit_of_statement
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
 
@@ -248,7 +248,7 @@ def test_an_exit_stack_keeps_the_locks(
     with contextlib.ExitStack() as stack:
         assert len(stack.enter_context(MultiLock(locks))) == 3
         dropped = client.RLock(f"{name}/dropped")
-        exit_ = dropped.__exit__
+        exit_ = exit_of_statement(dropped)
         dropped.__enter__()
         del exit_
         eventually(lambda: not dropped.owned())  # the heartbeat has seen to it, and to all before
@@ -333,10 +333,10 @@ def test_an_exit_that_was_looked_up_in_vain_ends_no_later_statement(
 ) -> None:
     both = MultiLock(locks)
     for _ in range(2):
-        assert both.__exit__ is not None
+        assert exit_of_statement(both) is not None
         both.__enter__()
         dropped = client.RLock(f"{name}/dropped")
-        exit_ = dropped.__exit__
+        exit_ = exit_of_statement(dropped)
         dropped.__enter__()
         del exit_
         eventually(lambda dropped=dropped: not dropped.owned())  # type: ignore[misc]

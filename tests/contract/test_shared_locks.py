@@ -23,7 +23,7 @@ from tests.support import contenders
 from tests.support.any_server import for_release
 from tests.support.contenders import processes
 from tests.support.fixture_types import Connect
-from tests.support.interrupts import Interrupt
+from tests.support.interrupts import Interrupt, exit_of_statement
 from tests.support.waiting import eventually, is_free
 
 Queue = Callable[..., Future[Any]]
@@ -258,7 +258,7 @@ def test_a_release_is_not_spent_on_an_interrupted_statement(client: Client, name
     semaphore = client.BoundedSemaphore(name, 2)
     with ThreadPoolExecutor(1) as other:
         other.submit(semaphore.acquire).result()
-    exit_ = semaphore.__exit__
+    exit_ = exit_of_statement(semaphore)
     semaphore.__enter__()
     del exit_  # as an interrupt at the end of the block does
     eventually(lambda: semaphore.value == 1)

@@ -20,10 +20,9 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect
-from tests.support.interrupts import Interrupt, TimeLimit, TwoInterrupts
-from tests.support.waiting import eventually, is_free
+from tests.support.interrupts import Interrupt, TimeLimit, TwoInterrupts, exit_of_statement
+from tests.support.waiting import eventually, is_free, wait_for_heartbeat
 
 EVERY_PAIR = bool(os.environ.get("FENCEDLOCK_EVERY_PAIR"))
 MAX_GAP = 15
@@ -312,18 +311,6 @@ WAYS = [
 ]
 
 
-def wait_for_heartbeat(client: fencedlock.Client) -> None:
-    """Wait until the heartbeat has read its mail, and has tried the cleanups that follow."""
-    for _ in range(2):
-        done = threading.Event()
-        client._state.scheduler.clean_up(
-            "a test",
-            lambda _, done=done: done.set(),  # type: ignore[misc]
-            lambda: now_seconds() + PATIENCE_SECONDS,
-        )
-        assert done.wait(PATIENCE_SECONDS)
-
-
 def interrupt_twice(way: Way, interrupts: TwoInterrupts) -> BaseException | None:
     """Return the exception. A job queue may keep it, and thereby the variables of all frames."""
     way.prepare()
@@ -379,7 +366,7 @@ def test_two_interrupts(make: Callable[..., Way], url: str, connect: Connect, na
 def test_an_exit_that_never_runs_ends_a_lost_hold(connect: Connect, name: str) -> None:
     client = connect("memory://")
     lock = client.RLock(name)
-    exit_ = lock.__exit__
+    exit_ = exit_of_statement(lock)
     lock.__enter__()
     client.force_release(name)
     assert lock.lost.wait(PATIENCE_SECONDS)

@@ -7,10 +7,12 @@ returned, and where a loop jumps back. It also switches threads at these places,
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import functools
 import gc
 import itertools
+import operator
 import socket
 import sys
 import threading
@@ -310,3 +312,24 @@ def _runs_a_coroutine(instruction: dis.Instruction) -> bool:
     """
     is_attribute = instruction.opname in ("LOAD_METHOD", "LOAD_ATTR")
     return instruction.opname == "GET_AWAITABLE" or (is_attribute and instruction.argval == "send")
+
+
+def exit_of_statement(manager: object) -> object:
+    """Return the ``__exit__`` that a real ``with`` statement gets, without entering the manager.
+
+    Dropping it after ``__enter__`` has the effect of an interrupt at the end of the statement.
+    """
+    exits: list[object] = []
+    lookup = map(exits.append, map(operator.attrgetter("__exit__"), [manager]))
+
+    class Probe:
+        # Only C code may come between the statement and the manager's attribute.
+        __exit__: Any = property(functools.partial(next, lookup))
+
+        def __enter__(self) -> None:
+            raise StopIteration
+
+    with contextlib.suppress(StopIteration), Probe():
+        pass
+    del Probe.__exit__  # a class lives until the next collection, and would keep the manager alive
+    return exits.pop()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -46,3 +48,15 @@ def reaches(client: fencedlock.Client) -> bool:
     except fencedlock.BackendUnavailableError:
         return False
     return True
+
+
+def wait_for_heartbeat(client: fencedlock.Client) -> None:
+    """Wait until the heartbeat has read its mail, and has tried the cleanups that follow."""
+    for _ in range(2):
+        done = threading.Event()
+        client._state.scheduler.clean_up(
+            "a test",
+            lambda _, done=done: done.set(),  # type: ignore[misc]
+            lambda: math.inf,
+        )
+        assert done.wait(60)
