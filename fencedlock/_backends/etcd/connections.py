@@ -795,8 +795,8 @@ class Connections:
         self._closed = True
         self._hang_up()
 
-    def _hang_up(self) -> bool:
-        """Close all channels. Return True if there were any."""
+    def _hang_up(self) -> None:
+        """Close all channels."""
         with self._mutex:
             channels = [*self._channels.values(), *(channel for _, channel in self._retired)]
             self._channels = {}
@@ -804,21 +804,17 @@ class Connections:
             self._retired = []
         for channel in channels:
             core.close_channel(channel)
-        return bool(channels)
 
     # --- forks: gRPC survives a fork only while it does nothing
 
-    def before_fork(self) -> bool:
-        """Hold back new calls, and cancel those in progress. They are retried after the fork.
-
-        Return True if there were channels to close.
-        """
+    def before_fork(self) -> None:
+        """Hold back new calls, and cancel those in progress. They are retried after the fork."""
         self._gate.close()
         self._forks += 1
-        had_channels = self._hang_up()
+        self._hang_up()
         self._gate.wait_until_empty(FORK_SECONDS)
         # A call that was still inside the gate may have opened a channel.
-        return self._hang_up() or had_channels
+        self._hang_up()
 
     def after_fork_in_parent(self) -> None:
         """Allow calls again."""
@@ -920,8 +916,7 @@ class ReadyConnections(Connections):
         core.use()
         return self._client.channel
 
-    def _hang_up(self) -> bool:
+    def _hang_up(self) -> None:
         self._calls.clear()
         for stream in list(self._streams):
             stream.cancel()
-        return False

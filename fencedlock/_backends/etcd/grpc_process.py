@@ -260,8 +260,8 @@ class Gate:
 class Forkable(Protocol):
     """An owner of gRPC channels, which must close them while the process forks."""
 
-    def before_fork(self) -> bool:
-        """End all calls and hold back new ones. Return True if any channel had to be closed."""
+    def before_fork(self) -> None:
+        """End all calls, hold back new ones, and close all channels."""
 
     def forget(self) -> None:
         """In a forked child, drop the channels of the parent."""
@@ -289,6 +289,8 @@ class Core:
         """The idents of the threads that are inside ``os.fork()``, and have stopped gRPC for it."""
         self._shutdown_seconds = SHUTDOWN_SECONDS
         """The longest time that the next fork waits for gRPC's threads to end."""
+        self._may_be_running = False
+        """True if gRPC has been used since a fork last waited for its threads to end."""
         self._may_have_leaked = False
         """True after an interrupt has ended a call. See :meth:`record_interrupted_call`."""
         self._connecting_until = 0.0
@@ -312,6 +314,7 @@ class Core:
                 "true)"
             )
         self.is_used = True
+        self._may_be_running = True
 
     def record_interrupted_call(self) -> None:
         """Record that an exception from a signal handler has come out of a gRPC call.
@@ -327,6 +330,7 @@ class Core:
         """Close a channel, and record whether its attempt to connect may outlast it."""
         if is_disconnected(channel):
             self._connecting_until = now_seconds() + SHUTDOWN_SECONDS
+        self._may_be_running = True
         channel.close()
 
     def keep_inherited(self, channels: Iterable[object]) -> None:
@@ -339,9 +343,12 @@ class Core:
     def before_fork(self) -> None:
         """Close all channels, and wait for gRPC Core to shut down."""
         self._forking_threads.add(threading.get_ident())
-        had_channels = [forkable.before_fork() for forkable in self._forkables]
-        if any(had_channels):
+        for forkable in self._forkables:
+            forkable.before_fork()
+        # The last channel may have been closed just before, with its client or by another fork.
+        if self._may_be_running:
             self._wait_for_shutdown()
+            self._may_be_running = False
 
     def _wait_for_shutdown(self) -> None:
         began_at = now_seconds()

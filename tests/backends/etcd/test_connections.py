@@ -229,7 +229,7 @@ def test_a_forked_child_calls_by_itself(
             thread.join()
 
 
-def test_a_fork_knows_of_a_channel_that_was_opened_while_it_waited(
+def test_a_fork_closes_a_channel_that_was_opened_while_it_waited(
     start: NewEtcd, open_connection: Callable[..., Connections], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The fork has to wait for the end of gRPC's threads.
@@ -259,11 +259,10 @@ def test_a_fork_knows_of_a_channel_that_was_opened_while_it_waited(
     thread = threading.Thread(target=call)
     thread.start()
     assert inside.wait(20)
-    assert connection.before_fork() is True
+    connection.before_fork()
+    assert not connection._channels
     connection.after_fork_in_parent()
     thread.join()
-    assert connection.before_fork() is False
-    connection.after_fork_in_parent()
     assert status(connection)
 
 

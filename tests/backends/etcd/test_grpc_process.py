@@ -212,3 +212,16 @@ class TestWaitBeforeFork:
     def test_a_closed_proxy_does_not_keep_grpc_running(self, etcd_server: EtcdServer) -> None:
         """Otherwise it would stall a fork in a later test of the same worker."""
         run_in_new_process(CLOSED_PROXY, etcd_server.endpoint)
+
+
+def test_a_fork_waits_for_grpc_even_if_no_channel_is_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Further forks do not wait again, because each wait holds back the renewals of leases."""
+    core = grpc_process.Core()
+    waits = []
+    monkeypatch.setattr(core, "_wait_for_shutdown", lambda: waits.append(True))
+    core.before_fork()
+    assert not waits
+    core.use()
+    core.before_fork()
+    core.before_fork()
+    assert len(waits) == 1
