@@ -824,7 +824,8 @@ class Hold:
         """
         with STATE_MUTEX:
             if self.deadline != math.inf:
-                self.lasts_until = max(self.lasts_until, self.deadline)
+                # A renewal for the old length may have been executed without a response.
+                self.lasts_until = max(self.lasts_until, self.deadline, now + self.lease_seconds)
                 self.deadline = min(self.deadline, now + lease_seconds * TRUSTED_FRACTION)
             self.lease_seconds = lease_seconds
             self.operation += 1

@@ -27,7 +27,7 @@ They wait there so that they do not delay the other cleanups of that server.
 """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Cleanup:
     """A request that removes a claim or a hold from the server."""
 
@@ -37,8 +37,9 @@ class Cleanup:
     """Sends the request. Its argument is the timeout in seconds."""
     expires_at: Callable[[], float]
     """Returns the time at which the server will have removed the claim or hold by itself."""
+    _has_logged: bool = False
 
-    def run(self, timeout_seconds: float) -> FencedLockError | None:
+    def run(self, timeout_seconds: float) -> Exception | None:
         """Try the action unless it has expired. Return the error if it should be retried."""
         try:
             if now_seconds() < self.expires_at():
@@ -48,8 +49,11 @@ class Cleanup:
         except FencedLockError as error:
             logger.debug("%s failed; retrying until the lease expires: %s", self.what, error)
             return error
-        except Exception:
-            logger.exception("unexpected error in %s", self.what)
+        except Exception as error:  # for example, a certificate that is being replaced on disk
+            if not self._has_logged:
+                self._has_logged = True
+                logger.exception("unexpected error in %s; retrying", self.what)
+            return error
         return None
 
 

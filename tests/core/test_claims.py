@@ -95,6 +95,13 @@ class TestLeases:
         assert hold.deadline == believed
         assert hold.lasts_until == 100.0  # the server may not have heard of it
 
+    def test_the_server_may_have_applied_a_longer_lease_without_a_response(
+        self, hold: Hold
+    ) -> None:
+        hold.change_lease(600.0, now=50.0)
+        hold.change_lease(5.0, now=51.0)
+        assert hold.lasts_until == 651.0
+
     def test_a_loss_is_told_once_and_stays(self, hold: Hold) -> None:
         assert hold.happened(LeaseEvent.RENEWAL_FAILED) is True
         assert hold.happened(LeaseEvent.RENEWAL_FAILED) is False

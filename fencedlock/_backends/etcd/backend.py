@@ -117,12 +117,15 @@ class EtcdBackend(Backend):
         may_be_waiting = not state.is_granted
         if may_be_waiting and waiter_lease is not None and not waiter_lease.is_over(now_seconds()):
             return float("inf")  # other waiters may keep that lease alive
-        lease = state.maybe_lease
-        if lease is None:
+        if state.maybe_lease is None:
             return since + target.lease_seconds
         if self.lock_delay_seconds and isinstance(target, Hold):
             # The client does not revoke the lease, and a restart of etcd gives it a new term.
             return float("inf")
+        return max([self._ends_at(lease, since) for lease in state.possible_leases])
+
+    def _ends_at(self, lease: Lease, since: float) -> float:
+        """Return when the lease ends without another renewal, or ``since`` if it has ended."""
         if not lease.gone and now_seconds() >= lease.deadline:
             # A renewal in progress may still succeed, and keep the target alive indefinitely.
             return since if self.session.leases.give_up_if_over(lease) else float("inf")

@@ -41,8 +41,8 @@ class EtcdClaimState:
     is_granted: bool = False
     written_operation: int = 0
     """The last operation of the hold that the server has confirmed."""
-    _sent_lease: Lease | None = None
-    """The lease in the last write of the hold, whether or not the server has confirmed it."""
+    _sent_leases: tuple[Lease, ...] = ()
+    """The leases in the writes since the last one that the server confirmed, oldest first."""
 
     def __init__(self) -> None:
         self._name: list[bytes] = []
@@ -62,7 +62,13 @@ class EtcdClaimState:
     @property
     def latest_lease(self) -> Lease:
         """The lease to which the hold is tied once its last write has been executed."""
-        return self._sent_lease or self.lease
+        return self.possible_leases[-1]
+
+    @property
+    def possible_leases(self) -> tuple[Lease, ...]:
+        """Each lease to which the hold may be tied, now or once a delayed write has arrived."""
+        sent = self._sent_leases  # first, because record_write() may run in another thread
+        return (self.lease, *sent)
 
     @property
     def granted_entry(self) -> Entry:
@@ -127,11 +133,13 @@ class EtcdClaimState:
 
     def begin_write(self, lease: Lease) -> None:
         """Record that a request which ties the entry to this lease is about to be sent."""
-        self._sent_lease = lease
+        if lease is not self.latest_lease:
+            self._sent_leases += (lease,)
 
     def record_write(self, operation: int, lease: Lease) -> None:
         """Record that the entry contains this operation, and is tied to this lease."""
         self.maybe_lease = lease
+        self._sent_leases = ()
         self.written_operation = max(self.written_operation, operation)
 
 

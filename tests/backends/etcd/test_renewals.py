@@ -6,12 +6,15 @@ import pytest
 
 import fencedlock
 from fencedlock._api.handle import handle_of
+from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._core.claims import Hold
 from fencedlock._core.responses import NotOurs, Renewed
+from fencedlock._platform.clock import now_seconds
 from tests.support.etcd_proxy import Call, EtcdProxy
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 from tests.support.proxy import HOLD_AND_CUT
+from tests.support.waiting import eventually, wait_for_heartbeat
 
 
 def acquire_all(locks: list[fencedlock.Lock]) -> list[Hold]:
@@ -63,3 +66,33 @@ def test_many_holds_share_the_requests_of_a_renewal(
     reads = [each for each in wire.requests if reads_entries(each)]
     client.close()
     assert 0 < len(reads) < len(holds) / 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["released", "lost"])
+def test_a_hold_is_removed_from_a_lease_to_which_it_was_moved_without_a_response(
+    wire: EtcdProxy, backend: EtcdServer, connect: Connect, name: str, end: str
+) -> None:
+    """Another lock keeps that lease alive, so the entry would stay for as long as the client."""
+    client, observer = connect(wire.url, ttl=600), connect(backend.url)
+    lock = client.Lock(name, ttl=4)
+
+    def hold_back_transactions(request: Call) -> str | None:
+        return HOLD_AND_CUT if request.method.endswith("/Txn") else None
+
+    with client.Lock(f"{name}/other"):
+        (hold,) = acquire_all([lock])
+        first_lease = claim_state_of(hold).lease
+        wire.rule = hold_back_transactions
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            lock.renew(ttl=600)
+        wire.deliver()
+        if end == "released":
+            lock.release()
+        eventually(lambda: first_lease.gone and now_seconds() > hold.lasts_until)
+        eventually(lambda: not hold.is_active())
+        wait_for_heartbeat(client)
+        assert observer.inspect(name).locked
+        wire.rule = lambda request: None
+        eventually(lambda: not observer.inspect(name).locked, 20)
+    client.close()

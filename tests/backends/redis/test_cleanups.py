@@ -31,6 +31,22 @@ def test_what_has_expired_is_not_sent(client: fencedlock.Client) -> None:
     assert not sent
 
 
+def test_a_cleanup_is_retried_after_an_unexpected_error(
+    client: fencedlock.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors = [FileNotFoundError("client.pem"), FileNotFoundError("client.pem")]
+    done = threading.Event()
+
+    def cleanup(_timeout_seconds: float) -> None:
+        if errors:
+            raise errors.pop()
+        done.set()
+
+    client._state.scheduler.clean_up("a test", cleanup, _never)
+    assert done.wait(20)
+    assert caplog.text.count("unexpected error in a test") == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("server_is", ["slow", "away"])
 def test_renewals_come_first(server_is: str, client: fencedlock.Client, name: str) -> None:
