@@ -24,9 +24,18 @@ NO_TRANSACTION = (
     "check the token first"
 )
 
+ONE_CONNECTION = (
+    "bind the whole transaction to one connection, with SQLAlchemy's own Session or AsyncSession "
+    "class: 'with primary_engine.connect() as connection, Session(connection) as session, "
+    "session.begin():'"
+)
+
+IS_STANDBY = "SELECT pg_catalog.pg_is_in_recovery()"
+
 READ_ONLY = (
     "the token can't be checked in a read-only transaction or on a read-only server: call "
-    "check() in a read-write transaction on the primary server"
+    "check() in a read-write transaction on the primary server. (If a SQLAlchemy session has "
+    f"chosen a replica, {ONE_CONNECTION})"
 )
 
 

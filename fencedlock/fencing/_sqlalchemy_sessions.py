@@ -10,6 +10,7 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session, scoped_session
 
 from fencedlock.fencing._sqlalchemy_events import expire_unchanged, refuse_changes_from_before
+from fencedlock.fencing._sqlalchemy_routing import guard_routing, has_joined, sessions_of
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
@@ -42,20 +43,36 @@ def call_with_connection(
         coroutine.__qualname__ = f"{type(fence).__name__}.check"
         return coroutine
     if isinstance(target, Session):
-        if is_check:
-            refuse_changes_from_before(target)
-        act(target.connection())
-        if is_check:
-            expire_unchanged(target)
+        connection = target.connection()
+        sessions = [target]
     elif isinstance(target, Connection):
-        act(target)
+        connection = target
+        sessions = sessions_of(connection)
     else:
         raise TypeError(
             f"{fence!r} takes a Connection, Session or AsyncSession as its first argument, not "
             f"{type(target).__name__}: if you have an engine, use 'with engine.begin() as "
             "connection:'"
         )
+    if is_check:
+        _check(act, connection, sessions)
+    else:
+        act(connection)
     return None
+
+
+def _check(
+    check: Callable[[Connection], None], connection: Connection, sessions: list[Session]
+) -> None:
+    """Run a check, and keep the connection's sessions from using outdated values afterwards."""
+    joined = [session for session in sessions if has_joined(session, connection)]
+    for session in joined:
+        refuse_changes_from_before(session)
+    check(connection)
+    for session in joined:
+        expire_unchanged(session)
+    for session in sessions:
+        guard_routing(session, connection)
 
 
 def joins_outer_transaction(target: object) -> bool:

@@ -438,7 +438,7 @@ class PostgreSQLLockFence(_OnPostgreSQL):
 
         A SQLAlchemy session is treated as in :meth:`SQLAlchemyFence.check
         <fencedlock.fencing.sqlalchemy.SQLAlchemyFence.check>`: the check expires the objects that
-        the session loaded earlier.
+        the session loaded earlier, and the session may not read from a replica afterwards.
 
         Args:
             connection: The connection or session that runs the transaction, or the alias of a
@@ -503,11 +503,15 @@ class PostgreSQLLockFence(_OnPostgreSQL):
 
             return call_with_connection(self, connection, act, is_check=is_check)
         if "django" in packages or (isinstance(connection, str) and "django.db" in sys.modules):
+            from fencedlock.fencing._django_routing import guard_routing
             from fencedlock.fencing._drivers.django import DjangoDriver, connection_of
 
             in_django = DjangoDriver(connection_of(self, connection))
             _require_postgresql(in_django.connection.vendor)
-            return self._run_blocking(in_django, steps(in_django, in_django.is_in_test_case()))
+            self._run_blocking(in_django, steps(in_django, in_django.is_in_test_case()))
+            if is_check:
+                guard_routing(in_django)
+            return None
         driver = self._driver_of(connection)
         return self._run(driver, steps(driver, False))
 

@@ -155,11 +155,14 @@ class SQLAlchemyFence:
         Call this method **first** in the transaction, before any read. It works like
         :meth:`SQLFence.check <fencedlock.fencing.sql.SQLFence.check>`.
 
-        If you use the ORM, pass the session and not its connection. Objects that were loaded before
-        the check may be outdated, so the check expires their unchanged attributes, and SQLAlchemy
-        reloads the values when you next use them. An ``AsyncSession`` can't reload values
-        implicitly, and raises ``MissingGreenlet`` instead. With an ``AsyncSession``, load or
-        refresh your objects after the check.
+        If you use the ORM, pass the session. Objects that were loaded before the check may be
+        outdated, so the check expires their unchanged attributes, and SQLAlchemy reloads the values
+        when you next use them. An ``AsyncSession`` can't reload values implicitly, and raises
+        ``MissingGreenlet`` instead. With an ``AsyncSession``, load or refresh your objects after
+        the check.
+
+        Until the transaction ends, a statement that the session routes to a replica raises
+        ConfigurationError. See :ref:`sqlalchemy-replicas`.
 
         Args:
             session: The session or connection that runs the transaction.

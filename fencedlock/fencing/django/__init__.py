@@ -11,6 +11,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import checked_resource, parts_of
+from fencedlock.fencing._django_routing import guard_routing
 from fencedlock.fencing._drivers.django import DjangoDriver, connection_of
 from fencedlock.fencing._portable import PortableFence
 from fencedlock.fencing._sqlite_guard import FrameworkGuard
@@ -158,6 +159,9 @@ class DjangoFence:
         Call this method **first** inside ``transaction.atomic()``, before any read. It works like
         :meth:`SQLFence.check <fencedlock.fencing.sql.SQLFence.check>`.
 
+        Until the transaction ends, a query that a router sends to a replica raises
+        ConfigurationError. See :ref:`django-replicas`.
+
         Args:
             connection: The alias of a database in ``DATABASES``, or its connection.
             token: The fencing token of the lock that you hold.
@@ -182,6 +186,7 @@ class DjangoFence:
         )
         driver = DjangoDriver(connection)
         run_check(fence, driver, token, name)
+        guard_routing(driver)
         if connection.vendor == "sqlite":
             _SQLiteHooks.of(connection).check_passed(FrameworkGuard(driver.raw(), token))
 
