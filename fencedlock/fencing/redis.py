@@ -14,6 +14,7 @@ from fencedlock._core.checks import checked_namespace, in_seconds
 from fencedlock._token import FencingToken, slot_name, split_slot
 from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
+from fencedlock.fencing._redis_watch import watch
 
 __all__ = ["FencedScript", "RedisFence"]
 
@@ -42,6 +43,9 @@ class RedisFence:
 
     In Redis Cluster, the keys of your data need the same hash tag as the fence, as in
     ``{resource}:balance``.
+
+    Use a client that does not add a prefix to keys. If a client changes the key of the fence, the
+    methods raise ConfigurationError and write nothing.
 
     Args:
         prefix: The prefix of the keys that store the tokens. Defaults to ``"fences"``.
@@ -266,7 +270,7 @@ class RedisFence:
         # arrived in between.
         call = self.script(_CHECK)._call  # noqa: SLF001 - a class of this module
         call(pipeline.immediate_execute_command, token, name, [], [])
-        pipeline.watch(self.key(name).encode())
+        watch(pipeline, self.key(name).encode())
         call(pipeline.immediate_execute_command, token, name, [], [])
 
     def _arguments(self, token: FencingToken) -> list[Any]:
@@ -353,18 +357,27 @@ class FencedScript:
         """Run the script with ``execute``, which sends a command and returns its reply."""
         key = self._fence.key(resource)
         for_guard = self._fence._arguments(token)  # noqa: SLF001 - a class of this module
-        operands = [1 + len(keys), key.encode(), *keys, *for_guard, *args]
+        operands = [1 + len(keys), key.encode(), *keys, *for_guard, key.encode(), *args]
         try:
             try:
                 reply = execute("EVALSHA", self._script.sha1, *operands)
             except Exception as error:
                 if type(error).__name__ != "NoScriptError":
                     raise
-                reply = execute("EVAL", self._script.text, *operands)
+                # This only loads the script, on the key's server. If it ran the script, a client
+                # that adds a prefix only to EVALSHA would be refused only from its second write on.
+                execute("EVAL", self._script.text, 1, key.encode())
+                reply = execute("EVALSHA", self._script.sha1, *operands)
         except Exception as error:
             kind, _, rest = str(error).partition(" ")
             if kind == "FENCEDLOCKSTALE":
                 raise stale_token(token, resource, int(rest.split(" ")[0])) from None
+            if kind == "FENCEDLOCKRENAMED":
+                raise ConfigurationError(
+                    f"this Redis client changes the fence's key {key!r}, probably by adding a "
+                    "prefix, so the fence would miss the tokens of other writers: use a plain "
+                    "redis.Redis client, and add the prefix to your keys yourself"
+                ) from None
             if kind == "FENCEDLOCKSAMEKEY":
                 raise ConfigurationError(
                     f"the fence's key {rest.split(' ')[0]!r} is already used by a lock: give the "

@@ -2,7 +2,10 @@
 --
 -- KEYS[1] is the resource's fence, a hash with the fields token and lock. The user's keys follow.
 -- ARGV[1] is the token and ARGV[2] is its lock. ARGV[3] is the minimum time in ms that a fence
--- lives after its last use, or 0 if the fence never expires. The user's arguments follow.
+-- lives after its last use, or 0 if the fence never expires. ARGV[4] repeats the name of the fence,
+-- and the user's arguments follow. A call without arguments does nothing, and only loads the script.
+--
+-- If the client has changed KEYS[1], the guard returns the error FENCEDLOCKRENAMED.
 --
 -- If the token is refused, the guard changes nothing and returns the error FENCEDLOCKSTALE <token>
 -- or FENCEDLOCKOTHER <lock in hex>. A hash that has a token but no field 'lock' belongs to a lock
@@ -13,6 +16,8 @@
 -- another thread, even if the token does not increase.
 -- Tokens are compared as decimal strings, because Lua's numbers are not precise enough.
 do
+    if #ARGV == 0 then return end;
+    if KEYS[1] ~= ARGV[4] then return redis.error_reply('FENCEDLOCKRENAMED key') end;
     local token, lock = unpack(redis.call('HMGET', KEYS[1], 'token', 'lock'));
     if lock and lock ~= ARGV[2] then return redis.error_reply('FENCEDLOCKOTHER ' .. string.gsub(lock, '.', function(byte) return string.format('%02x', string.byte(byte)) end)) end;
     if token and not lock then return redis.error_reply('FENCEDLOCKSAMEKEY ' .. KEYS[1]) end;
@@ -27,5 +32,5 @@ local function theirs(list, first)
     for i = first, #list do own[i - first + 1] = list[i] end;
     return own;
 end;
-local KEYS, ARGV = theirs(KEYS, 2), theirs(ARGV, 4);
+local KEYS, ARGV = theirs(KEYS, 2), theirs(ARGV, 5);
 return (function()

@@ -11,6 +11,7 @@ import redis
 import valkey
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
+from fencedlock.fencing._redis_watch import watch
 from fencedlock.fencing.redis import RedisFence
 from tests.support.fixture_types import NewRedis
 from tests.support.servers import RedisServer
@@ -257,13 +258,12 @@ class TestMulti:
         self, data: redis.Redis, fence: RedisFence, lock: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with data.pipeline() as pipeline:
-            watch = pipeline.watch
 
-            def overtaken(*keys: Any) -> Any:
+            def overtaken(*arguments: Any) -> None:
                 fence.set(data, FencingToken(lock, 6), lock, "1")
-                return watch(*keys)
+                watch(*arguments)
 
-            monkeypatch.setattr(pipeline, "watch", overtaken)
+            monkeypatch.setattr("fencedlock.fencing.redis.watch", overtaken)
             with pytest.raises(StaleTokenError):
                 fence.check(pipeline, FencingToken(lock, 5))
 

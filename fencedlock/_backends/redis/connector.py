@@ -115,7 +115,7 @@ class Connector:
                 "fakeredis keeps its data inside this process, so its locks would not exclude "
                 f"other processes: use {for_several_processes()}"
             )
-        package = _package_of(connection_class)
+        package = package_of(connection_class)
         self.exceptions: ModuleType = import_module(f"{package}.exceptions")
         self._package = package
         self._classes: dict[type, type] = {}
@@ -322,7 +322,8 @@ def _open_bounded(connect: Callable[[], socket.socket], timeout_seconds: float) 
     return BoundedSocket(sock, give_up_at)
 
 
-def _package_of(connection_class: type) -> str:
+def package_of(connection_class: type) -> str:
+    """Return the name of the client package that a connection class comes from."""
     for cls in connection_class.__mro__:
         package = cls.__module__.partition(".")[0]
         if package in ("redis", "valkey"):

@@ -1,0 +1,48 @@
+"""Watches a fence's key on a pipeline, so that the client can neither change nor lose the WATCH."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from typing import Any
+
+from fencedlock._backends.redis.connector import package_of
+
+
+def watch(pipeline: Any, key: bytes) -> None:
+    """Watch exactly this key. The pipeline must already have a connection."""
+    connection = pipeline.connection
+    guard = vars(connection).setdefault("_fencedlock_guard", _ReconnectGuard())
+    guard.protect(pipeline)
+    # A client may add a prefix in any method that takes a key, and Redis can't tell us which keys
+    # it watches. The command is therefore encoded here.
+    connection.send_packed_command([b"*2\r\n$5\r\nWATCH\r\n$%d\r\n%b\r\n" % (len(key), key)])
+    pipeline.parse_response(connection, "WATCH")
+
+
+class _ReconnectGuard:
+    """Keeps one connection from reconnecting while a checked pipeline watches keys on it.
+
+    redis-py reconnects silently after a failed health check, or if its pool was disconnected. The
+    new connection watches nothing, so a stale transaction would succeed.
+
+    Only the thread that has taken the connection from its pool uses the guard.
+    """
+
+    def protect(self, pipeline: Any) -> None:
+        """Refuse reconnections until the pipeline is executed or reset."""
+        connection = pipeline.connection
+        self._pipeline = weakref.ref(pipeline)
+        self._connection = weakref.ref(connection)
+        if hasattr(connection, "register_connect_callback"):
+            connection.register_connect_callback(self._connected)
+        else:
+            connection._register_connect_callback(self._connected)  # noqa: SLF001 - redis-py 5.0.1
+
+    def _connected(self, connection: Any) -> None:
+        pipeline = self._pipeline()
+        if pipeline is not None and pipeline.watching and pipeline.connection is self._connection():
+            connection.disconnect()
+            package = sys.modules[package_of(type(connection))]
+            # The pipeline turns this error into WatchError.
+            raise package.ConnectionError("the connection was closed after the token was checked")
