@@ -86,6 +86,12 @@ class Key:
         except Exception as error:
             if not is_redis_error(error):
                 raise
+            logger.warning(
+                "lock %r could not be released after an interrupted acquire(), and may stay locked "
+                "until its key expires or is deleted: %s",
+                text_of(self.name),
+                error,
+            )
 
     def _token_key(self) -> str:
         """Return the token key. A cluster has one in each slot."""

@@ -219,8 +219,9 @@ class EtcdFence:
             lock = self._backend(token.lock).bind_lock(split_slot(token.lock).name)
             current = lock.inspect(self._timeout).token
         except BackendError:
-            pass
-        since = "nobody holds it now" if current is None else f"token {current} holds it now"
+            since = "etcd could not be asked who holds it now"
+        else:
+            since = "nobody holds it now" if current is None else f"token {current} holds it now"
         return StaleTokenError(
             f"token {token.value} of lock {token.lock!r} is stale: the lock was released or lost, "
             f"and {since}. Nothing was written. Acquire the lock again before you retry",

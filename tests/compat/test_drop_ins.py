@@ -217,6 +217,23 @@ def test_an_interrupted_acquisition_leaves_no_key(
     assert not locks(cls).locked()
 
 
+def test_a_failed_release_after_an_interrupted_acquisition_is_logged(
+    own_server: NewRedis, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = own_server()
+
+    class Interrupted(redis.Redis):
+        def evalsha(self, sha: Any, numkeys: int, *arguments: Any) -> Any:
+            if sha.encode() == ISSUE_TOKEN:
+                self.execute_command("ACL", "SETUSER", "default", "-evalsha")
+                raise KeyboardInterrupt
+            return super().evalsha(sha, numkeys, *arguments)
+
+    with Interrupted(port=server.port) as client, pytest.raises(KeyboardInterrupt):
+        redis_py.Lock(client, "orders").acquire()
+    assert "lock 'orders' could not be released" in caplog.text
+
+
 @each_of(*DROP_INS)
 def test_tokens_rise_after_a_clock_step_and_an_empty_restart(
     cls: type, locks: Locks, own_server: NewRedis

@@ -244,3 +244,8 @@ def test_a_thread_that_works_for_a_reader_does_not_depend_on_a_reader_elsewhere(
         own = fence._holder_of(token)
         with hold_elsewhere(client.RWLock(name).read):
             assert thread.submit(fence._holder_of, token).result() == own
+
+
+def test_a_failed_request_is_not_reported_as_a_free_lock(connect: Connect) -> None:
+    fence = EtcdFence(connect("etcd://127.0.0.1:1"), timeout=0.1)
+    assert "could not be asked who holds it" in str(fence.stale(FencingToken("orders", 5)))
