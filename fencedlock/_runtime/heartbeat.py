@@ -214,7 +214,7 @@ class Heartbeat:
                 # The loop continues during the request. A target whose interval is zero would be
                 # due in every round until the response arrives, and would start a thread each time.
                 for target in targets:
-                    self._scheduler.repeat(target, _usual_interval_seconds(target))
+                    self._scheduler.repeat(target, _next_round_seconds(target))
             self._run_for(group, partial(self._send_or_reschedule, send, targets))
 
     def _run_for(self, group: Hashable, work: Callable[[], None]) -> None:
@@ -328,9 +328,12 @@ class Heartbeat:
         return min(self._state.backend.request_timeout_seconds, affordable)
 
 
-def _usual_interval_seconds(target: Hold | Claim) -> float:
-    """Return the time between two renewals or keepalives while nothing goes wrong."""
+def _next_round_seconds(target: Hold | Claim) -> float:
+    """Return when to serve a target again, or report its loss, if its request has not ended."""
     if isinstance(target, Hold):
+        seconds_left = target.deadline - now_seconds()
+        if 0 < seconds_left < target.renewal_interval_seconds:
+            return seconds_left
         return target.renewal_interval_seconds
     return target.keepalive_interval_seconds
 

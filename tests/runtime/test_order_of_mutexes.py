@@ -15,7 +15,7 @@ from tests.support.any_server import SLOW_POSTGRESQL18
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import queue_up
 
-ORDER = ["Subscriber.turn", "EtcdLock", "Leases", "WaiterLeases"]
+ORDER = ["Subscriber.turn", "EtcdClaimState", "Leases", "WaiterLeases"]
 """Under any other mutex, nothing is taken."""
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Final
@@ -11,8 +10,9 @@ from fencedlock._backends.etcd import polling
 from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
 from fencedlock._backends.etcd.diagnose import EtcdDiagnosis
+from fencedlock._backends.etcd.entries import Entry
 from fencedlock._backends.etcd.keys import after, lock_keys, locks_prefix, name_of
-from fencedlock._backends.etcd.leases import Lease, Leases
+from fencedlock._backends.etcd.leases import Lease
 from fencedlock._backends.etcd.lock import EtcdLock, lock_of
 from fencedlock._backends.etcd.messages import MAX_OPERATIONS, messages
 from fencedlock._backends.etcd.session import EtcdSession
@@ -78,7 +78,7 @@ class EtcdBackend(Backend):
 
     def group_of(self, target: Claim | Hold) -> Hashable:
         # Each lease takes several round trips. One after another, they could outlast a lease.
-        return Leases.length(target.lease_seconds) if isinstance(target, Hold) else "waiters"
+        return claim_state_of(target).lease if isinstance(target, Hold) else "waiters"
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         some = holds[:MAX_OPERATIONS]
@@ -193,14 +193,15 @@ class _Round:
         self._session = session
         self._began_at = now_seconds()
         self._give_up_at = self._began_at + timeout_seconds
-        self._hold_counts = Counter([claim_state_of(hold).lease for hold in holds])
+        self._operations = {hold: claim_state_of(hold).written_operation for hold in holds}
+        """The operation that each hold had written when the round began."""
         self._keys: dict[Lease, frozenset[bytes]] = {}
         self._failed: dict[Lease, FencedLockError] = {}
 
     def response_or_error(self, hold: Hold, *, exact: bool) -> RenewResponse | Exception:
         """Return the response to one renewal, or its error."""
         try:
-            with lock_of(hold).changing:
+            with claim_state_of(hold).changing:
                 return self._renew(hold, exact=exact)
         except FencedLockError as error:
             return error
@@ -222,7 +223,7 @@ class _Round:
             lease = leases.obtain(update.lease_seconds, self._seconds_left())
         is_found = False
         if not (exact or changes_length):
-            is_found = self._refresh(lease, state.key)
+            is_found = self._refresh(lease, state.granted_entry)
         elif lease.asked_at < asked_at:
             leases.renew(lease, self._seconds_left())
         if update.operation == state.written_operation:
@@ -232,14 +233,14 @@ class _Round:
         # The deadline is that of the lease to which the key is known to be tied.
         return Renewed(state.lease.deadline) if ours else NotOurs()
 
-    def _refresh(self, lease: Lease, key: bytes) -> bool:
-        """Renew the lease if it needs that. Return True if doing so has found this key."""
+    def _refresh(self, lease: Lease, entry: Entry) -> bool:
+        """Renew the lease if it needs that. Return True if doing so has found this entry."""
         if lease in self._failed:
             raise self._failed[lease]
         if lease.is_recently_renewed(self._began_at):
             return False
         try:
-            return self._session.leases.renew(lease, self._seconds_left(), key)
+            return self._session.leases.renew(lease, self._seconds_left(), entry)
         except FencedLockError as error:
             self._failed[lease] = error
             raise
@@ -260,9 +261,10 @@ class _Round:
         lease = state.lease
         if lease.gone:
             return False
-        if self._hold_counts[lease] > _FEW_HOLDS and key in self._keys_of(lease):
-            return True
-        # A key that is missing from the list may have been moved to this lease during the round.
+        # Another thread may have moved the hold to this lease after its keys were listed.
+        is_unchanged = state.written_operation == self._operations[hold]
+        if is_unchanged and len(self._operations) > _FEW_HOLDS:
+            return key in self._keys_of(lease)
         response = self._session.connections.call(
             RANGE, messages().RangeRequest(key=key), self._seconds_left()
         )

@@ -8,14 +8,15 @@ from fencedlock._backends.etcd.entries import Entry
 from fencedlock._backends.etcd.leases import Lease
 from fencedlock._backends.etcd.waiter_leases import WaiterLease
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._platform.interrupts import Mutex, make_mutex
 
 
 class EtcdClaimState:
     """The entry of a claim or its hold, and the leases that the entry may be tied to.
 
-    The object has no mutex. Up to the grant, the fields are changed by the thread that sends the
-    claim's requests, except that the sender of keepalives sets ``polled_at`` and ``due_since``.
-    After the grant, the leases and ``written_operation`` change under ``EtcdLock.changing``.
+    Up to the grant, the fields are changed by the thread that sends the claim's requests, except
+    that the sender of keepalives sets ``polled_at`` and ``due_since``. After the grant, the leases
+    and ``written_operation`` change under :attr:`changing`.
     """
 
     # The defaults are class attributes, because every acquisition creates a state.
@@ -39,6 +40,8 @@ class EtcdClaimState:
     due_since: float = 0.0
     """When a keepalive first found that the claimant should send a request, or 0."""
     is_granted: bool = False
+    changing: Mutex
+    """A reentrant mutex, held while the hold is renewed or moved. It exists from the grant on."""
     written_operation: int = 0
     """The last operation of the hold that the server has confirmed."""
     _sent_leases: tuple[Lease, ...] = ()
@@ -129,6 +132,7 @@ class EtcdClaimState:
         self.key = entry.key
         self.entry = entry
         self.successor = successor
+        self.changing = make_mutex()
         self.is_granted = True
 
     def begin_write(self, lease: Lease) -> None:

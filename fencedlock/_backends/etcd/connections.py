@@ -141,8 +141,8 @@ class Renewal(NamedTuple):
     """The local time from which the new term counts."""
     seconds: int
     """The length of the new term. 0 if the lease is gone."""
-    found_key: bool
-    """True if the key that was read before the renewal existed."""
+    key_created_at: int
+    """The ``create_revision`` of the key that was read before the renewal, or 0 if it is absent."""
 
 
 class LeaseGoneError(BackendError):
@@ -319,14 +319,14 @@ class Connections:
         ``read_key`` may be any key that the user has permission to read. Raises the same errors as
         :meth:`call`.
         """
-        probe = messages().RangeRequest(key=read_key, count_only=True)
+        probe = messages().RangeRequest(key=read_key, keys_only=True)
         request = messages().LeaseKeepAliveRequest(ID=lease_id)
 
         def attempt(index: int, seconds: float) -> Renewal:
             asked_at = now_seconds()
-            found = self._call_endpoint(index, RANGE, probe, seconds)
+            kvs = self._call_endpoint(index, RANGE, probe, seconds).kvs
             term_seconds = self._renewed_seconds(index, request, asked_at + seconds)
-            return Renewal(asked_at, term_seconds, found.count > 0)
+            return Renewal(asked_at, term_seconds, kvs[0].create_revision if kvs else 0)
 
         return self._try_all(attempt, timeout_seconds, 1).response
 

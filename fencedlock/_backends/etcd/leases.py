@@ -26,6 +26,7 @@ from fencedlock._backends.etcd.connections import (
     Connections,
     call_under,
 )
+from fencedlock._backends.etcd.entries import Entry
 from fencedlock._backends.etcd.keys import locks_prefix
 from fencedlock._backends.etcd.message_types import LeaseGrantResponse
 from fencedlock._backends.etcd.messages import messages
@@ -60,15 +61,18 @@ CUTOFF_SECONDS = 24 * 3600
 class Lease:
     """One lease on the server.
 
-    Only :class:`Leases` changes the fields, under its mutex for the length of the lease. The
-    exception is closing the client, which sets :attr:`gone` without the mutex. Any thread may read
-    the fields.
+    Only :class:`Leases` changes the fields, under :attr:`mutex`. The exception is closing the
+    client, which sets :attr:`gone` without the mutex. Any thread may read the fields.
     """
 
-    __slots__ = ("asked_at", "deadline", "gone", "id", "length", "seconds")
+    __slots__ = ("asked_at", "deadline", "gone", "id", "length", "mutex", "seconds")
 
-    def __init__(self, lease_id: int, length: int, seconds: int, asked_at: float) -> None:
+    def __init__(
+        self, lease_id: int, length: int, seconds: int, asked_at: float, mutex: Mutex
+    ) -> None:
         self.id: int = lease_id
+        self.mutex: Mutex = mutex
+        """The client's mutex for this length. A separate lease has a mutex of its own."""
         self.length: int = length
         """The requested length in seconds."""
         self.seconds: int = seconds
@@ -108,7 +112,7 @@ class Leases:
     given up, including the request to the server. :func:`call_under` needs it to be reentrant.
 
     - ``_by_length``: any thread, under the mutex of the length. It is read without the mutex.
-    - ``_unended``: any thread appends, under the mutex of the lease's length. The heartbeat removes
+    - ``_unended``: any thread appends, under the mutex of the lease. The heartbeat removes
       entries and sets ``_end_at``, without a mutex.
     - ``_shared``: any thread, without a mutex, because concurrent threads compute the same id.
     - ``_mutexes``: any thread, with an atomic ``setdefault``.
@@ -149,31 +153,33 @@ class Leases:
         if lease is not None and lease.suffices_for_grant(now_seconds()):
             return lease
         give_up_at = now_seconds() + timeout_seconds
+        mutex = self._mutexes.setdefault(length, make_mutex())
 
         def renew_or_replace() -> Lease:
             lease = self._by_length.get(length)
             if lease is not None and not lease.suffices_for_grant(now_seconds()):
                 self._renew(lease, give_up_at - now_seconds())
             if lease is None or lease.gone:
-                lease = self._by_length[length] = self._grant(length, give_up_at - now_seconds())
+                lease = self._grant(length, mutex, give_up_at - now_seconds())
+                self._by_length[length] = lease
             return lease
 
-        return self._under_mutex(length, timeout_seconds, renew_or_replace)
+        return self._under_mutex(mutex, timeout_seconds, renew_or_replace)
 
-    def renew(self, lease: Lease, timeout_seconds: float, key: bytes = b"") -> bool:
+    def renew(self, lease: Lease, timeout_seconds: float, entry: Entry | None = None) -> bool:
         """Renew this lease, unless another thread has done so since this call began.
 
-        A renewal has to read some key, so it can check ``key`` without a further request. Return
-        True if it has found that key. False proves nothing. Raises BackendError.
+        A renewal has to read some key, so it can check ``entry`` without a further request. Return
+        True if it has found that entry. False proves nothing. Raises BackendError.
         """
         asked_at = now_seconds()
 
         def renew() -> bool:
             if lease.asked_at >= asked_at:
                 return False
-            return self._renew(lease, asked_at + timeout_seconds - now_seconds(), key)
+            return self._renew(lease, asked_at + timeout_seconds - now_seconds(), entry)
 
-        return self._under_mutex(lease.length, timeout_seconds, renew)
+        return self._under_mutex(lease.mutex, timeout_seconds, renew)
 
     def keys_of(self, lease: Lease, timeout_seconds: float) -> frozenset[bytes]:
         """Read which keys are tied to this lease. Raises BackendError."""
@@ -217,7 +223,7 @@ class Leases:
         Return False if the deadline has not passed yet, or if a renewal is in progress.
         """
         with suppress(BackendUnavailableError):
-            self._under_mutex(lease.length, 0.0, partial(self._give_up_if_over, lease))
+            self._under_mutex(lease.mutex, 0.0, partial(self._give_up_if_over, lease))
         return lease.gone
 
     def _give_up_if_over(self, lease: Lease) -> None:
@@ -260,7 +266,7 @@ class Leases:
         The lease expires unless :meth:`renew` is called for it. The server may extend it to the
         server's minimum length. Raises BackendError.
         """
-        return self._grant(self.length(seconds), timeout_seconds)
+        return self._grant(self.length(seconds), make_mutex(), timeout_seconds)
 
     def create_exact(self, seconds: float, timeout_seconds: float) -> LeaseGrantResponse:
         """Return a new lease that lasts this long on the server, rounded up to seconds.
@@ -311,17 +317,16 @@ class Leases:
             pass  # the lease has already ended
 
     def _under_mutex(
-        self, length: int, timeout_seconds: float, action: Callable[[], _Result]
+        self, mutex: Mutex, timeout_seconds: float, action: Callable[[], _Result]
     ) -> _Result:
-        mutex = self._mutexes.setdefault(length, make_mutex())
         if timeout_seconds:  # the other thread's renewal takes its time on a slow link
             timeout_seconds = self._connections.round_trips.timeout(now_seconds() + timeout_seconds)
         return call_under(mutex, timeout_seconds, "the renewal of a shared lease", action)
 
-    def _grant(self, length: int, timeout_seconds: float) -> Lease:
+    def _grant(self, length: int, mutex: Mutex, timeout_seconds: float) -> Lease:
         asked_at = now_seconds()
         response = self._grant_exactly(length + self.delay_seconds, timeout_seconds)
-        return Lease(response.ID, length, response.TTL - self.delay_seconds, asked_at)
+        return Lease(response.ID, length, response.TTL - self.delay_seconds, asked_at, mutex)
 
     def _grant_exactly(self, seconds: int, timeout_seconds: float) -> LeaseGrantResponse:
         response: LeaseGrantResponse = self._connections.call(
@@ -331,13 +336,13 @@ class Leases:
             raise BackendUnavailableError("the connection to etcd is closed")
         return response
 
-    def _renew(self, lease: Lease, timeout_seconds: float, key: bytes = b"") -> bool:
+    def _renew(self, lease: Lease, timeout_seconds: float, entry: Entry | None = None) -> bool:
         # After its local deadline the lease counts as gone, even if the server still has it.
         # Renewing it would keep locks that their holders have given up.
         self._give_up_if_over(lease)
         if lease.gone:
             return False
-        read_key = key or locks_prefix(self._namespace, "")
+        read_key = locks_prefix(self._namespace, "") if entry is None else entry.key
         renewal = self._connections.keep_alive(lease.id, read_key, timeout_seconds)
         seconds = renewal.seconds - self.delay_seconds
         if seconds <= 0:
@@ -345,4 +350,4 @@ class Leases:
             return False
         lease.asked_at = renewal.asked_at
         lease.deadline = max(lease.deadline, renewal.asked_at + seconds * TRUSTED_FRACTION)
-        return renewal.found_key
+        return entry is not None and renewal.key_created_at == entry.created_at

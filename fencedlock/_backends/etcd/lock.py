@@ -7,7 +7,6 @@ A lock of any kind is one queue of entries. ``entries.py`` says which waiter may
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
 from typing import Final
 
 from fencedlock._backends.etcd.acquiring import ClaimRequest, accept_grant, withdraw
@@ -42,7 +41,6 @@ from fencedlock._core.failures import record_attempt
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import RELEASED, ClaimResponse, Gone, NotOurs, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import make_mutex
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 _MAX_LEASES = 3
@@ -52,17 +50,13 @@ _MAX_LEASES = 3
 class EtcdLock:
     """Implements :class:`fencedlock._core.claims.QueuedLock`. The fields never change."""
 
-    __slots__ = ("changing", "keys", "name", "requests", "session")
+    __slots__ = ("keys", "name", "requests", "session")
 
     def __init__(self, session: EtcdSession, name: str, keys: LockKeys) -> None:
         self.name: Final[str] = name
         self.keys: Final[LockKeys] = keys
         self.session: Final[EtcdSession] = session
         self.requests: Final[QueueRequests] = QueueRequests(session, keys)
-        self.changing: Final[AbstractContextManager[bool]] = make_mutex()
-        """A reentrant mutex, held while a hold is renewed or moved to another lease. It guards
-        the leases and ``written_operation`` in the :class:`EtcdClaimState` of each hold.
-        """
 
     # --- claims
 
@@ -119,7 +113,8 @@ class EtcdLock:
     def write(self, hold: Hold, update: HoldUpdate, lease: Lease, timeout_seconds: float) -> bool:
         """Write the depth of the hold, and tie the hold to this lease.
 
-        The caller holds :attr:`changing`. Return False if the hold has ended. Raises BackendError.
+        The caller holds ``EtcdClaimState.changing``. Return False if the hold has ended. Raises
+        BackendError.
         """
         state = claim_state_of(hold)
         entry = state.granted_entry

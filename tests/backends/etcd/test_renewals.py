@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
 import pytest
 
 import fencedlock
@@ -10,6 +13,7 @@ from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._core.claims import Hold
 from fencedlock._core.responses import NotOurs, Renewed
 from fencedlock._platform.clock import now_seconds
+from tests.backends.etcd.internals import entries_of, write_entry
 from tests.support.etcd_proxy import Call, EtcdProxy
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
@@ -55,12 +59,63 @@ def test_a_renewal_notices_a_broken_lock_whose_lease_was_just_renewed(
     assert [type(each) for each in responses] == [NotOurs] + [Renewed] * (count - 1)
 
 
+def test_a_renewal_does_not_accept_a_later_entry_with_the_same_key(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
+    """Processes that were restored from the same snapshot choose the same keys."""
+    client = connect(backend.url, ttl=600)
+    lock = client.Lock(name)
+    (hold,) = acquire_all([lock])
+    (entry,) = entries_of(backend, name)
+    assert connect(backend.url).force_release(name)
+    write_entry(backend, entry.key, entry.value, entry.lease)
+    claim_state_of(hold).lease.asked_at -= 200  # so that the lease is due for a renewal
+    (response,) = client._state.backend.renew([hold], 60)
+    client.close()
+    assert isinstance(response, NotOurs)
+
+
+@pytest.mark.parametrize("kind", ["permits", "attached locks"])
+def test_two_holds_can_be_renewed_concurrently(
+    wire: EtcdProxy, connect: Connect, name: str, kind: str
+) -> None:
+    """On a slow link, many renewals that waited for each other would outlast their leases."""
+    client = connect(wire.url, ttl=600, socket_timeout=60)
+    locks: list[Any] = []
+    for number in range(2):
+        if kind == "permits":
+            locks.append(client.Semaphore(name, 2).permit())
+            locks[-1].acquire()
+        else:
+            locks.append(client.Lock(f"{name}/{number}"))
+            locks[-1].acquire()
+            locks[-1].attach(locks[-1].detach())
+            claim_state_of(handle_of(locks[-1]).own_hold()).lease.asked_at -= 200
+    sent: set[Call] = set()
+
+    def wait_for_both(request: Call) -> None:
+        if reads_entries(request):
+            sent.add(request)
+            eventually(lambda: len(sent) > 1, 20)
+
+    wire.rule = wait_for_both
+    holds = [handle_of(lock).own_hold() for lock in locks]
+    with ThreadPoolExecutor() as threads:
+        responses = list(threads.map(lambda hold: client._state.backend.renew([hold], 60), holds))
+    wire.rule = lambda request: None
+    client.close()
+    assert [type(each) for (each,) in responses] == [Renewed, Renewed]
+
+
+@pytest.mark.parametrize("broken", [0, 15])
 def test_many_holds_share_the_requests_of_a_renewal(
-    wire: EtcdProxy, connect: Connect, name: str
+    wire: EtcdProxy, backend: EtcdServer, connect: Connect, name: str, broken: int
 ) -> None:
     client = connect(wire.url, ttl=600)
     locks = [client.Lock(f"{name}/{number}") for number in range(20)]
     holds = acquire_all(locks)
+    for lock in locks[:broken]:
+        backend.wipe(lock.name)
     wire.requests.clear()
     client._state.backend.renew(holds, 60)
     reads = [each for each in wire.requests if reads_entries(each)]

@@ -102,3 +102,25 @@ def test_a_slow_poll_does_not_delay_a_renewal(
             finally:
                 may_continue.set()
         waiter.result(60)
+
+
+def test_a_loss_is_reported_while_its_renewal_is_still_waiting(
+    backend: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = connect(backend.url, ttl=600)
+    lock = client.Lock(name)
+    may_continue = threading.Event()
+    renew = client._state.backend.renew
+
+    def slow_renewal(*arguments: Any) -> Any:
+        may_continue.wait(120)
+        return renew(*arguments)
+
+    monkeypatch.setattr(client._state.backend, "renew", slow_renewal)
+    lock.acquire()
+    lost, hold = lock.lost, handle_of(lock).own_hold()
+    hold.deadline = now_seconds() + 0.5
+    client._state.scheduler.add(hold, 0.0)
+    is_reported = lost.wait(60)
+    may_continue.set()
+    assert is_reported
