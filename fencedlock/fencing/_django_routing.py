@@ -9,19 +9,30 @@ from typing import Any
 from django.apps import apps
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+from django.db.models import Model
 
 from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import IS_STANDBY
 from fencedlock.fencing._drivers.django import DjangoDriver
+
+_ROUTER_SAMPLES = 100
+"""How often the routers are asked where they read a model, because they may choose at random."""
 
 
 def guard_routing(driver: DjangoDriver) -> None:
     """Guard the caller's other connections until the checked transaction ends."""
     # The transaction of a TestCase goes on after the application's own transaction has ended.
     if router.routers and not driver.is_in_test_case():
-        for connection in connections.all():
-            _RoutingGuard.of(connection)
+        # An alias that is not in use must not be loaded, because its driver may be missing.
+        connection_created.connect(_guard)
+        for connection in connections.all(initialized_only=True):
+            _guard(connection)
         _RoutingGuard.of(driver.connection).check_passed()
+
+
+def _guard(connection: BaseDatabaseWrapper, **_: object) -> None:
+    _RoutingGuard.of(connection)
 
 
 class _RoutingGuard:
@@ -68,15 +79,18 @@ class _RoutingGuard:
             )
 
     def _is_routed_away_from(self, checked: BaseDatabaseWrapper, sql: str) -> bool:
-        """Return True if a table of the query is written to ``checked``, but read elsewhere."""
+        """Return True if a table of the query is written to ``checked``, but read here."""
         quote = self._connection.ops.quote_name
         return any(
-            router.db_for_read(model) != checked.alias
-            and router.db_for_write(model) == checked.alias
+            self._serves_reads_of(model) and router.db_for_write(model) == checked.alias
             for models in list(apps.all_models.values())  # Another thread may import a model.
             for model in list(models.values())
             if f"FROM {quote(model._meta.db_table)}" in sql  # noqa: SLF001 - public in Django
         )
+
+    def _serves_reads_of(self, model: type[Model]) -> bool:
+        alias = self._connection.alias
+        return any(router.db_for_read(model) == alias for _ in range(_ROUTER_SAMPLES))
 
     def _is_standby_of(self, checked: BaseDatabaseWrapper) -> bool:
         has_same_name = self._connection.settings_dict["NAME"] == checked.settings_dict["NAME"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import weakref
 from typing import Any, TypeAlias
 
-from sqlalchemy import Connection, Engine, MetaData, Table, Transaction, inspect
+from sqlalchemy import Connection, Engine, MetaData, Table, Transaction, UpdateBase, inspect
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session
 from sqlalchemy.orm import session as session_module
@@ -104,6 +104,8 @@ class _RoutingGuard:
     ) -> bool:
         if any(bind.engine is each.engine for each in checked):
             return False
+        if arguments.get("bind") is bind and isinstance(arguments["clause"], UpdateBase):
+            return True  # The application has sent this write to that database on purpose.
         if not self._is_only_route(bind, arguments):
             return False
         if arguments["clause"] is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
 import subprocess
 import sys
 import tempfile
@@ -242,6 +243,14 @@ class TestSQLAlchemy:
             assert session.scalar(select(History.__table__.c.balance)) == 1
             assert session.scalar(text(BALANCE), bind_arguments={"bind": engines["other"]}) == 0
 
+    def test_a_session_may_send_a_write_to_another_database_on_purpose(
+        self, engines: dict[str, Engine], check: Check
+    ) -> None:
+        write = update(Account).values(balance=Account.balance + 5).returning(Account.balance)
+        with Session(engines["primary"]) as session:
+            check(session)
+            assert session.scalar(write, bind_arguments={"bind": engines["other"]}) == 5
+
     def test_a_session_may_use_another_shard(
         self, engines: dict[str, Engine], check: Check
     ) -> None:
@@ -329,6 +338,45 @@ class TestDjango:
                     connections[primary].close()
             with transaction.atomic(primary):
                 assert accounts.get().balance == 0
+
+    def test_a_router_that_also_reads_from_the_primary_is_refused(
+        self, aliases: dict[str, str], check: Check
+    ) -> None:
+        from django.db import transaction
+        from django.test import override_settings
+
+        primary = aliases["primary"]
+        readers = itertools.cycle([aliases["other"], primary])
+        router = SimpleNamespace(
+            db_for_read=lambda *_, **__: next(readers), db_for_write=lambda *_, **__: primary
+        )
+        with override_settings(DATABASE_ROUTERS=[router]), transaction.atomic(primary):
+            check(primary)
+            with pytest.raises(ConfigurationError, match="outdated data"):
+                django_accounts().get()
+
+    def test_an_archive_may_be_read_if_the_router_never_chooses_it(
+        self, aliases: dict[str, str], check: Check
+    ) -> None:
+        from django.db import transaction
+
+        primary = aliases["primary"]
+        with self.routed(reads=aliases["standby"], writes=primary), transaction.atomic(primary):
+            check(primary)
+            assert django_accounts().using(aliases["other"]).get().balance == 0
+
+    def test_an_alias_is_loaded_and_guarded_only_when_it_is_used(
+        self, aliases: dict[str, str], check: Check, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        from django.db import connections, transaction
+
+        primary, standby = aliases["primary"], aliases["standby"]
+        monkeypatch.setitem(connections.settings, "unused", {"ENGINE": "not_installed"})
+        del connections[standby]
+        with self.routed(reads=standby, writes=primary), transaction.atomic(primary):
+            check(primary)
+            with pytest.raises(ConfigurationError, match="outdated"), closing(connections[standby]):
+                django_accounts().get()
 
     def test_plain_sql_on_a_standby_is_refused(self, aliases: dict[str, str], check: Check) -> None:
         from django.db import transaction
