@@ -12,6 +12,7 @@ from fencedlock._core.claims import KEPT
 from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import holds_named
+from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._token import FencingToken, split_slot
 from fencedlock.errors import BackendError, ConfigurationError, StaleTokenError, WouldDeadlockError
 from fencedlock.fencing._checks import NO_TRANSACTION, READ_ONLY, accepted, count_refusal
@@ -103,7 +104,9 @@ def check_in_postgresql(
 def _lock_of(backend: PostgreSQLBackend, token: FencingToken) -> PostgreSQLLock:
     """Return the lock in the client that holds it, which need not be the client of the fence."""
     lock = backend.bind_lock(split_slot(token.lock).name)
-    for _, hold in holds_named(lock.name):
+    # The readers of several clients can have the same token, so the caller's holds come first.
+    own = reversed(enclosing_holds(lock.name))
+    for hold in [*own, *[each for _, each in holds_named(lock.name)]]:
         held = hold.bound
         if token in hold.fencing_tokens and isinstance(held, type(lock)) and held.key == lock.key:
             return held

@@ -350,6 +350,21 @@ def test_two_transactions_read_again_although_a_writer_waits_for_them(shop: Shar
     assert writer.result(60) > shop.token
 
 
+@once
+@readers
+@pytest.mark.parametrize("own", [0, 1])
+def test_a_check_counts_for_its_own_client_if_two_clients_read(shop: SharedShop, own: int) -> None:
+    shop.lock.release()
+    locks = [shop.lock, shop.lock_of(shop.other, "read")]
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(enter, locks[1 - own]).result()
+        with locks[own] as token:
+            shop.fence.check(shop.begin(), token)
+        thread.submit(locks[1 - own].release).result()
+    shop.queue(shop.next)
+    assert visit(locks[own].within(0))
+
+
 def enter(lock: Any) -> Any:
     assert lock.acquire(blocking=False)
     return lock.token
