@@ -81,9 +81,7 @@ class OnPostgreSQL:
         self._database = database
 
     def set_format(self) -> None:
-        self._database.sql(
-            "CREATE OR REPLACE VIEW fencedlock.version AS SELECT 2 AS format, 2 AS revision"
-        )
+        self._database.sql("CREATE OR REPLACE VIEW fencedlock.format AS SELECT 2 AS format")
 
     convert = set_format
 

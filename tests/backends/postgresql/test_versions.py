@@ -11,13 +11,14 @@ import fencedlock
 from fencedlock._backends.postgresql.schema import DDL, GRANTS
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database
+from tests.backends.postgresql.test_upgrades import next_release
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-VERSION = "CREATE OR REPLACE VIEW fencedlock.version AS SELECT {} AS format, {} AS revision"
+CONVERT = "CREATE OR REPLACE VIEW fencedlock.format AS SELECT 2 AS format"
 FUNCTIONS = (
     "SELECT xmin::text || proname FROM pg_proc"
     " WHERE pronamespace = 'fencedlock'::regnamespace ORDER BY oid"
@@ -31,7 +32,7 @@ def test_old_functions_are_not_installed_in_a_newer_format(
     role = "postgres" if is_owner else database.new_role()
     database.sql(DDL)
     database.sql(GRANTS.format(role=role))
-    database.sql(VERSION.format(2, 2))
+    database.sql(CONVERT)
     database.sql("DROP FUNCTION fencedlock.acquire_v1, fencedlock.check_format_v1")
     before = database.sql(FUNCTIONS)
     with pytest.raises(fencedlock.BackendMisconfiguredError, match=r"format 2.*upgrade fencedlock"):
@@ -43,14 +44,14 @@ def test_old_functions_are_not_installed_in_a_newer_format(
 
 def test_a_newer_revision_is_used_and_not_replaced(database: Database, connect: Connect) -> None:
     database.sql(DDL)
-    database.sql(VERSION.format(1, 2))
+    database.sql(next_release(DDL))
     before = database.sql(FUNCTIONS)
     with database.connect(options="-c search_path=own") as db, db.transaction():
         db.execute(DDL)
         assert db.execute("SHOW search_path").fetchall() == [("own",)]
     assert visit(connect(database.url()).RLock("x"))
     assert database.sql(FUNCTIONS) == before
-    assert database.sql("SELECT revision FROM fencedlock.version") == [2]
+    assert database.sql("SELECT fencedlock.revision()") == [2]
 
 
 def test_an_operation_that_overlaps_the_conversion_is_refused(
@@ -60,7 +61,7 @@ def test_an_operation_that_overlaps_the_conversion_is_refused(
     token = visit(lock)
     with ThreadPoolExecutor() as threads, database.connect() as migration:
         with migration.transaction():
-            migration.execute(VERSION.format(2, 2))
+            migration.execute(CONVERT)
             attempt = threads.submit(lock.acquire)
             eventually(lambda: database.sessions("wait_event = 'relation'"))
         with pytest.raises(fencedlock.BackendMisconfiguredError, match="upgrade fencedlock"):
@@ -77,9 +78,9 @@ def test_no_checked_transaction_overlaps_the_conversion(
         with db.transaction():
             fence.check(db, token)
             with pytest.raises(psycopg.errors.LockNotAvailable):
-                database.sql(f"SET lock_timeout = 1; {VERSION.format(2, 2)}")
+                database.sql(f"SET lock_timeout = 1; {CONVERT}")
         with db.transaction(force_rollback=True):
             db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-            database.sql(VERSION.format(2, 2))
+            database.sql(CONVERT)
             with pytest.raises(psycopg.Error, match="upgrade fencedlock"):
                 fence.check(db, token)

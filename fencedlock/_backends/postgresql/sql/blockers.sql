@@ -27,7 +27,9 @@ END $$;
 
 -- The open transactions that keep a lock from being granted: those that have passed check_v1, and
 -- those that have locked the row outside of an operation. A prepared transaction has no pid.
-CREATE OR REPLACE VIEW fencedlock.blockers AS
+-- Replacing the view would make acquisitions wait until the end of the migration.
+IF to_regclass('fencedlock.blockers') IS NULL THEN
+CREATE VIEW fencedlock.blockers AS
 WITH held AS MATERIALIZED (
     SELECT *, CASE WHEN locktype = 'advisory' AND objsubid = 1
         THEN CAST(classid AS bigint) << 32 | CAST(objid AS bigint) END AS advisory
@@ -52,6 +54,7 @@ WHERE held.pid IN (SELECT pid FROM held WHERE relation = 'fencedlock.locks'::reg
         SELECT FROM held AS mutex
         WHERE mutex.pid = held.pid AND mutex.advisory IS NOT NULL AND mutex.mode = 'ExclusiveLock'
     );
+END IF;
 
 -- Returns true if a transaction has not ended, as far as the caller's snapshot shows.
 CREATE OR REPLACE FUNCTION fencedlock.is_open_v1(p_transaction bigint) RETURNS boolean

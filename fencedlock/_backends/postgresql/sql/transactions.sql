@@ -35,7 +35,7 @@ BEGIN
     -- All operations of a request together wait for half of its time. Its client then learns that
     -- a name is blocked, instead of concluding that the server is down.
     ignored := set_config('lock_timeout', least(greatest(patience_ms, 1), 60000)::text, true);
-    PERFORM fencedlock.check_format_v1() FROM fencedlock.version WHERE format <> 1;  -- saves a call
+    PERFORM fencedlock.check_format_v1() FROM fencedlock.format WHERE format <> 1;  -- saves a call
     ignored := pg_advisory_xact_lock(fencedlock.mutex_v1(p_key))::text;
     RETURN fencedlock.now_v1();
 END $$;

@@ -3,8 +3,10 @@
 -- format    increases if older clients must no longer use the schema
 -- revision  increases with each release that changes any file in this folder
 --
--- The version is a view, so that replacing it waits for all transactions that have checked it, and
--- all later ones see the new numbers, whatever their snapshot. Decision 39 gives the reasons.
+-- The format is a view, so that replacing it waits for all transactions that have checked it, and
+-- all later ones see the new number, whatever their snapshot. The revision is a function, because
+-- replacing a function makes nobody wait. For the same reason, these files must never replace or
+-- alter a table or a view that exists. Decision 39 gives the reasons.
 
 PERFORM pg_advisory_xact_lock(hashtext('fencedlock'));
 PERFORM set_config('client_min_messages', 'warning', true);
@@ -12,18 +14,26 @@ PERFORM set_config('client_min_messages', 'warning', true);
 IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'fencedlock') THEN
     CREATE SCHEMA fencedlock;
 END IF;
-IF to_regclass('fencedlock.version') IS NULL THEN
-    CREATE VIEW fencedlock.version AS SELECT 1 AS format, 1 AS revision;
+IF to_regclass('fencedlock.format') IS NULL THEN
+    CREATE VIEW fencedlock.format AS SELECT 1 AS format;
 END IF;
 
 -- This repeats check_format_v1, which a newer schema may not have.
-IF (SELECT format FROM fencedlock.version) <> 1 THEN
+IF (SELECT format FROM fencedlock.format) <> 1 THEN
     RAISE 'the schema fencedlock has format %: upgrade fencedlock',
-        (SELECT format FROM fencedlock.version) USING ERRCODE = 'FL005';
+        (SELECT format FROM fencedlock.format) USING ERRCODE = 'FL005';
 END IF;
-IF (SELECT revision FROM fencedlock.version) > 1 THEN
-    EXIT installation;  -- The newer functions serve this client too, and must not be replaced.
-END IF;
+
+DECLARE
+    own_revision CONSTANT integer := 1;
+BEGIN
+    IF to_regprocedure('fencedlock.revision()') IS NOT NULL THEN
+        -- Newer functions serve this client too, and must not be replaced.
+        EXIT installation WHEN fencedlock.revision() > own_revision;
+    END IF;
+    EXECUTE 'CREATE OR REPLACE FUNCTION fencedlock.revision() RETURNS integer LANGUAGE sql '
+        || 'SET search_path = pg_catalog, pg_temp AS ' || quote_literal('SELECT ' || own_revision);
+END;
 
 -- Raises FL005 if a newer version of fencedlock has converted the schema. Otherwise no conversion
 -- can begin before the caller's transaction has ended.
@@ -32,7 +42,7 @@ LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     stored integer;
 BEGIN
-    SELECT format INTO stored FROM fencedlock.version;
+    SELECT format INTO stored FROM fencedlock.format;
     IF stored <> 1 THEN
         RAISE 'the schema fencedlock has format %: upgrade fencedlock', stored
         USING ERRCODE = 'FL005';
