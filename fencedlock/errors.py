@@ -200,7 +200,8 @@ class WouldDeadlockError(FencedLockError, RuntimeError):
     - A blocking ``acquire()`` waits for a lock that another task or web request in the same thread
       holds. That holder cannot run while the thread is blocked.
     - A task waits for a lock that the thread running its event loop holds.
-    - A reader of an :class:`~fencedlock.RWLock` tries to acquire the write lock.
+    - A reader of an :class:`~fencedlock.RWLock` tries to acquire the write lock. A transaction
+      that has checked a read token with ``PostgreSQLLockFence`` is a reader until it ends.
     - The leader of an :class:`~fencedlock.Election` campaigns in the same election.
     - A fence would wait for a guard or a transaction that the calling thread has left open.
     - A finalizer would wait in one of the library's background threads.

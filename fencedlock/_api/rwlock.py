@@ -156,7 +156,8 @@ class WriteLock(CallerOwnedLock):
 
         Raises:
             WouldDeadlockError: The caller holds only the read lock. A reader cannot upgrade to a
-                writer, so release the read lock first.
+                writer, so release the read lock first. If you have checked the read token with
+                ``PostgreSQLLockFence``, also end that transaction.
             FencedLockError: Any error that :meth:`RLock.acquire` raises.
         """
         self._sides.raise_if_upgrade()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.postgresql.open_checks import checked_by_caller, record_check
+from fencedlock._backends.postgresql.refusals import of_upgrade
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._core.claims import KEPT
 from fencedlock._core.shared_locks import READ
@@ -27,6 +28,16 @@ _CHECK = (
     "SELECT fencedlock.check_v1(:key, :token, :checked_in, :slot), "
     "pg_catalog.date_part('epoch', "
     "CAST(pg_catalog.current_setting('idle_in_transaction_session_timeout') AS interval))"
+)
+
+_GATE = "pg_catalog.hashtextextended(:name, 0)"
+"""The number of the advisory lock that a check takes for a lock of ``memory://``."""
+
+_HAS_ONLY_READ = (
+    "SELECT pg_catalog.bool_and(mode OPERATOR(pg_catalog.=) 'ShareLock') FROM pg_catalog.pg_locks "
+    "WHERE pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() AND ("
+    "CAST(classid AS bigint) OPERATOR(pg_catalog.<<) 32 "
+    f"OPERATOR(pg_catalog.|) CAST(objid AS bigint)) OPERATOR(pg_catalog.=) {_GATE}"
 )
 
 _NOT_INSTALLED = (
@@ -113,7 +124,9 @@ def _lock_of(backend: PostgreSQLBackend, token: FencingToken) -> PostgreSQLLock:
     return lock
 
 
-def check_in_memory(driver: Driver, backend: MemoryBackend, token: FencingToken) -> Steps:
+def check_in_memory(
+    driver: Driver, backend: MemoryBackend, token: FencingToken, *, is_shared: bool
+) -> Steps:
     """Check a token against the locks of ``memory://``.
 
     Those locks do not wait for transactions. Instead, the check waits for the other transactions
@@ -121,14 +134,16 @@ def check_in_memory(driver: Driver, backend: MemoryBackend, token: FencingToken)
     """
     name, slot = split_slot(token.lock)
     lock = backend.bind_lock(name)
-    holders = lock.inspect(backend.request_timeout_seconds).holders
-    is_reader = any(each.token == token.value and each.permits == READ for each in holders)
+    info = lock.inspect(backend.request_timeout_seconds)
+    is_reader = any(each.token == token.value and each.permits == READ for each in info.holders)
     function = "pg_advisory_xact_lock_shared" if is_reader else "pg_advisory_xact_lock"
-    yield Statement(
-        f"SELECT pg_catalog.{function}(pg_catalog.hashtextextended(:name, 0))",
-        {"name": ascii(f"fencedlock {token.lock}")},
-        Gives.ROW,
-    )
+    values = {"name": ascii(f"fencedlock {token.lock}")}
+    is_writer = info.kind == "rwlock" and not is_reader
+    if is_writer and not is_shared and backend.store.is_held_with(token):
+        (has_only_read,) = yield Statement(_HAS_ONLY_READ, values, Gives.ROW)
+        if has_only_read:
+            raise of_upgrade(name)
+    yield Statement(f"SELECT pg_catalog.{function}({_GATE})", values, Gives.ROW)
     _require_transaction(driver)
     if not backend.store.is_held_with(token):
         tokens = [

@@ -455,7 +455,8 @@ class PostgreSQLLockFence(_OnPostgreSQL):
             ConfigurationError: No read-write transaction is open, the schema ``fencedlock`` is
                 missing or may not be used, or the client is for another kind of server.
             WouldDeadlockError: The caller has checked an earlier token of the lock in another
-                transaction, which is still open.
+                transaction, which is still open. With ``memory://``, also if this is a write token
+                and the transaction has so far checked only read tokens of the lock.
             TypeError: ``token`` is not a :class:`~fencedlock.FencingToken`, or the connection does
                 not belong to a supported driver.
         """
@@ -464,7 +465,7 @@ class PostgreSQLLockFence(_OnPostgreSQL):
 
         def steps(driver: Driver, is_shared: bool) -> Steps:
             if isinstance(backend, MemoryBackend):
-                return _lock_checks.check_in_memory(driver, backend, token)
+                return _lock_checks.check_in_memory(driver, backend, token, is_shared=is_shared)
             return _lock_checks.check_in_postgresql(driver, backend, token, is_shared=is_shared)
 
         return self._apply(connection, steps, is_check=True)

@@ -17,7 +17,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock import FencingToken, StaleTokenError
+from fencedlock import FencingToken, StaleTokenError, WouldDeadlockError
 from fencedlock._cli import main
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.fencing import test_postgresql_locks as exclusive
@@ -321,8 +321,10 @@ def test_a_loop_in_one_transaction_goes_ahead_of_those_who_wait_for_it(
 
 
 @once
-@readers
-def test_a_transaction_alternates_between_reading_and_writing(shop: SharedShop) -> None:
+@writers
+def test_the_transaction_of_a_writer_alternates_between_reading_and_writing(
+    shop: SharedShop,
+) -> None:
     db = shop.checked()
     shop.lock.release()
     for role in ("write", "read", "write", "write", "read"):
@@ -419,6 +421,88 @@ def test_the_requests_of_a_test_share_its_transaction_between_threads(shop: Shar
         for role in shop.roles * 2:
             shop.threads.submit(contextvars.Context().run, request, role).result()
         assert not shop.next.acquire(blocking=False)
+
+
+# --- upgrading from reading to writing
+
+
+def refused_upgrade() -> Any:
+    return pytest.raises(WouldDeadlockError, match=r"can't upgrade.*Commit that transaction")
+
+
+@each_server
+@readers
+@pytest.mark.parametrize("client", ["client", "other"])
+def test_a_transaction_that_has_read_is_refused_the_write_lock(
+    shop: SharedShop, client: str
+) -> None:
+    write = shop.lock_of(getattr(shop, client), "write")
+    db = shop.checked()
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(enter, shop.lock).result()
+        shop.lock.release()
+        with refused_upgrade():  # Another reader still has the token.
+            write.acquire(timeout=5)
+        thread.submit(shop.lock.release).result()
+    with refused_upgrade():
+        write.acquire(timeout=5)
+    with refused_upgrade():
+        shop.lock_of(shop.client, "write").acquire(blocking=False)
+    assert not shop.other.inspect(shop.name).waiters
+    db.execute("COMMIT")
+    assert visit(write.within(0))
+
+
+@once
+@readers
+@pytest.mark.slow
+def test_an_upgrade_is_refused_behind_a_crowd_in_the_process(shop: SharedShop) -> None:
+    with ThreadPoolExecutor(70) as crowd, closing(shop.checked()):
+        shop.lock.release()
+        for _ in range(70):
+            crowd.submit(visit, shop.next)
+        eventually(lambda: len(shop.other.inspect(shop.name).waiters) >= 64)
+        with refused_upgrade():
+            shop.next.acquire(timeout=5)
+
+
+@once
+@readers
+def test_a_read_check_that_was_rolled_back_does_not_prevent_writing(shop: SharedShop) -> None:
+    db = shop.begin()
+    with db.transaction(force_rollback=True):
+        shop.fence.check(db, shop.token)
+    shop.lock.release()
+    assert visit(shop.lock_of(shop.client, "write").within(0))
+
+
+@each_driver
+@pytest.mark.parametrize("server_kind", [any_postgresql()])
+def test_a_task_is_refused_the_upgrade_with_each_driver(
+    driver: str,
+    backend: PostgreSQLLockServer,
+    connect: Connect,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
+
+    async def work(reader: fencedlock.Client, writer: fencedlock.Client) -> None:
+        fence = PostgreSQLLockFence(reader)
+        write = fencedlock.asyncio.RWLock(name, client=writer).write
+        async with opened(driver, backend.url) as db:
+            async with fencedlock.asyncio.RWLock(name, client=reader).read as token:
+                await done(fence.check(db, token))
+            with refused_upgrade():
+                async with write.within(5) as token:
+                    await done(fence.check(db, token))
+        async with write.within(60) as token, opened(driver, backend.url) as db:
+            await done(fence.check(db, token))
+
+    client, in_memory = connect(backend.url), connect("memory://")
+    asyncio.run(work(client, client))
+    asyncio.run(work(client, connect(backend.url)))
+    asyncio.run(work(in_memory, in_memory))
 
 
 # --- frozen transactions
@@ -570,9 +654,15 @@ def test_with_memory_a_check_waits_only_for_the_holds_that_exclude_it(
         with rw.read as token:
             fence.check(db, token)
         assert (waits(rw.read), waits(rw.write)) == (False, True)
+        with rw.write as token, refused_upgrade():
+            fence.check(db, token)
+        db.commit()
         with rw.write as token:
             fence.check(db, token)
         assert waits(rw.read)
+        for side in (rw.read, rw.write):
+            with side as token:
+                fence.check(db, token)
 
 
 # --- planted faults

@@ -190,3 +190,59 @@ def test_settings_that_cannot_be_imported_are_explained() -> None:
     )
     assert "in the folder of manage.py" in done.stderr
     assert "Traceback" not in done.stderr
+
+
+READING_AND_WRITING = """
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from django.http import HttpResponse
+from django.test import Client, TransactionTestCase, override_settings
+from django.urls import path
+
+CATALOG, have_read = fencedlock.RWLock("catalog"), threading.Barrier(2)
+
+def use(request, side):
+    with getattr(CATALOG, side).within(10) as token, transaction.atomic():
+        FENCE.check("default", token)
+    return HttpResponse("done")
+
+def both(request):
+    use(request, "read")
+    have_read.wait(60)
+    try:
+        return use(request, "write")
+    except fencedlock.WouldDeadlockError:
+        return HttpResponse("refused")
+
+urlpatterns = [
+    path("atomic", both),
+    path("separate", transaction.non_atomic_requests(lambda request: both(request))),
+    path("<side>", use),
+]
+
+def get(url):
+    try:
+        return Client().get(url).content.decode()
+    finally:
+        connection.close()
+
+@override_settings(ROOT_URLCONF=__name__)
+class AsInProduction(TransactionTestCase):
+    def test_two_requests(self):
+        with ThreadPoolExecutor(2) as threads:
+            for url, outcome in {"/atomic": "refused", "/separate": "done"}.items():
+                self.assertEqual(list(threads.map(get, [url] * 2)), [outcome] * 2)
+
+@override_settings(ROOT_URLCONF=__name__)
+class InOneTransaction(TestCase):
+    def test_one_request_reads_and_the_next_writes(self):
+        for url in ("/read", "/write"):
+            self.assertContains(self.client.get(url), "done")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["django://", "memory://"])
+def test_an_atomic_request_is_refused_the_upgrade_to_writing(url: str, project: Project) -> None:
+    project.database["ATOMIC_REQUESTS"] = True
+    assert "Ran 2 tests" in project.run(READING_AND_WRITING, "test", "shop.models", url=url)

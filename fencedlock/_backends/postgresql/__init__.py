@@ -9,5 +9,6 @@ Read it in this order:
 - ``hosts.py`` finds the primary if the URL has several hosts.
 - ``listener.py`` receives the notifications that wake waiters.
 
-The fence imports ``keys.py``, ``schema.py`` and ``open_checks.py``, so they must not need psycopg.
+The fence imports ``keys.py``, ``schema.py``, ``refusals.py`` and ``open_checks.py``, so they must
+not need psycopg.
 """

@@ -59,7 +59,7 @@ class PostgreSQLBackend(Backend):
         return PostgreSQLLock(self._server, checked_name(name), self._pollers)
 
     def may_be_awaited(self, claim: Claim) -> bool:
-        return _bound(claim).checked_in(claim) > 0
+        return _bound(claim).may_be_awaited(claim)
 
     # --- the operations on many locks
 

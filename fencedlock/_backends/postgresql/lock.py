@@ -15,7 +15,12 @@ from urllib.parse import unquote
 
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.keys import escaped, full_name, key_of
-from fencedlock._backends.postgresql.open_checks import LockId, checked_by_caller, checked_by_test
+from fencedlock._backends.postgresql.open_checks import (
+    LockId,
+    checked_by_caller,
+    checked_by_test,
+    checked_through_any_client,
+)
 from fencedlock._backends.postgresql.refusals import BlockedError
 from fencedlock._backends.postgresql.server import Reply, Server
 from fencedlock._core.claims import Claim, Hold
@@ -33,7 +38,7 @@ from fencedlock._core.responses import (
     RenewResponse,
     Waiting,
 )
-from fencedlock._core.shared_locks import Allocation, info_of, refusal
+from fencedlock._core.shared_locks import WRITE, Allocation, info_of, refusal
 from fencedlock._core.wording import blocked_by
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock.errors import BackendError
@@ -50,7 +55,7 @@ TERMINATION_POLL_SECONDS = 0.01
 POLL_US_PER_LOCK = 2000
 """Each lock that a client polls lengthens all its intervals, which limits the total rate."""
 
-_EXCLUSIVE = "'lock', -1, 0, NULL"
+_EXCLUSIVE = "'lock', -1, 0, NULL, 0"
 """The last arguments of ``acquire_v1``. The server would parse their defaults for each call."""
 
 Mode = Literal["try", "join", "stay", "attach"]
@@ -65,9 +70,11 @@ class ClaimState:
     deadline_us: int = 0
     """The server time after which all unanswered requests are late, or 0 if there are none."""
 
-    def __init__(self, checked_in: int) -> None:
+    def __init__(self, checked_in: int, read_in: int) -> None:
         self.checked_in: int = checked_in
         """A transaction of the claimant that has checked an earlier token of the lock, or 0."""
+        self.read_in: int = read_in
+        """A transaction that may have checked a read token, through any client, or 0."""
 
     @property
     def unanswered(self) -> bool:
@@ -101,7 +108,7 @@ class PostgreSQLLock:
         self._is_durable = server.settings.is_durable
 
     def begin(self) -> ClaimState:
-        return ClaimState(checked_by_caller(self.id))
+        return ClaimState(checked_by_caller(self.id), checked_through_any_client(self.key))
 
     # --- acquiring
 
@@ -138,11 +145,14 @@ class PostgreSQLLock:
         floor = server.floors.of(self.name, _us(now_seconds()))
         lease_us = _us(claim.lease_seconds) + _us(server.lock_delay_seconds)
         bell = None if mode == "try" else server.listening.use_bell()
-        checked_in = self.checked_in(claim)
+        checked_in = self._checked_in(claim)
         permit_request = _EXCLUSIVE
         if claim.shared is not None:
             permits, limit, sponsor = claim.shared.request
-            permit_request = f"'{claim.kind}', {permits}, {limit.value}, {_text(sponsor)}"
+            read_in = 0 if mode == "stay" else _read_in(claim)
+            permit_request = (
+                f"'{claim.kind}', {permits}, {limit.value}, {_text(sponsor)}, {read_in}"
+            )
         return (
             f"SELECT fencedlock.acquire_v1({self._key_and_name}, '{claim.id}', "
             f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
@@ -152,7 +162,11 @@ class PostgreSQLLock:
             f"{permit_request})"
         )
 
-    def checked_in(self, claim: Claim) -> int:
+    def may_be_awaited(self, claim: Claim) -> bool:
+        """Return True if a transaction of the claimant may be keeping the waiters out."""
+        return bool(self._checked_in(claim) or _read_in(claim))
+
+    def _checked_in(self, claim: Claim) -> int:
         """Return a transaction in which the claimant has checked an earlier token, or 0."""
         state: ClaimState = claim.backend_state
         # A test's transaction may check the lock while this claim is already waiting.
@@ -178,6 +192,8 @@ class PostgreSQLLock:
             return Gone()
         if kind == "refused":
             raise refusal(self.name, claim.kind, words[0])
+        if kind == "upgrade":
+            raise refusals.of_upgrade(self.name)
         server.listening.resume()
         left_us, poll_us = map(int, words[:2])
         owner = "".join(words[2:])
@@ -370,6 +386,14 @@ def _holder_of(row: dict[str, Any], now_us: int) -> Holder:
         remaining=(row["until_us"] - now_us) / 1e6,
         since=row["since_us"] / 1e6,
     )
+
+
+def _read_in(claim: Claim) -> int:
+    """Return the transaction in which this claim may be an upgrade from reading, or 0."""
+    state: ClaimState = claim.backend_state
+    is_writer = claim.shared is not None and claim.shared.request.permits == WRITE
+    # A single attempt through another client can't deadlock. It finds the lock busy.
+    return state.read_in if is_writer and (claim.blocking or state.checked_in) else 0
 
 
 def _mode_of(claim: Claim, join: bool) -> Mode:

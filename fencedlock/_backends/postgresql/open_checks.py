@@ -2,7 +2,8 @@
 
 A lock is not granted while such a transaction is open. A caller that releases a lock and acquires
 it again inside that transaction would therefore wait for itself. The fence records each check here,
-and the acquisition tells the server which transaction it need not wait for.
+and the acquisition tells the server which transaction it need not wait for. The same record lets
+the server refuse the write lock to a transaction that has only read.
 
 A wrong record can't let two checked transactions overlap: if the new token is checked in another
 transaction, that check waits in place of the acquisition.
@@ -31,6 +32,7 @@ class _Checks(NamedTuple):
     """Identifies the thread or task, because a new task inherits the context of its creator."""
     transaction_id: int
     locks: frozenset[LockId]
+    is_shared: bool
 
 
 _latest: ContextVar[_Checks | None] = ContextVar("fencedlock.checks", default=None)
@@ -46,9 +48,9 @@ def record_check(lock: LockId, transaction_id: int, *, is_shared: bool) -> None:
     use that transaction one after another, often from different threads.
     """
     global _shared
-    _latest.set(_with_lock(_latest.get(), transaction_id, lock))
+    _latest.set(_with_lock(_latest.get(), transaction_id, lock, is_shared=is_shared))
     if is_shared:
-        _shared = _with_lock(_shared, transaction_id, lock)
+        _shared = _with_lock(_shared, transaction_id, lock, is_shared=True)
 
 
 def checked_by_caller(lock: LockId) -> int:
@@ -59,17 +61,27 @@ def checked_by_caller(lock: LockId) -> int:
     return latest.transaction_id
 
 
+def checked_through_any_client(key: str) -> int:
+    """Like :func:`checked_by_caller`, for all clients. The transaction of a test does not count."""
+    latest = _latest.get()
+    if latest is None or latest.is_shared or latest.caller != _caller():
+        return 0
+    return latest.transaction_id if key in [lock.key for lock in latest.locks] else 0
+
+
 def checked_by_test(lock: LockId) -> int:
     """Return the id of the latest shared transaction if it has checked this lock, or else 0."""
     shared = _shared
     return shared.transaction_id if shared is not None and lock in shared.locks else 0
 
 
-def _with_lock(checks: _Checks | None, transaction_id: int, lock: LockId) -> _Checks:
+def _with_lock(
+    checks: _Checks | None, transaction_id: int, lock: LockId, *, is_shared: bool
+) -> _Checks:
     locks = frozenset({lock})
     if checks is not None and checks.transaction_id == transaction_id:
         locks |= checks.locks
-    return _Checks(_caller(), transaction_id, locks)
+    return _Checks(_caller(), transaction_id, locks, is_shared)
 
 
 def _caller() -> int:

@@ -8,7 +8,12 @@ from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._backends.postgresql.settings import Target
 from fencedlock._core.failures import as_final, is_final, record_attempt
 from fencedlock._core.formats import newer_format
-from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
+from fencedlock.errors import (
+    BackendError,
+    BackendMisconfiguredError,
+    BackendUnavailableError,
+    WouldDeadlockError,
+)
 
 MIN_VERSION = 13
 
@@ -169,6 +174,16 @@ def of_termination(reply: str, name: str) -> BackendError:
             "as a member of pg_signal_backend. Only a superuser can terminate a superuser's backend"
         )
     return BackendError(f"lock {name!r} is still blocked, because {why}", lock=name)
+
+
+def of_upgrade(name: str) -> WouldDeadlockError:
+    """Explain why a transaction that has checked a read token does not get the write lock."""
+    return WouldDeadlockError(
+        f"can't upgrade the read lock of {name!r} to the write lock: your open transaction has "
+        "checked a read token, and counts as a reader until it ends. Commit that transaction "
+        "first, or acquire the write lock from the start",
+        lock=name,
+    )
 
 
 def of_version(target: Target, major: int) -> BackendError:

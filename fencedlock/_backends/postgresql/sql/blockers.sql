@@ -89,6 +89,16 @@ BEGIN
     RETURN EXISTS (SELECT FROM fencedlock.checks_of_v1(l.key, p_transaction) WHERE is_alone);
 END $$;
 
+-- Returns true if this transaction is open, and has checked a read token but no write token.
+CREATE OR REPLACE FUNCTION fencedlock.has_only_read_v1(p_key text, p_transaction bigint)
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN fencedlock.is_open_v1(p_transaction) AND (
+        SELECT bool_and(permits = 0) IS TRUE FROM fencedlock.checks_of_v1(p_key, p_transaction)
+        JOIN fencedlock.holders ON key = p_key AND token = checked_token
+    );
+END $$;
+
 -- Terminates the frozen transactions that have checked the token of a hold that ended at
 -- p_ended_us. Returns true if that has got the caller the gate. A session counts as frozen in two
 -- cases:

@@ -8,9 +8,11 @@
 --          'attach' takes over the hold of the owner p_detached.
 -- p_checked_in: a transaction in which the claimant has checked an earlier token of the lock, or 0.
 -- p_permits, p_limit, p_sponsor: the PermitRequest of a shared lock.
+-- p_read_in: a transaction in which a writer may have checked a read token, or 0.
 -- Returns: granted <now_us> <grant> <lease_us> <abandoned> [<the Allocation of a shared lock>]
 --          waiting <now_us> <rest of the lease, or 0> <poll interval, or 0> [<owner>]
 --          busy <now_us> [<owner>] | refused <now_us> <kind> | gone <now_us> | late <now_us>
+--          upgrade <now_us>
 -- For a shared lock, the owner is a list of clients. Each reply but 'late' then also ends with the
 -- limit of the latest grant, or 0 if the lock had no holder.
 CREATE OR REPLACE FUNCTION fencedlock.acquire_v1(
@@ -18,7 +20,7 @@ CREATE OR REPLACE FUNCTION fencedlock.acquire_v1(
     p_lease_us bigint, p_floor bigint, p_is_durable boolean, p_waiter_ttl_us bigint,
     p_bell bigint, p_min_poll_us bigint, p_deadline_us bigint, p_checked_in bigint DEFAULT 0,
     p_kind text DEFAULT 'lock', p_permits integer DEFAULT -1, p_limit bigint DEFAULT 0,
-    p_sponsor text DEFAULT NULL
+    p_sponsor text DEFAULT NULL, p_read_in bigint DEFAULT 0
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '2s' AS $$
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
@@ -27,6 +29,10 @@ DECLARE
 BEGIN
     IF now_us > p_deadline_us THEN
         RETURN 'late ' || now_us;
+    END IF;
+    -- Two transactions that have read would wait for each other, so neither may write.
+    IF p_read_in > 0 AND fencedlock.has_only_read_v1(p_key, p_read_in) THEN
+        RETURN concat_ws(' ', 'upgrade', now_us, 0);
     END IF;
     -- The ordinary grant is a fast twin of grant_v1, for a released lock whose clock is not behind.
     IF p_kind = 'lock' AND p_mode IN ('try', 'join') THEN
