@@ -27,6 +27,10 @@ class StepRunner(ABC):
     ) -> Exception | None:
         """Return a clearer error than the driver's error, or None if there is no clearer error."""
 
+    def _as_sent(self, statement: Statement) -> Statement:
+        """Return the statement with any hints for a proxy."""
+        return statement
+
     def _driver_of(self, connection: Any) -> Driver:
         """Return the driver for a connection. Raises TypeError if it is not supported."""
         for cls in type(connection).__mro__:
@@ -46,14 +50,14 @@ class StepRunner(ABC):
         result = None
         while (statement := _next(steps, result)) is not None:
             with self._explaining(driver, statement):
-                result = driver.perform(statement)
+                result = driver.perform(self._as_sent(statement))
 
     async def _run_async(self, driver: Driver, steps: Steps) -> None:
         """Run the statements of the steps with an asynchronous driver."""
         result = None
         while (statement := _next(steps, result)) is not None:
             with self._explaining(driver, statement):
-                result = await driver.perform(statement)
+                result = await driver.perform(self._as_sent(statement))
 
     @contextmanager
     def _explaining(self, driver: Driver, statement: Statement) -> Iterator[None]:

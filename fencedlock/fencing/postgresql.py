@@ -24,7 +24,7 @@ from fencedlock._api.client import Client
 from fencedlock._api.connecting import default_client_for
 from fencedlock._backends.memory.backend import MemoryBackend
 from fencedlock._backends.postgresql.capabilities import CAPABILITIES
-from fencedlock._backends.postgresql.schema import DDL
+from fencedlock._backends.postgresql.schema import DDL, ON_PRIMARY
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
 from fencedlock.fencing import _lock_checks
@@ -175,6 +175,9 @@ class _OnPostgreSQL(StepRunner):
     @abstractmethod
     def _trigger_function(self) -> _TriggerFunction:
         """Return the function that the triggers of :meth:`protect` call."""
+
+    def _as_sent(self, statement: Statement) -> Statement:
+        return statement._replace(sql=ON_PRIMARY + statement.sql)
 
     def _execute(self, connection: Any, sql: str) -> Any:
         return self._run(self._driver_of(connection), _statements(sql))

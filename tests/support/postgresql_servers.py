@@ -1,4 +1,4 @@
-"""Real PostgreSQL and PgBouncer servers for the tests of the lock backend."""
+"""Real PostgreSQL, PgBouncer and Pgpool-II servers for the tests of the lock backend."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import itertools
 import os
 import re
 import shutil
+import signal
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -70,7 +71,7 @@ _POOLER_SETTINGS = {
     "log_disconnections": "0",
 }
 
-_CALL = re.compile(rb"Q....SELECT fencedlock\.(\w+)_v1\(", re.DOTALL)
+_CALL = re.compile(rb"Q..../\*[A-Z ]+\*/ SELECT fencedlock\.(\w+)_v1\(", re.DOTALL)
 _IPC_RMID = 0
 _numbers = itertools.count(1)
 
@@ -549,3 +550,52 @@ class PgBouncerServer(_Server):
     def close(self) -> None:
         super().close()
         self.direct.close()
+
+
+class PgpoolServer(_Server):
+    """Pgpool-II before a running server. It sends all the reads that it can to the standby."""
+
+    def __init__(self, folder: Path, primary: PostgreSQLLockServer, **settings: str) -> None:
+        self.program = system_program("pgpool") or pytest.skip(
+            "the system has no pgpool: install pgpool2 to test with it"
+        )
+        self.direct = primary
+        self.settings = settings
+        super().__init__(folder)
+
+    def _command(self, port: int) -> list[str]:
+        home = self.socket_folder
+        settings = {
+            "backend_clustering_mode": "streaming_replication",
+            "listen_addresses": "127.0.0.1",
+            "port": port,
+            "pcp_listen_addresses": "",
+            "socket_dir": home,
+            "unix_socket_directories": home,  # the name of socket_dir since 4.4
+            "pcp_socket_dir": home,
+            "logdir": home,
+            "pid_file_name": home / "pid",
+            "pool_passwd": "",
+            "sr_check_user": "postgres",
+            "num_init_children": 10,
+            "failover_on_backend_shutdown": "off",
+            **self.settings,
+        }
+        for number, server in enumerate([self.direct, *self.direct.standbys]):
+            settings[f"backend_hostname{number}"] = "127.0.0.1"
+            settings[f"backend_port{number}"] = server.port
+            settings[f"backend_weight{number}"] = number
+        conf = home / "pgpool.conf"
+        conf.write_text("".join(f"{key} = '{value}'\n" for key, value in settings.items()))
+        give_to_server(conf)
+        return [self.program, "-n", "-f", str(conf), "-F", os.devnull]
+
+    def _is_ready(self, said: bytes, /) -> bool:
+        return b"successfully started" in said
+
+    def kill(self) -> None:
+        """Shut down at once. SIGKILL would leave the children and the shared memory behind."""
+        if self.process is not None and self.process.poll() is None:
+            psutil.Process(self.process.pid).send_signal(signal.SIGINT)
+            self.process.wait()
+        self._kill_own()

@@ -20,6 +20,7 @@ from psycopg import pq
 
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.refusals import StatementError
+from fencedlock._backends.postgresql.schema import ON_PRIMARY
 from fencedlock._backends.postgresql.settings import Target
 from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import now_seconds
@@ -182,7 +183,7 @@ class Connection:
         self.is_running = True
         self._warnings.is_unconfirmed = False
         try:
-            pgconn.send_query(sql.encode())
+            pgconn.send_query((ON_PRIMARY + sql).encode())
             if pgconn.flush():
                 self._send_rest(until)
             while (result := self._next_result(until)) is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fencedlock._backends.postgresql.server import Server
 from fencedlock._core.diagnosis import Diagnosis
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 _MAINTENANCE = (
     "VACUUM FULL, CLUSTER and LOCK TABLE stop all renewals while they wait for the tables in the "
@@ -12,6 +13,10 @@ _MAINTENANCE = (
 _OWN_POOL = (
     "give the locks a role of their own, so that the pooler keeps a separate pool for them. "
     "Otherwise long transactions can occupy all sessions, and leases expire"
+)
+_NO_FAILOVER = (
+    "set failover_on_backend_shutdown = off. Otherwise Pgpool-II marks the primary as down when "
+    "fencedlock terminates a frozen transaction"
 )
 _SHARES_ROLE = (
     "SELECT count(*) > 0 FROM pg_stat_activity AS own JOIN pg_stat_activity AS other "
@@ -40,6 +45,8 @@ class PostgreSQLDiagnosis(Diagnosis):
         lines = [f"PostgreSQL {version}: {crash}", waking, _MAINTENANCE]
         if self._server.is_behind_proxy:
             lines.append(f"if a pooler serves your application too, {_OWN_POOL}")
+        if not self._pgpool_setting("failover_on_backend_shutdown"):
+            lines.append(f"if your application connects through Pgpool-II, {_NO_FAILOVER}")
         return lines
 
     def risks(self) -> list[str]:
@@ -65,7 +72,37 @@ class PostgreSQLDiagnosis(Diagnosis):
                 "replication is asynchronous, so a failover can lose grants: set "
                 "synchronous_standby_names, or check tokens in the transactions that write"
             )
+        return risks + self._pgpool_risks()
+
+    def _pgpool_risks(self) -> list[str]:
+        risks = []
+        if self._pgpool_setting("failover_on_backend_shutdown") == "on":
+            risks.append(f"in the configuration of Pgpool-II, {_NO_FAILOVER}")
+        if self._pgpool_setting("load_balance_mode") != "on":
+            return risks
+        if self._pgpool_setting("allow_sql_comments") == "on":
+            risks.append(
+                "Pgpool-II ignores the comment that keeps the requests of locks away from "
+                "standbys: set allow_sql_comments = off"
+            )
+        if self._pgpool_setting("disable_load_balance_on_write") in ("off", "dml_adaptive"):
+            risks.append(
+                "Pgpool-II can send the reads of a checked transaction to a standby, so updates "
+                "can be lost: set disable_load_balance_on_write = transaction"
+            )
         return risks
+
+    def _pgpool_setting(self, name: str) -> str:
+        """Return a setting of Pgpool-II, or an empty string if the server refuses the command."""
+        try:
+            reply = self._server.ask(
+                lambda _deadline_us: f"PGPOOL SHOW {name}", self._timeout_seconds
+            )
+        except BackendUnavailableError:
+            raise
+        except BackendError:
+            return ""
+        return reply.values[0]
 
     def _setting(self, name: str) -> str:
         return self._value(f"SELECT current_setting('{name}')")

@@ -195,7 +195,10 @@ def of_version(target: Target, major: int) -> BackendError:
 
 def of_standby(target: Target, *, was_reached: bool) -> BackendError:
     """Explain that the server is a standby. That is an outage if the address used to work."""
-    why = "it is a standby or read-only, and locks need to write: connect to the primary"
+    why = (
+        "it is a standby or read-only, and locks need to write: connect to the primary. (Behind "
+        "Pgpool-II, set allow_sql_comments = off)"
+    )
     return unavailable(target, why, sent=False) if was_reached else misconfigured(target, why)
 
 

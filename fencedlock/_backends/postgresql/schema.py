@@ -11,6 +11,12 @@ GRANTS = (
 )
 """The privileges that a role needs if it does not own the schema."""
 
+ON_PRIMARY = "/*NO LOAD BALANCE*/ "
+"""Begins every statement that we send, so that Pgpool-II does not pass it to a standby.
+
+Pgpool-II takes a SELECT for a read if its function did not exist when it was first called.
+"""
+
 _FILES = (
     "version.sql",
     "tables.sql",
