@@ -91,7 +91,8 @@ class PostgreSQLBackend(Backend):
         def read(hold: Hold, value: str, reply: Reply) -> RenewResponse:
             return _bound(hold).read_renew_response(value, reply)
 
-        responses = self._ask(holds, make, read, timeout_seconds, is_urgent=True)
+        latest = min([hold.deadline for hold in holds])  # A loss must be reported on time.
+        responses = self._ask(holds, make, read, timeout_seconds, is_urgent=True, latest=latest)
         return responses if exact else _for_heartbeat(responses)
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
@@ -115,6 +116,7 @@ class PostgreSQLBackend(Backend):
         timeout_seconds: float,
         *,
         is_urgent: bool = False,
+        latest: float = math.inf,
     ) -> list[_Response | Exception]:
         """Run one statement for each target, and return the response or the error for each."""
         # All clients take the mutexes of the names in the same order, so they cannot deadlock.
@@ -124,7 +126,9 @@ class PostgreSQLBackend(Backend):
             chunk = ordered[first : first + CHUNK]
             calls = [partial(make, target) for target in chunk]
             try:
-                reply = self._server.ask_each(calls, timeout_seconds, is_urgent=is_urgent)
+                reply = self._server.ask_each(
+                    calls, timeout_seconds, is_urgent=is_urgent, latest=latest
+                )
             except BackendError as error:
                 # The remaining targets get the same error, as each would wait just as long.
                 return [responses.get(target, error) for target in targets]

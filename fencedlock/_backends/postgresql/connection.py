@@ -10,6 +10,7 @@ import _socket
 import os
 import selectors
 import socket
+from collections import deque
 from contextlib import closing, suppress
 from functools import partial
 from traceback import clear_frames
@@ -30,6 +31,10 @@ from fencedlock._platform.process import initialized
 from fencedlock._platform.sockets import make_poll, poll_within
 from fencedlock._platform.waits import wait_in_slices
 from fencedlock.errors import BackendError, BackendUnavailableError
+
+MIN_PATIENCE_SECONDS = 0.1
+MAX_PATIENCE_SECONDS = 1.0
+"""The limits of :attr:`Connection.patience_seconds`."""
 
 _TUPLES_OK = pq.ExecStatus.TUPLES_OK
 _FATAL_ERROR = pq.ExecStatus.FATAL_ERROR
@@ -105,6 +110,7 @@ class Connection:
         # libpq can't make this once the connection has broken.
         can_cancel = psycopg.capabilities.has_cancel_safe()
         self._cancellation = self._pgconn.cancel_conn() if can_cancel else None
+        self._round_trips: deque[float] = deque(maxlen=2)
         self.is_running: bool = False
         """True if the server may be working on a query. :meth:`cancel` clears it."""
         self.is_usable: bool = True
@@ -160,6 +166,12 @@ class Connection:
         is_direct = int(process_id) == self._process_id
         self.hello = Hello(asked_at, int(server_us), role, is_direct)
 
+    @property
+    def patience_seconds(self) -> float:
+        """The shortest timeout that a healthy server can meet: twice a recent round trip."""
+        seconds = max(2 * min(self._round_trips), MIN_PATIENCE_SECONDS)
+        return min(seconds, MAX_PATIENCE_SECONDS)
+
     def lacks_standby(self, timeout_seconds: float) -> bool:
         """Return True if commits wait for a synchronous standby, and none is connected."""
         try:
@@ -179,6 +191,7 @@ class Connection:
         pgconn = self._pgconn
         values = []
         refusal = None
+        asked_at = now_seconds()
         self.is_usable = False
         self.is_running = True
         self._warnings.is_unconfirmed = False
@@ -193,6 +206,7 @@ class Connection:
                     refusal = self._refusal(result)
         except psycopg.OperationalError as error:
             raise self._broken(refusals.words_of(error)) from None
+        self._round_trips.append(now_seconds() - asked_at)
         self.is_running = False
         self.is_usable = True
         if self._warnings.is_unconfirmed:

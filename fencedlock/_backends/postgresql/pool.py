@@ -27,6 +27,7 @@ RESERVE_AFTER_SECONDS = 0.2
 """How long a request waits for a busy connection before it opens the reserved one.
 
 A healthy request ends sooner than a handshake would, so most clients never need that connection.
+The wait is longer if the server is far away.
 """
 
 FULL_SECONDS = 5.0
@@ -101,7 +102,7 @@ class _Slot:
 
 
 class Loan:
-    """One caller's turn with a connection. Only the pool changes the fields, except ``is_over``."""
+    """One caller's turn with a connection. Only this module changes fields, except ``is_over``."""
 
     slot: _Slot | None = None
     wakeup: Wakeup | None = None
@@ -115,7 +116,10 @@ class Loan:
     It must be an assignment in a ``finally`` clause, because a signal handler can interrupt a call.
     """
 
-    def __init__(self, timeout_seconds: float, *, is_urgent: bool = False) -> None:
+    def __init__(
+        self, timeout_seconds: float, *, is_urgent: bool = False, latest: float = math.inf
+    ) -> None:
+        self._latest = latest
         self.timeout_seconds: float = timeout_seconds
         self.until: float = now_seconds() + timeout_seconds
         """The deadline. Time in the queue does not count while the server serves other callers."""
@@ -123,6 +127,18 @@ class Loan:
         """True for a request that keeps a lease or a place from expiring. It skips the queue."""
         self.reserve_at: float = now_seconds() + min(RESERVE_AFTER_SECONDS, timeout_seconds / 10)
         """The time from which the loan may open the reserved connection."""
+
+    def until_on(self, connection: Connection) -> float:
+        """Return the deadline of a query that is sent now. It leaves time for the round trip.
+
+        A timeout closes all connections, including the one that the next renewal needs. The
+        deadline is not extended beyond the time ``latest``.
+        """
+        return max(self.until, min(now_seconds() + connection.patience_seconds, self._latest))
+
+    def restart(self) -> None:
+        """Count the timeout from now."""
+        self.until = now_seconds() + self.timeout_seconds
 
 
 class Pool:
@@ -149,6 +165,9 @@ class Pool:
         self._abandoned: dict[Connection, Worker] = {}
         """The connections that have left their slots, until their requests are cancelled."""
         self._responded_at = 0.0
+        self._patience_seconds = 0.0
+        self._heartbeat_thread: int | None = None
+        """The thread that calls :meth:`trim`. No lease is renewed while it waits in the queue."""
         self._watched_at = -math.inf
         """The time of the last call of :meth:`was_disconnected`."""
         self._full_until = 0.0
@@ -190,6 +209,7 @@ class Pool:
             if slot.connection.is_usable and not self._is_closed:
                 slot.used_at = now_seconds()
                 self._responded_at = slot.used_at
+                self._patience_seconds = slot.connection.patience_seconds
             else:
                 self._lose(slot)
         with self._mutex:
@@ -204,6 +224,10 @@ class Pool:
     def _take_slot(self, loan: Loan) -> _Slot:
         reset_if_forked()
         loan.thread = threading.get_ident()
+        is_heartbeat = loan.thread == self._heartbeat_thread
+        loan.is_urgent = loan.is_urgent or is_heartbeat
+        patience_seconds = min(self._patience_seconds, loan.timeout_seconds * 2 / 3)
+        loan.reserve_at = max(loan.reserve_at, now_seconds() + patience_seconds)
         if self._is_closing:
             loan.is_urgent = True
             loan.reserve_at = 0.0
@@ -215,7 +239,9 @@ class Pool:
                 return loan.slot
             wakeup = Wakeup()
             loan.wakeup = wakeup
-            if loan.is_urgent:
+            if is_heartbeat:
+                self._queue.appendleft(loan)
+            elif loan.is_urgent:
                 self._queue.insert(sum([each.is_urgent for each in list(self._queue)]), loan)
             else:
                 self._queue.append(loan)
@@ -229,7 +255,8 @@ class Pool:
             if loan.slot is None:
                 wakeup.wait(min(loan.until, check_at) - now_seconds())
             if not loan.is_urgent:
-                loan.until = max(loan.until, self._responded_at + loan.timeout_seconds)
+                seconds = max(loan.timeout_seconds, self._patience_seconds)
+                loan.until = max(loan.until, self._responded_at + seconds)
             if self._is_closed or now_seconds() >= loan.until:
                 why = "it has not responded to earlier requests"
                 raise refusals.unavailable(self._target, why, sent=False)
@@ -405,6 +432,7 @@ class Pool:
 
     def trim(self, now: float) -> float | None:
         """Close the connections that are idle. Return when to call again, if at all."""
+        self._heartbeat_thread = threading.get_ident()
         kept = 1 if now - self._watched_at < IDLE_SECONDS else 0
 
         def count() -> int:

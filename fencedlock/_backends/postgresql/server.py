@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -115,7 +116,7 @@ class Server:
             self.ask(lambda _deadline_us: _CONFIRM, timeout_seconds, is_urgent=True)
 
     def ask_each(
-        self, calls: Sequence[Statements], timeout_seconds: float, *, is_urgent: bool
+        self, calls: Sequence[Statements], timeout_seconds: float, *, is_urgent: bool, latest: float
     ) -> Reply:
         """Like :meth:`ask`, for several operations. One that is blocked gets the value BLOCKED."""
 
@@ -127,11 +128,11 @@ class Server:
             return "; ".join([f"SELECT fencedlock.isolate_v1('{each}')" for each in quoted])
 
         try:
-            return self.ask(together, timeout_seconds, is_urgent=is_urgent)
+            return self.ask(together, timeout_seconds, is_urgent=is_urgent, latest=latest)
         except BlockedError as error:  # Isolation costs a subtransaction for each operation.
             sent_before = was_sent(error)
         try:
-            reply = self.ask(isolated, timeout_seconds, is_urgent=is_urgent)
+            reply = self.ask(isolated, timeout_seconds, is_urgent=is_urgent, latest=latest)
         except BackendError as error:
             record_attempt(error, sent=sent_before or was_sent(error))
             raise
@@ -144,6 +145,7 @@ class Server:
         attempts: int = 1,
         *,
         is_urgent: bool = False,
+        latest: float = math.inf,
     ) -> Reply:
         """Send a request, which must be safe to repeat, and return the reply.
 
@@ -153,6 +155,7 @@ class Server:
             attempts: How often to try if the server does not respond. A connection that breaks
                 after it has been idle does not count, because a new one will probably work.
             is_urgent: True if the request must not queue behind others.
+            latest: A timeout that is too short for a round trip is extended, up to this time.
 
         Raises:
             BackendError: The server has refused the request, or has not responded.
@@ -161,7 +164,7 @@ class Server:
         is_replayed = False
         may_reconnect = True
         while True:
-            loan = Loan(timeout_seconds, is_urgent=is_urgent)
+            loan = Loan(timeout_seconds, is_urgent=is_urgent, latest=latest)
             connection = None
             try:
                 connection = self.pool.take(loan)
@@ -192,12 +195,12 @@ class Server:
 
     def _converse(self, connection: Connection, statements: Statements, loan: Loan) -> Reply:
         """Send a request, and again after each refusal that the client can remedy."""
-        until = loan.until
         late = 0
         has_installed = False
         installation_error = None
         while True:
             asked_at = now_seconds()
+            until = loan.until_on(connection)
             prefix = self._prefix
             sql = prefix + statements(self.time.server_us(until))
             try:
@@ -209,7 +212,7 @@ class Server:
                     # Even if this fails, another role may have succeeded in the meantime.
                     has_installed = True
                     installation_error = self._install(connection)
-                    until = now_seconds() + loan.timeout_seconds
+                    loan.restart()
                 elif error.sqlstate in refusals.NOT_INSTALLED and installation_error:
                     raise installation_error from None
                 else:
@@ -217,7 +220,7 @@ class Server:
                 continue
             too_late = [value for value in values if value.startswith("late ")]
             if not too_late:
-                return Reply(self._follow_up(connection, values, until), asked_at)
+                return Reply(self._follow_up(connection, values, loan), asked_at)
             self.time.learn_time(int(too_late[-1].split()[1]), asked_at)
             late += 1
             if late == MAX_LATE:
@@ -226,7 +229,7 @@ class Server:
                 # Earlier statements of the request may have had their effect.
                 raise refusals.no_response(self.settings.target)
 
-    def _follow_up(self, connection: Connection, values: list[str], until: float) -> list[str]:
+    def _follow_up(self, connection: Connection, values: list[str], loan: Loan) -> list[str]:
         """Do what the operations have left to the client. Return their values without that part.
 
         The top of ``sql/tables.sql`` describes the follow-ups.
@@ -248,7 +251,7 @@ class Server:
         if must_confirm:
             time.sleep(CONFIRM_DELAY_SECONDS)
             try:
-                connection.query(_CONFIRM, until)
+                connection.query(_CONFIRM, loan.until_on(connection))
             except StatementError as error:
                 raise refusals.unavailable(self.settings.target, str(error), sent=True) from None
         if to_notify:
@@ -259,7 +262,7 @@ class Server:
             )
             # The operation is complete. Without this, a waiter wakes at its next keepalive.
             with suppress(BackendUnavailableError, StatementError):
-                connection.query(sql, until)
+                connection.query(sql, loan.until_on(connection))
         return replies
 
     def _install(self, connection: Connection) -> BackendError | None:
