@@ -138,7 +138,10 @@ class Heartbeat:
             return due
         overdue = self._overdue
         overdue.update(due)
-        urgent = heapq.nsmallest(most, overdue, key=_expiry_of)
+        urgent: list[Hold | Claim] = []
+        for kind in (Hold, Claim):  # They go in separate requests, so no waiter displaces a hold.
+            targets = [each for each in overdue if isinstance(each, kind)]
+            urgent += heapq.nsmallest(most, targets, key=_expiry_of)
         overdue.difference_update(urgent)
         return urgent
 

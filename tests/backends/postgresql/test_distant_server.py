@@ -71,3 +71,29 @@ def test_a_cleanup_does_not_keep_the_heartbeat_behind_a_crowd(
         far._state.scheduler.clean_up("a request", bound.inspect, lambda: math.inf, bound)
         assert_is_renewed(held, link)
         link.round_trip_seconds = 0.0
+
+
+def test_the_keepalives_of_a_crowd_do_not_displace_a_renewal(
+    postgresql: PostgreSQLLockServer, link: PostgreSQLProxy, connect: Connect, name: str
+) -> None:
+    link.round_trip_seconds = 0.0
+    near = connect(postgresql.url, ttl=600)
+    far = connect(link.url)
+    held = far.Lock(name, ttl=6)
+    names = [f"{name}/{number}" for number in range(300)]
+
+    def wait(busy: str) -> None:
+        with suppress(fencedlock.LockLostError), far.Lock(busy, ttl=2):
+            pass
+
+    with ThreadPoolExecutor(len(names)) as crowd:
+        with fencedlock.MultiLock([near.Lock(each) for each in names]):
+            for each in names:
+                crowd.submit(wait, each)
+                eventually(lambda: near.inspect(each).waiters)  # noqa: B023
+            with held:
+                link.round_trip_seconds = 0.3
+                try:
+                    assert_is_renewed(held, link)
+                finally:
+                    link.round_trip_seconds = 0.0
