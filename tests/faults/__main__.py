@@ -84,7 +84,14 @@ def main() -> int:
         "--shared-locks", action="store_true", help="semaphores, readers and leaders"
     )
     parser.add_argument("--crowded", action="store_true", help="treat a few waiters as a crowd")
+    parser.add_argument(
+        "--slow-links",
+        action="store_true",
+        help="make one run with round trips of 30 to 300 ms, forced releases and any --nemeses",
+    )
     options = parser.parse_args()
+    if options.slow_links and options.target.startswith(("sentinel", "cluster", "deployments")):
+        parser.error("--slow-links does not work with Sentinel and Cluster, which bypass the links")
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # Outages are the purpose of a run.
     if options.crowded:
         os.environ[crowds.VARIABLE] = "1"
@@ -103,11 +110,14 @@ def main() -> int:
                     plant=options.plant,
                     threads=options.threads,
                     shared_locks=shared_locks,
+                    slow_links=options.slow_links,
                 )
                 if options.model:
                     run.compare_with_model()
                 report = run.last(seconds)
                 print(report.line(), flush=True)
+                if report.slow_links is not None:
+                    print(f"  slow links: {report.slow_links.line()}", flush=True)
                 for violation in report.violations:
                     print(f"  {violation.rule}: {violation.text}\n  in {report.folder}", flush=True)
                 if not report.violations and not options.keep:
@@ -144,7 +154,7 @@ def _plan_for(
             possible.append(nemesis)
         else:
             print(f"without {nemesis.name}: {reason}")
-    if names:
+    if names or options.slow_links:
         wanted = names.split(",")
         chosen = tuple(nemesis for nemesis in possible if nemesis.name in wanted)
         if wanted == ["all"]:

@@ -30,6 +30,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             *,
             model: bool = False,
             shared_locks: bool = False,
+            slow_links: bool = False,
         ) -> Report:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flrun")))
             target = TARGETS[kind](folder)
@@ -39,11 +40,18 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
                 if nemesis.name in nemeses
             }
             possible = [nemesis for nemesis, reason in reasons.items() if reason is None]
-            if not possible:
+            if nemeses and not possible:
                 pytest.skip("; ".join(reason for reason in reasons.values() if reason))
             stores = prepared_stores(folder, database_server("postgresql").new_database())
             run = Run(
-                target, possible, seed, folder, stores, plant=plant, shared_locks=shared_locks
+                target,
+                possible,
+                seed,
+                folder,
+                stores,
+                plant=plant,
+                shared_locks=shared_locks,
+                slow_links=slow_links,
             )
             if model:
                 run.compare_with_model()

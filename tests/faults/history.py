@@ -101,6 +101,8 @@ class Hold:
     """The times at which the owner read a deadline, each with that deadline. They are cleared when
     the owner asks for a lease of another length.
     """
+    longest_lease_seconds: float = 0.0
+    """The longest lease that the owner has passed to ``renew``, or 0."""
     lost_at: float = math.inf
     """The time at which an error first told the owner of the loss."""
     told_at: float = math.inf
@@ -116,6 +118,11 @@ class Hold:
     def requested(self) -> float:
         """The time at which its lease was asked for. An heir may have been invoked later."""
         return (self.first_of_batch or self).invoked
+
+    @property
+    def grant(self) -> int:
+        """The token by which the server knows the hold."""
+        return (self.first_of_batch or self).token
 
     @property
     def ended(self) -> float:
@@ -146,6 +153,15 @@ class Fault:
 
 def process_of(who: str) -> str:
     return who.partition("/")[0]
+
+
+def _forces_by_lock(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
+    """Return the forced releases that may have had an effect. Each lock has only a few."""
+    found: dict[str, list[Operation]] = {}
+    for operation in operations:
+        if operation.what == "force" and operation.outcome != FAIL:
+            found.setdefault(operation.lock, []).append(operation)
+    return found
 
 
 class Violation(NamedTuple):
@@ -218,6 +234,25 @@ class History:
                 ):
                     del open_holds[event.who]
         self._last_words(open_holds.values(), events)
+        self._forces = _forces_by_lock(self.operations)
+
+    def forced_at(self, lock: str, grant: int) -> float:
+        """Return when a forced release had certainly ended this grant, or infinity."""
+        return min(
+            (
+                force.returned
+                for force in self._forces.get(lock, ())
+                if force.outcome == OK and force.given["grant"] == grant
+            ),
+            default=math.inf,
+        )
+
+    def may_be_forced(self, lock: str, token: int, by: float) -> bool:
+        """Return True if a forced release may have ended the holds with this token by that time."""
+        return any(
+            force.given["token"] == token and force.invoked < by
+            for force in self._forces.get(lock, ())
+        )
 
     @property
     def grants(self) -> int:
@@ -280,6 +315,8 @@ class History:
             hold.depths.add(operation.given["depth"])
         elif operation.what == "renew":
             hold.beliefs.clear()
+            lease_seconds = operation.given.get("lease") or 0.0
+            hold.longest_lease_seconds = max(hold.longest_lease_seconds, lease_seconds)
         elif operation.what == "release":
             hold.deadline = max(hold.deadline, operation.given["deadline"])
             hold.over = min(hold.over, operation.invoked)

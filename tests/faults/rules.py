@@ -23,6 +23,7 @@ from tests.faults.history import (
     Violation,
     process_of,
 )
+from tests.faults.shared_locks import MULTI, PARTS
 
 MAX_SHOWN = 20
 """The most violations of one rule that are listed, because a broken build has thousands."""
@@ -69,6 +70,8 @@ class Bounds:
     """How long several servers may know different tokens of a hold, or orders of a queue."""
     clock_step_seconds: float = 0.0
     """The greatest step of a server's clock. Leases may be longer by this much."""
+    round_trip_seconds: float = 0.0
+    """The longest round trip of a run with slow links, otherwise 0."""
 
     @property
     def settle_seconds(self) -> float:
@@ -113,6 +116,10 @@ def rising_tokens(history: History, bounds: Bounds) -> Found:
                 continue
             if hold.requested < highest.granted and breaking.meet(hold.requested, highest.granted):
                 continue  # only an heir can have been requested before it was invoked
+            if hold.first_of_batch and history.may_be_forced(
+                hold.lock, hold.grant, highest.granted
+            ):
+                continue
             nobody_knows = all(
                 history.dead_at.get(process_of(each.who), math.inf) < hold.invoked
                 for each in holds
@@ -153,11 +160,7 @@ def counts(history: History, bounds: Bounds) -> Found:
     again. The lock is then granted to the claim once more, and nobody renews that grant. A replica
     that lags behind does not know of the last grants and releases when it takes over.
     """
-    steps = Windows(
-        fault
-        for fault in history.faults
-        if fault.name in REVIVING or (fault.name in FAILOVERS and fault.breaks_exclusion)
-    )
+    steps = _reviving(history)
     # Servers that have forgotten a hold take it back with tokens of their own, until they agree.
     forgetting = Windows(fault for fault in history.faults if fault.name == "wipe-some")
     hitting = _hitting(history)
@@ -219,6 +222,12 @@ def shared_locks(history: History, bounds: Bounds) -> Found:
     The tokens of a slot, and those of writers and the readers between them, rise.
     """
     breaking = Windows(fault for fault in history.faults if fault.breaks_exclusion)
+
+    def is_excused(earlier: Event, later: Event) -> bool:
+        token = min(earlier.data["token"], later.data["token"])
+        is_forced = history.may_be_forced(later.lock, token, later.at)
+        return is_forced or breaking.meet(earlier.at - bounds.settle_seconds, later.at)
+
     ends = {
         (event.who, event.lock, event.data["grant"]): min(event.at, event.data["deadline"])
         for event in history.notes
@@ -242,13 +251,13 @@ def shared_locks(history: History, bounds: Bounds) -> Found:
                     or set(old["slots"]) & set(new["slots"])
                     or (old["token"] == new["token"]) != (new["permits"] == 0)
                 )
-                if is_wrong and not breaking.meet(other.at - bounds.settle_seconds, event.at):
+                if is_wrong and not is_excused(other, event):
                     yield f"{event} beside {other}"
             valid[event.lock].append((until, event))
             for slot in new["slots"] or [None]:
                 before = latest.get((event.lock, slot))
                 latest[event.lock, slot] = event
-                if before is None or breaking.meet(before.at - bounds.settle_seconds, event.at):
+                if before is None or is_excused(before, event):
                     continue
                 are_readers = before.data["permits"] == new["permits"] == 0
                 if new["token"] < before.data["token"] + (not are_readers):
@@ -264,7 +273,7 @@ def _batches(history: History) -> dict[str, list[Hold]]:
 
 def overlaps(history: History) -> Iterator[tuple[Hold, Hold, bool]]:
     """Yield the pairs of holds of one lock that were valid at the same time. The third value is
-    True if a fault excuses them.
+    True if a fault, or a forced release of the older grant, excuses them.
     """
     breaking = Windows(fault for fault in history.faults if fault.breaks_exclusion)
     for holds in _by_lock(history.holds).values():
@@ -276,7 +285,9 @@ def overlaps(history: History) -> Iterator[tuple[Hold, Hold, bool]]:
                 for _, _, other in active:
                     # The later one may have been granted first: its owner may hear of that late.
                     begun = min(other.requested, hold.requested)
-                    yield other, hold, breaking.meet(begun, hold.granted)
+                    older = min(other.grant, hold.grant)
+                    is_forced = history.may_be_forced(hold.lock, older, hold.granted)
+                    yield other, hold, is_forced or breaking.meet(begun, hold.granted)
                 heapq.heappush(active, (hold.ended, number, hold))
 
 
@@ -321,6 +332,7 @@ def passing(history: History, bounds: Bounds) -> Found:
             and first.returned < detach.invoked + detach.given["lease"]
             and not breaking.meet(detach.invoked, first.returned)
             and not forgetting.meet(detach.invoked, first.returned)
+            and not history.may_be_forced(detach.lock, detach.given["token"], first.returned)
         ):
             yield f"{_did(first)} was refused, although nobody had attached it"
     for holds in _by_lock(history.holds).values():
@@ -332,6 +344,7 @@ def passing(history: History, bounds: Bounds) -> Found:
                 and highest.token > hold.token
                 and hold.ended > hold.granted
                 and not breaking.meet(min(hold.invoked, highest.invoked), hold.granted)
+                and not history.may_be_forced(hold.lock, hold.grant, highest.granted)
             ):
                 yield f"{_said(highest)} was granted before {_said(hold)} was attached"
             if highest is None or hold.token > highest.token:
@@ -392,6 +405,60 @@ def loss(history: History, bounds: Bounds) -> Found:
             )
 
 
+def renewals(history: History, bounds: Bounds) -> Found:
+    """A renewal that begins after a forced release has returned does not succeed."""
+    reviving = _reviving(history)
+    for event in history.notes:
+        if event.what != "renewed":
+            continue
+        forced_at = history.forced_at(event.lock, event.data["grant"])
+        late_seconds = event.data["asked_at"] - forced_at
+        if late_seconds > 0 and not reviving.meet(forced_at, event.at):
+            yield (
+                f"{event.who} has renewed grant {event.data['grant']} of {event.lock}, starting "
+                f"{late_seconds:.3f} s after its forced release at {forced_at:.6f}"
+            )
+
+
+def forced_releases(history: History, bounds: Bounds) -> Found:
+    """A holder that no fault hits learns of a forced release from its next renewal.
+
+    That renewal begins within a third of the lease, and may take almost another third.
+    """
+    hitting = _hitting(history)
+    for hold in history.holds:
+        since = max(hold.granted, history.forced_at(hold.lock, hold.grant))
+        allowed_seconds = 2 / 3 * max(bounds.lease_seconds, hold.longest_lease_seconds)
+        until = min(hold.over, hold.told_at)
+        if until > since + allowed_seconds and not hitting(hold.who).meet(
+            since - bounds.settle_seconds, until
+        ):
+            yield f"{_said(hold)} did not know of its forced release for {until - since:.3f} s"
+
+
+def needless_losses(history: History, bounds: Bounds) -> Found:
+    """On a slow link, only a fault or a forced release costs a holder its lock.
+
+    The leases of other runs are so short that a busy machine may use them up.
+    """
+    if not bounds.round_trip_seconds:
+        return
+    hitting = _hitting(history)
+    losses = [
+        (hold.who, hold.lock, hold.grant, min(hold.lost_at, hold.told_at)) for hold in history.holds
+    ]
+    losses += [
+        (event.who, event.lock, event.data["token"], event.at)
+        for event in history.notes
+        if event.what == "share ends" and event.data["lost"]
+    ]
+    for who, lock, token, at in losses:
+        if at == math.inf or history.may_be_forced(lock, token, at):
+            continue
+        if not hitting(who).meet(at - bounds.lease_seconds - bounds.settle_seconds, at):
+            yield f"{who} has lost {lock} with token {token} by {at:.6f}, without any fault"
+
+
 def write_order(history: History, bounds: Bounds) -> Found:
     """The tokens of accepted writes never decrease."""
     for chain in _chains(history).values():
@@ -450,6 +517,8 @@ def rejections(history: History, bounds: Bounds) -> Found:
 
 def fairness(history: History, bounds: Bounds) -> Found:
     """FairLocks are granted in the order of the queue, among the waiters that could be reached."""
+    # A waiter may lose its turn to a forced release before it has heard of the grant.
+    forced = {each.given["claim"] for each in history.operations if each.what == "force"}
     holds = {hold.claim: hold for hold in history.holds}
     hitting = _hitting(history)
     for look in _looks(history):
@@ -462,7 +531,7 @@ def fairness(history: History, bounds: Bounds) -> Found:
         ]
         for place, later in enumerate(queue):
             for earlier in queue[:place]:
-                if earlier.token < later.token:
+                if earlier.token < later.token or earlier.claim in forced:
                     continue
                 if abs(later.invoked - earlier.invoked) < bounds.agreement_seconds:
                     continue
@@ -484,11 +553,13 @@ def timeouts(history: History, bounds: Bounds) -> Found:
         returned = min(
             operation.returned, history.dead_at.get(process_of(operation.who), history.ended_at)
         )
-        late = returned - operation.invoked - timeout - bounds.slack_seconds
+        slack_seconds = bounds.slack_seconds
+        if operation.lock == MULTI:  # It tries each lock once, and may have to release them all.
+            slack_seconds += 2 * len(PARTS) * bounds.round_trip_seconds
+        late = returned - operation.invoked - timeout - slack_seconds
         if late > 0 and late > _frozen_seconds(history, operation.who, operation.invoked, returned):
             yield (
-                f"{_did(operation)} with timeout {timeout} was {late + bounds.slack_seconds:.3f} s "
-                "late"
+                f"{_did(operation)} with timeout {timeout} was {late + slack_seconds:.3f} s late"
             )
 
 
@@ -627,6 +698,9 @@ RULES: dict[str, Rule] = {
     "passing": passing,
     "deadlines": deadlines,
     "loss": loss,
+    "renewals": renewals,
+    "forced releases": forced_releases,
+    "needless losses": needless_losses,
     "write order": write_order,
     "read-modify-write": read_modify_write,
     "stable reads": stable_reads,
@@ -699,6 +773,15 @@ class Windows:
     def meet(self, begun: float, ended: float) -> bool:
         place = bisect.bisect_right(self._begun, ended) - 1
         return place >= 0 and self._healed[place] >= begun
+
+
+def _reviving(history: History) -> Windows:
+    """Return the times of the faults after which a hold that had ended may live again."""
+    return Windows(
+        fault
+        for fault in history.faults
+        if fault.name in REVIVING or (fault.name in FAILOVERS and fault.breaks_exclusion)
+    )
 
 
 def _hitting(history: History, prefix: str = "") -> Callable[[str], Windows]:

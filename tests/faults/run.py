@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import json
 import random
 import signal
@@ -35,6 +36,16 @@ from tests.faults.replay import Replay
 from tests.faults.rules import overlaps, stalls, violations
 from tests.faults.shared_locks import NAMES as SHARED_LOCKS
 from tests.faults.shared_locks import probe
+from tests.faults.slow_links import (
+    LEASE_SECONDS,
+    PERIOD_SECONDS,
+    ROUND_TRIPS_SECONDS,
+    SOCKET_TIMEOUT_SECONDS,
+    Coverage,
+    coverage,
+    force_release,
+    own_locks,
+)
 from tests.faults.targets.base import Target
 from tests.faults.targets.postgresql import PostgreSQLTarget
 from tests.faults.targets.redis import RedisTarget
@@ -73,6 +84,7 @@ class Report:
     reads: int = 0
     """The number of checked transactions that readers have completed."""
     shared_locks: bool = False
+    slow_links: Coverage | None = None
 
     def line(self) -> str:
         """Return a line about the run, for people."""
@@ -192,6 +204,7 @@ class Run:
         plant: str = "",
         threads: int = 2,
         shared_locks: bool = False,
+        slow_links: bool = False,
     ) -> None:
         self.target = target
         self.nemeses = nemeses
@@ -203,6 +216,12 @@ class Run:
         self.shared_locks = shared_locks
         self.names: tuple[str, ...] = SHARED_LOCKS if shared_locks else LOCKS
         """The names that the contenders use."""
+        self.slow_links = slow_links
+        if slow_links:
+            target.use_ample_lease(LEASE_SECONDS, SOCKET_TIMEOUT_SECONDS)
+            longest_seconds = max(itertools.chain(*ROUND_TRIPS_SECONDS))
+            target.bounds = dataclasses.replace(target.bounds, round_trip_seconds=longest_seconds)
+            self.names += tuple(name for number in range(SLOTS) for name in own_locks(f"p{number}"))
         self.replay: Replay | None = None
         """Compares what the server does with the model, if there is one."""
         self.server_mutex = threading.Lock()
@@ -233,6 +252,9 @@ class Run:
                 threading.Thread(target=self._haunt, args=(nemesis,), name=nemesis.name)
                 for nemesis in self.nemeses
             ]
+            if self.slow_links:
+                threads.append(threading.Thread(target=self._vary_round_trips, name="round trips"))
+                threads.append(threading.Thread(target=self._force_releases, name="operator"))
             witness = threading.Thread(target=self._witness, name="witness")
             for thread in (witness, *threads):
                 thread.start()
@@ -279,10 +301,14 @@ class Run:
                 stores=self.stores,
                 plant=self.plant,
                 shared_locks=self.shared_locks,
+                slow_links=self.slow_links,
             )
             slot = Slot(f"p{number}", settings, links, self.folder / f"p{number}.log", host)
             self._open.callback(slot.close)
             self.slots.append(slot)
+        if self.slow_links:
+            self._set_round_trips(period=0)
+        for slot in self.slots:
             slot.start()
         # On a busy machine, a short run could otherwise be over before the imports are.
         logs = [self._events / f"{slot.process}.jsonl" for slot in self.slots]
@@ -331,6 +357,27 @@ class Run:
         }
         aftermath_seconds = nemesis.aftermath_leases * self.target.lease_seconds
         self._recorder.write("run", NOTE, "fault", **data, aftermath_seconds=aftermath_seconds)
+
+    def _set_round_trips(self, period: int) -> None:
+        for slot, seconds in zip(self.slots, ROUND_TRIPS_SECONDS, strict=True):
+            for link in slot.links:
+                link.round_trip_seconds = seconds[period % len(seconds)]
+
+    def _vary_round_trips(self) -> None:
+        periods = itertools.count(1)
+        while not self._ending.wait(PERIOD_SECONDS):
+            self._set_round_trips(next(periods))
+
+    def _force_releases(self) -> None:
+        """Break the locks in random order, each once in about two leases."""
+        rng = random.Random(f"{self.seed} operator")
+        pause_seconds = 2 * self.target.lease_seconds / len(self.names)
+        with self._connect() as client:
+            while True:
+                for name in rng.sample(self.names, len(self.names)):
+                    if self._ending.wait(rng.uniform(0.5, 1.5) * pause_seconds):
+                        return
+                    force_release(self._recorder, client, name, rng)
 
     def _witness(self) -> None:
         """Look at the locks again and again, over a network that no nemesis breaks."""
@@ -417,6 +464,7 @@ class Run:
             violations=violations(history, self.target.bounds) + self._impossible(),
             folder=str(self.folder),
             shared_locks=self.shared_locks,
+            slow_links=coverage(history) if self.slow_links else None,
         )
 
 

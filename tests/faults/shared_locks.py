@@ -101,7 +101,7 @@ def record(hold: Hold, limit: int, note: Callable[..., None], think: Callable[[]
     }
     note(NOTE, "share", hold.bound.name, **about)
     think()
-    note(NOTE, "share ends", hold.bound.name, grant=hold.token, deadline=hold.deadline)
+    note(NOTE, "share ends", hold.bound.name, **about, deadline=hold.deadline, lost=hold.reason)
 
 
 def take_permits(semaphore: fencedlock.Semaphore, folder: Path) -> None:

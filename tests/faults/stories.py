@@ -130,6 +130,12 @@ class Story:
             {"stored": stored},
         )
 
+    def force(
+        self, begun: float, ended: float, token: int, outcome: str = OK, claim: str = ""
+    ) -> None:
+        given = {"token": token, "grant": token, "claim": claim}
+        self.operation("operator/0", "force", begun, ended, given, outcome)
+
     def fault(
         self, name: str, begun: float, healed: float, *targets: str, breaks_exclusion: bool = False
     ) -> None:

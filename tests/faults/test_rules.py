@@ -7,6 +7,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.faults import rules
-from tests.faults.history import FAIL, INVOKE, NOTE, OK, Fault, History
+from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Fault, History
 from tests.faults.rules import RULES, Bounds, Windows
 from tests.faults.slow_rules import (
     BOUNDS,
@@ -30,10 +31,11 @@ from tests.faults.stories import Story
 from tests.support.everyday import examples
 
 LETTERS = "abcdef"
+SLOW_LINKS = replace(BOUNDS, round_trip_seconds=0.3)
 
 
-def broken(history: History) -> set[str]:
-    return {violation.rule for violation in rules.violations(history, BOUNDS)}
+def broken(history: History, bounds: Bounds = BOUNDS) -> set[str]:
+    return {violation.rule for violation in rules.violations(history, bounds)}
 
 
 # --- a violation of each rule
@@ -188,6 +190,25 @@ def tells_failovers_that_a_client_does_not_follow(story: Story) -> None:
     story.tell(1, "run", NOTE, "failover", has_found_primary=False, lost=[])
 
 
+def tells_renewals(story: Story) -> None:
+    story.force(3, 4, token=7)
+    story.tell(5, "a", NOTE, "renewed", grant=7, asked_at=4.1)
+
+
+def tells_forced_releases(story: Story) -> None:
+    story.hold("a/0", 1, 2, 11, token=7)
+    story.force(3, 4, token=7)
+
+
+def tells_needless_losses(story: Story) -> None:
+    story.hold("a/0", 1, 2, 9, token=7)
+    story.tell(8, "a/0", NOTE, "lost")
+
+
+def tells_needless_losses_of_a_shared_lock(story: Story) -> None:
+    story.tell(8, "a/0", NOTE, "share ends", token=7, grant=9, deadline=7, lost="expired")
+
+
 def tells_sessions(story: Story) -> None:
     story.tell(1, "run", NOTE, "sessions", count=rules.MAX_SESSIONS + 1)
 
@@ -202,7 +223,7 @@ def tells_contenders(story: Story) -> None:
 def test_a_rule_finds_its_violation(tell: Callable[[Story], None]) -> None:
     story = Story()
     tell(story)
-    (found,) = broken(story.history())
+    (found,) = broken(story.history(), SLOW_LINKS if "needless" in tell.__name__ else BOUNDS)
     assert tell.__name__.startswith(f"tells_{found.replace(' ', '_').replace('-', '_')}")
 
 
@@ -215,6 +236,61 @@ def test_each_rule_has_a_violation() -> None:
 
 
 # --- faults that excuse a violation
+
+
+@pytest.mark.parametrize(
+    ("asked_at", "grant", "outcome"), [(3.9, 7, OK), (4.1, 8, OK), (4.1, 7, UNKNOWN)]
+)
+def test_a_renewal_may_succeed_unless_its_hold_had_certainly_ended(
+    asked_at: float, grant: int, outcome: str
+) -> None:
+    story = Story()
+    story.force(3, 4, 7, outcome)
+    story.tell(5, "a", NOTE, "renewed", grant=grant, asked_at=asked_at)
+    assert broken(story.history()) == set()
+
+
+def test_only_a_server_that_forgets_a_forced_release_excuses_a_renewal() -> None:
+    for name, excused in [("lose-commits", True), ("lose-replies", False)]:
+        story = Story()
+        tells_renewals(story)
+        story.fault(name, 4, 5, "*")
+        assert ("renewals" not in broken(story.history())) is excused
+
+
+def test_a_holder_that_is_told_in_time_may_keep_its_lost_lock() -> None:
+    story = Story()
+    tells_forced_releases(story)
+    story.tell(8, "a/0", NOTE, "lost")
+    assert broken(story.history(), SLOW_LINKS) == set()
+
+
+@pytest.mark.parametrize("tell", [tells_forced_releases, tells_needless_losses])
+def test_only_a_fault_that_hits_the_holder_excuses_a_missed_renewal(
+    tell: Callable[[Story], None],
+) -> None:
+    for target, at, excused in [("a", 5, True), ("b", 5, False), ("a", -60, False)]:
+        story = Story()
+        tell(story)
+        story.fault("silence", at, at + 1, target)
+        assert (not broken(story.history(), SLOW_LINKS)) is excused
+
+
+@pytest.mark.parametrize("tell", [tells_exclusion, tells_needless_losses])
+def test_a_forced_release_excuses_only_the_hold_that_it_may_have_ended(
+    tell: Callable[[Story], None],
+) -> None:
+    for at, token, outcome, excused in [
+        (2.5, 7, OK, True),
+        (2.5, 7, UNKNOWN, True),
+        (2.5, 7, FAIL, False),
+        (2.5, 8, OK, False),
+        (8.5, 7, OK, False),
+    ]:
+        story = Story()
+        tell(story)
+        story.force(at, at + 0.1, token, outcome)
+        assert (not broken(story.history(), SLOW_LINKS)) is excused
 
 
 def test_a_fault_excuses_an_overlap_only_between_the_two_grants() -> None:
@@ -295,6 +371,15 @@ def test_a_token_may_fall_if_nobody_is_left_who_knows_the_higher_one(
         story.fault("wipe-server", 3.6, 3.7, "*", breaks_exclusion=True)
     story.hold("b/0", 4, 5, 6, token=6)
     assert ("rising tokens" not in broken(story.history())) is excused
+
+
+def test_a_waiter_whose_grant_was_ended_by_force_may_be_overtaken() -> None:
+    for who, excused in [("b/0", True), ("c/0", False)]:
+        story = Story()
+        tells_fairness(story)
+        (claim,) = (hold.claim for hold in story.history().holds if hold.who == who)
+        story.force(3.7, 3.8, token=1, claim=claim)
+        assert ("fairness" not in broken(story.history())) is excused
 
 
 def test_a_waiter_that_a_fault_hit_may_be_overtaken() -> None:

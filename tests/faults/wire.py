@@ -35,8 +35,12 @@ class Link:
         self._pairs: set[_Pair] = set()
         self._silent: set[str] = set()
         self._talking = asyncio.Condition()
+        self.round_trip_seconds: float = 0.0
+        """The latency of the link, which keeps order and throughput. Connections that were opened
+        while it was 0 are not affected.
+        """
         self.delay_seconds: float = 0.0
-        """How long each packet is under way, in both directions."""
+        """How long each packet blocks its connection, in both directions."""
         self.lost_fraction: float = 0.0
         """The share of replies that are lost. With each, all later replies of its connection are
         lost too.
@@ -95,8 +99,9 @@ class Link:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
+            await asyncio.sleep(self.round_trip_seconds)  # TCP's handshake
             upstream = await asyncio.open_connection("127.0.0.1", self._target())
-        except OSError:
+        except (OSError, asyncio.CancelledError):
             writer.transport.abort()
             return
         pair = _Pair(self, (reader, writer), upstream)
@@ -132,13 +137,40 @@ class _Pair:
 
         Packets that the client sent before it hung up still arrive. The replies to them are lost.
         """
-        self._tasks = [
+        if self._link.round_trip_seconds:
+            self._client_reader = self._delayed(self._client_reader)
+            self._server_reader = self._delayed(self._server_reader)
+        self._tasks += [
             asyncio.create_task(self._pump(UP, self._client_reader, self._server_writer)),
             asyncio.create_task(self._pump(DOWN, self._server_reader, self._client_writer)),
         ]
         await asyncio.gather(*self._tasks, return_exceptions=True)
         for writer in (self._client_writer, self._server_writer):
             writer.close()
+
+    def _delayed(self, source: asyncio.StreamReader) -> asyncio.StreamReader:
+        """Return a stream with the bytes of the source, and its end, half a round trip later."""
+        loop = asyncio.get_running_loop()
+        arrived = asyncio.StreamReader()
+        under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+
+        async def read() -> None:
+            with contextlib.suppress(OSError):
+                while chunk := await source.read(1 << 16):
+                    under_way.put_nowait((loop.time(), chunk))
+            under_way.put_nowait((loop.time(), b""))
+
+        async def deliver() -> None:
+            while True:
+                sent_at, chunk = await under_way.get()
+                await asyncio.sleep(sent_at + self._link.round_trip_seconds / 2 - loop.time())
+                if not chunk:
+                    arrived.feed_eof()
+                    return
+                arrived.feed_data(chunk)
+
+        self._tasks += [asyncio.create_task(read()), asyncio.create_task(deliver())]
+        return arrived
 
     def abort(self) -> None:
         for task in self._tasks:

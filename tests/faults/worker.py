@@ -38,7 +38,7 @@ from fencedlock._core.leases import LeaseState
 from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.detaching import detached_by
-from tests.faults import crowds, plants, shared_locks
+from tests.faults import crowds, plants, shared_locks, slow_links
 from tests.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
 from tests.faults.registers import (
     LOCK_DATABASE,
@@ -108,6 +108,7 @@ class Settings:
     """Maps the name of each register to the arguments with which to connect to it."""
     plant: str = ""
     shared_locks: bool = False
+    slow_links: bool = False
 
 
 class NoAnswer(logging.Handler):
@@ -162,6 +163,12 @@ class Worker:
             )
             for number in range(self.settings.tasks)
         ]
+        if self.settings.slow_links:
+            note = partial(self.recorder.write, self.settings.process, NOTE)
+            slow_links.record_renewals(self.client._state.backend, note)
+            of_thread, of_task = slow_links.own_locks(self.settings.process)
+            threads.append(threading.Thread(target=self.keep, args=(of_thread, None)))
+            threads.append(threading.Thread(target=self.keep, args=(of_task, Task(loop.loop))))
         threads.append(threading.Thread(target=self.obey))
         for thread in threads:
             thread.start()
@@ -283,6 +290,16 @@ class Worker:
             contender = Contender(self, who, alarm, task, until)
             while not self.stopping.is_set() and now_seconds() < until:
                 contender.visit()
+        except BaseException:
+            self.recorder.write(who, NOTE, "unexpected", text=traceback.format_exc())
+
+    def keep(self, name: str, task: Task | None) -> None:
+        """Hold this lock almost all the time, while the other contenders wait for other locks."""
+        who = f"{self.settings.process}/{name}"
+        try:
+            contender = Contender(self, who, task=task)
+            while not self.stopping.is_set():
+                contender.keep(name)
         except BaseException:
             self.recorder.write(who, NOTE, "unexpected", text=traceback.format_exc())
 
@@ -448,6 +465,19 @@ class Contender:
             else:
                 self.release(lock)
 
+    def keep(self, name: str) -> None:
+        """Take a lock, and leave it to the heartbeat for two to five leases or until it is lost."""
+        self.think(0.05)
+        lock = self._lock(name)
+        if not self.acquire(lock):
+            return
+        until = now_seconds() + self.random.uniform(2, 5) * self.lease_seconds
+        with suppress(fencedlock.LockLostError):
+            while now_seconds() < until and not self.worker.stopping.is_set():
+                self.look(lock)
+                self.think(0.1)
+        self.release(lock)
+
     def _hurries(self) -> bool:
         return self.in_crowd and self.random.random() < 0.85
 
@@ -523,7 +553,7 @@ class Contender:
             (2, self.look),
             (8, self.write_register),
             (1, self.ask),
-            (0.1, self.linger),
+            (0.5 if self.worker.settings.slow_links else 0.1, self.linger),
             (20 if self.holds_long else 0.03, self.doze),
         ]
         for _ in range(self.random.randint(0, 1 if self._hurries() else 8)):
@@ -635,7 +665,8 @@ class Contender:
         handle, limit, rw = shared_locks.choose(self.worker.client, self.random, for_task=for_task)
         if not self.take(handle):
             return
-        think = partial(self.think, self.random.choice([0.003] * 50 + [self.lease_seconds / 2]))
+        brief = [0.003] * (3 if self.worker.settings.slow_links else 50)
+        think = partial(self.think, self.random.choice([*brief, self.lease_seconds / 2]))
         if rw is None:
             self.work(handle, limit, think, partial(self.give_back, handle))
             return

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,12 @@ class Target(ABC):
     """All that these servers can suffer: those that any can, and more."""
     clock: WallClock | None = None
     """The clock of one server, if it can be set."""
+
+    def use_ample_lease(self, lease_seconds: float, socket_timeout_seconds: float) -> None:
+        """Replace the short lease by one that neither a slow link nor a busy machine can use up."""
+        self.lease_seconds = lease_seconds
+        self.socket_timeout_seconds = socket_timeout_seconds
+        self.bounds = replace(self.bounds, lease_seconds=lease_seconds)
 
     def followers(self) -> Sequence[Any]:
         """The members that don't lead the others."""
