@@ -230,6 +230,7 @@ class Connections:
         talk: Any = None,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
+        _urgent: bool = False,
     ) -> tuple[Any, int]:
         sent, began_at, until, again, by_text = 0, now, now + timeout_seconds, False, False
         while True:

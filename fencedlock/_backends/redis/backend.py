@@ -75,14 +75,14 @@ class RedisBackend(RedisServer, Backend):
         holds: Sequence[Hold],
         timeout_seconds: float,
         *,
-        exact: bool = False,  # noqa: ARG002
+        exact: bool = False,
     ) -> list[RenewResponse | Exception]:
-        # ``exact`` makes no difference, because every renewal restarts the lease with the length
-        # that the hold's latest operation requested.
+        # Every renewal restarts the lease with the length that the hold's latest operation has
+        # requested. Exact renewals come from any number of the user's threads, so they take turns.
         def make(hold: Hold, not_after_us: int) -> bytes:
             return _bound(hold).pack_renew(hold, not_after_us)
 
-        return self._ask(holds, make, self.read_renew_response, timeout_seconds)
+        return self._ask(holds, make, self.read_renew_response, timeout_seconds, urgent=not exact)
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
         def make(hold: Hold, _not_after_us: int) -> bytes:
@@ -206,6 +206,8 @@ class RedisBackend(RedisServer, Backend):
         make: _Make[_Target],
         read: _Read[_Target],
         timeout_seconds: float,
+        *,
+        urgent: bool = False,
     ) -> list[Any]:
         """Call a script for each target, and return the parsed response or the error for each.
 
@@ -223,7 +225,7 @@ class RedisBackend(RedisServer, Backend):
                 talk = partial(Wire.ask_lines, count=len(unanswered))
                 try:
                     replies, _ = self.connections.converse(
-                        pack(), timeout_seconds, asked_at, 1, talk, pack
+                        pack(), timeout_seconds, asked_at, 1, talk, pack, (), urgent
                     )
                 except FencedLockError as error:
                     # The remaining targets get the same error, as each would wait just as long.

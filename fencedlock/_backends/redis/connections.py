@@ -21,6 +21,7 @@ from fencedlock._backends.redis.refusals import Meaning, meaning_of
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
 from fencedlock._core.failures import record_attempt
+from fencedlock._core.waiting import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers, raised_by_handler
 from fencedlock._platform.process import initialized, reset_if_forked
@@ -33,6 +34,7 @@ MAX_CONNECTIONS = 32
 
 Additional threads wait for a connection, since the server executes only one command at a time
 anyway. Threads that check the limit at the same moment may exceed it by a few connections.
+Automatic renewals never wait, because the requests of waiters must not cost a held lock.
 """
 
 IDLE_SECONDS = 1.0
@@ -63,6 +65,20 @@ _LINE_BYTES = 256
 def remaining_timeout(timeout_seconds: float, asked_at: float) -> float:
     """Return the rest of a timeout that began at ``asked_at``, but enough for one more request."""
     return max(MIN_WAIT_SECONDS, asked_at + timeout_seconds - now_seconds())
+
+
+def probe_seconds(wire: Wire) -> float:
+    """Return the timeout of the first request on a stale connection."""
+    return max(PROBE_SECONDS, 2 * wire.connect_seconds)
+
+
+def reply_seconds(wire: Wire, timeout_seconds: float) -> float:
+    """Return how long to wait for a reply, which may be longer than a very short timeout.
+
+    A timeout closes the connection. If it were shorter than a round trip to a distant server, the
+    next renewal would have to spend several round trips on a new connection.
+    """
+    return max(timeout_seconds, min(2 * wire.connect_seconds, MIN_REQUEST_SECONDS))
 
 
 class ConnectionCallbacks(NamedTuple):
@@ -198,6 +214,7 @@ class Connections:
         talk: Callable[[Wire, bytes], Any] | None = None,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
+        urgent: bool = False,
     ) -> tuple[Any, int]:
         """Send packed commands, with retries. Return the reply and how often they were sent.
 
@@ -214,6 +231,7 @@ class Connections:
             repack: Encodes the commands again if a connection had to be opened. That connection may
                 lead to a different server, which must receive the raised floors.
             arguments: The arguments of ``repack``.
+            urgent: If the pool is full, open a connection for this request instead of waiting.
 
         Raises:
             BackendUnavailableError: The last attempt got no reply.
@@ -231,7 +249,7 @@ class Connections:
                 try:
                     wire = self._idle.pop()
                 except IndexError:
-                    wire = self._take(until - now_seconds())
+                    wire = self._take(until - now_seconds(), urgent=urgent)
                     waited = True
                 seconds = timeout_seconds
                 if now - wire.used_at > STALE_SECONDS or waited:
@@ -241,7 +259,7 @@ class Connections:
                         if by_text:
                             packed = with_text(packed)
                 if wire.timeout_seconds != seconds:
-                    wire.limit(seconds)
+                    wire.limit(reply_seconds(wire, seconds))
                 sent += 1
                 if talk is None:  # This is the fast path of Wire.ask_lines() for one line.
                     reply: Any = wire.exchange(packed, _LINE_BYTES)
@@ -254,7 +272,10 @@ class Connections:
                 else:
                     reply = talk(wire, packed)
                 wire.replied(now)
-                self._idle.append(wire)
+                if urgent and len(self._known) > MAX_CONNECTIONS and not lacks_script(reply):
+                    self._close(wire)
+                else:
+                    self._idle.append(wire)
             except BaseException as error:
                 now, until, attempts = self._after_failure(
                     error, wire, sent, attempts, timeout_seconds, until, began_at
@@ -281,7 +302,7 @@ class Connections:
         left = max(until - now_seconds(), MIN_WAIT_SECONDS)
         if now - wire.used_at <= STALE_SECONDS:
             return left
-        return min(left, max(PROBE_SECONDS, 2 * wire.connect_seconds))
+        return min(left, probe_seconds(wire))
 
     def _after_failure(
         self,
@@ -342,7 +363,7 @@ class Connections:
 
     # --- taking, opening and closing
 
-    def _take(self, timeout_seconds: float) -> Wire:
+    def _take(self, timeout_seconds: float, *, urgent: bool = False) -> Wire:
         """Open a connection, or wait for an idle one if the pool is full.
 
         Raises BackendError if no connection can be opened, or if the timeout expires.
@@ -351,7 +372,7 @@ class Connections:
         wakeup = Wakeup()
         try:
             self._waiting[wakeup] = None
-            while len(self._known) >= MAX_CONNECTIONS:
+            while len(self._known) >= MAX_CONNECTIONS and not urgent:
                 with suppress(IndexError):
                     return self._idle.pop()
                 left = until - now_seconds()
@@ -548,6 +569,7 @@ class ConfirmedConnections(Connections):
         talk: Callable[[Wire, bytes], Any] | None = None,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
+        urgent: bool = False,
     ) -> tuple[Any, int]:
         count = _script_calls(talk)
         keeps_closed = True in [head in packed for head in self._closing]
@@ -568,6 +590,7 @@ class ConfirmedConnections(Connections):
             partial(Wire.ask_lines, count=count + 1),
             None if repack is None else pack_again,
             arguments,
+            urgent,
         )
         # Without a promise, even an error of WAIT is ignored. It would hide the script's own error.
         if _any_starts_with(lines, (*_PROMISES, b"+released") if keeps_closed else _PROMISES):

@@ -18,9 +18,9 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from fencedlock._backends.redis.connections import (
-    PROBE_SECONDS,
     STALE_SECONDS,
     Connections,
+    probe_seconds,
 )
 from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.wire import NOT_NOW, SIGNS, LineReply, Wire, as_lines
@@ -179,7 +179,7 @@ class Pipe:
             return
         if not self._in_flight and request.asked_at - self._alive_at > STALE_SECONDS:
             # A NAT or a load balancer may have dropped the idle connection.
-            self._probe_until = request.asked_at + PROBE_SECONDS
+            self._probe_until = request.asked_at + probe_seconds(self._wire)
             if self._probe_until < self._timer_at:
                 self._wake_by(self._probe_until, request.asked_at)
         self._send(request)

@@ -32,7 +32,7 @@ REFRESH_SECONDS = 0.1
 """The shortest time between two requests for the slot map."""
 
 MAP_SECONDS = 0.5
-"""The longest time to wait for one node to return the slot map."""
+"""The longest time to wait for one node to return the slot map, unless the cluster is distant."""
 
 
 class ClusterNodes:
@@ -76,7 +76,8 @@ class Topology:
       modified, so it can be read without the mutex.
     - ``_refresh_from``: :meth:`refresh`, under the mutex when it begins and without it when it
       ends.
-    - ``_half_moved``, ``_doubted``: any thread, without the mutex. They are only hints.
+    - ``_half_moved``, ``_doubted``, ``_first_map_seconds``: any thread, without the mutex. They are
+      only hints.
     - ``floors`` and the two callbacks: replaced only before the first request.
     """
 
@@ -98,6 +99,8 @@ class Topology:
         """For each slot whose keys are on two nodes, the local time when that was first seen."""
         self._refresh_from = 0.0
         """The local time from which the slot map may be requested again."""
+        self._first_map_seconds = 0.0
+        """How long it took to connect to a node and to get the first slot map."""
         self._doubted: dict[Endpoint, float] = {}
         """When each node last failed to return a complete map. The most recent is asked last."""
         self._mutex = make_mutex()
@@ -219,6 +222,8 @@ class Topology:
         each_seconds = min(MAP_SECONDS, max(0.01, deadline.left() / 3))
         try:
             if self._map:
+                # After a failover, the nodes that have the new map may need new connections.
+                each_seconds = max(each_seconds, min(2 * self._first_map_seconds, deadline.left()))
                 self._ask_for_slots(endpoints, each_seconds, Deadline(each_seconds))
                 return
             error = self._ask_for_slots(endpoints, each_seconds, deadline)
@@ -244,6 +249,7 @@ class Topology:
             )
         last_error = None
         for endpoint in endpoints:
+            asked_at = now_seconds()
             try:
                 found = self._ask_slots(endpoint, min(each_seconds, deadline.left()))
             except BackendError as error:
@@ -255,6 +261,8 @@ class Topology:
             else:
                 is_whole = sum([each.last - each.first + 1 for each in found]) >= SLOTS
                 self._doubted[endpoint] = 0.0 if is_whole else now_seconds()
+                if not self._map:
+                    self._first_map_seconds = now_seconds() - asked_at
                 self._use(found)
                 return None
         return last_error

@@ -194,7 +194,8 @@ class QuorumBackend(Backend):
         def is_enough(_results: Sequence[object]) -> bool:
             return None not in [self._verdict(hold, responses[hold]) for hold in holds]
 
-        results = self._ask_nodes(renew, timeout_seconds, is_enough)
+        calls = [partial(renew, index, node) for index, node in enumerate(self._nodes)]
+        results = ask_all(self._nodes, calls, timeout_seconds, is_enough, urgent=not exact)
         return [self._renewed(hold, responses[hold], results) for hold in holds]
 
     def _renew_at(
@@ -295,13 +296,10 @@ class QuorumBackend(Backend):
         )
 
     def _ask_nodes(
-        self,
-        ask: Callable[[int, Node], object],
-        timeout_seconds: float,
-        is_enough: Callable[[Sequence[object]], bool] = majority_responded,
+        self, ask: Callable[[int, Node], object], timeout_seconds: float
     ) -> list[object]:
         calls = [partial(ask, index, node) for index, node in enumerate(self._nodes)]
-        return ask_all(self._nodes, calls, timeout_seconds, is_enough)
+        return ask_all(self._nodes, calls, timeout_seconds, majority_responded)
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         seen: set[str] = set()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from fencedlock._backends.redis.connections import remaining_timeout
+from fencedlock._backends.redis.connections import remaining_timeout, reply_seconds
 from fencedlock._backends.redis.quorum.nodes import Node, RequestPendingError, Steps
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.failures import as_final, is_final, record_attempt, was_sent
@@ -55,8 +55,9 @@ class _Calls:
     """
 
     def __init__(
-        self, nodes: Sequence[Node], results: list[object], timeout_seconds: float
+        self, nodes: Sequence[Node], results: list[object], timeout_seconds: float, *, urgent: bool
     ) -> None:
+        self._urgent = urgent
         self._nodes = nodes
         self._results = results
         self._timeout_seconds = timeout_seconds
@@ -117,10 +118,11 @@ class _Calls:
             self._for_threads.append(_ThreadJob(sent.server, partial(self._read_late, sent)))
         while self._for_threads:
             index, call = self._for_threads.pop(0)
-            self._nodes[index].begin(partial(self._make, index, call))
+            self._nodes[index].begin(partial(self._make, index, call), urgent=self._urgent)
 
     def _read_late(self, sent: _SentRequest) -> object:
-        sent.wire.limit(remaining_timeout(self._timeout_seconds, sent.sent_at))
+        timeout_seconds = reply_seconds(sent.wire, self._timeout_seconds)
+        sent.wire.limit(remaining_timeout(timeout_seconds, sent.sent_at))
         reply = self._nodes[sent.server].connections.take_line(sent.wire, sent.sent_at)
         return finish(sent.steps, reply)
 
@@ -170,6 +172,8 @@ def ask_all(
     timeout_seconds: float,
     is_enough: Callable[[Sequence[object]], bool],
     grace_seconds: float | Callable[[], float] = MIN_GRACE_SECONDS,
+    *,
+    urgent: bool = False,
 ) -> list[object]:
     """Make one call to each server concurrently, and return the results in the same order.
 
@@ -184,11 +188,12 @@ def ask_all(
         is_enough: Returns True if the results so far are sufficient.
         grace_seconds: How long to wait for the other servers after that. Half of the time that has
             passed is used instead if it is longer.
+        urgent: Use the threads that are reserved for automatic renewals.
     """
     results: list[object] = [None if call is None else UNDECIDED for call in calls]
     began_at = now_seconds()
     until = began_at + timeout_seconds
-    under_way = _Calls(nodes, results, timeout_seconds)
+    under_way = _Calls(nodes, results, timeout_seconds, urgent=urgent)
     try:
         for index, call in enumerate(calls):
             if call is not None:

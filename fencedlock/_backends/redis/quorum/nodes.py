@@ -32,8 +32,8 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 THREADS = 4
 """The number of threads for each server, which limits its concurrent blocking requests."""
 
-INFO_TIMEOUT_SECONDS = 0.5
-"""The timeout of the request for a server's uptime."""
+URGENT_THREADS = 2
+"""The number of further threads for automatic renewals, which must not queue behind waiters."""
 
 READ_SECONDS = 3600.0
 """The timeout of one wait for notifications. Closing the server ends the wait early."""
@@ -156,6 +156,7 @@ class Node(RedisBackend):
         self._withdrawals: deque[_Withdrawal] = deque()
         """The withdrawals that wait for the server to come back, oldest first."""
         self._threads = ThreadPool(THREADS, "fencedlock-quorum")
+        self._urgent_threads = ThreadPool(URGENT_THREADS, "fencedlock-quorum-renewal")
         self._mutex = make_mutex()
         self._wakeup = Wakeup()
         self._reader = Worker(self._read, "fencedlock-subscriber")
@@ -206,7 +207,7 @@ class Node(RedisBackend):
 
     def _ask_run(self) -> _Run:
         """Request the id and the start time of the server's current run."""
-        reply = self.connections.ask(pack("INFO", "server"), INFO_TIMEOUT_SECONDS)
+        reply = self.connections.ask(pack("INFO", "server"), self.request_timeout_seconds)
         lines = [line.partition(":") for line in reply.decode(errors="replace").splitlines()]
         fields = {name: value for name, _, value in lines}
         if "uptime_in_seconds" not in fields:
@@ -273,10 +274,11 @@ class Node(RedisBackend):
 
     # --- threads
 
-    def begin(self, call: Callable[[], object]) -> None:
+    def begin(self, call: Callable[[], object], *, urgent: bool) -> None:
         """Run a call in one of the server's threads, or in this thread if none can be started."""
+        threads = self._urgent_threads if urgent else self._threads
         try:
-            self._threads.begin(call)
+            threads.begin(call)
         except RuntimeError as error:  # The interpreter is exiting, or the client is closed.
             raise_if_handlers(error)
             call()
@@ -298,6 +300,7 @@ class Node(RedisBackend):
         self._wakeup.wake()
         super().close(timeout_seconds)
         self._threads.close()
+        self._urgent_threads.close()
         self._reader.wait(timeout_seconds)
 
 
