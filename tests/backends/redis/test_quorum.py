@@ -808,6 +808,30 @@ def test_a_hold_that_was_ended_by_force_after_a_rolling_restart_stays_lost(
         lock.release()
 
 
+@pytest.mark.parametrize("restarted", [2, 3])
+def test_restarts_after_a_forced_release_do_not_bring_the_hold_back(
+    restarted: int, lasting: list[RedisServer], connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A restart would explain why a server lacks the hold, but so does the forced release."""
+    # Otherwise the holder would renew as soon as the first server is down.
+    monkeypatch.setattr(Connections, "was_disconnected", lambda _: False)
+    client, other = (connect(url_of(lasting), ttl=300) for _ in range(2))
+    lock = client.RLock("x")
+    lock.acquire()
+    eventually(partial(has_all, lock, lasting))
+    lock.renew()
+    assert other.force_release("x") == lock.token
+    with other.RLock("x"):
+        pass
+    for node in lasting[:restarted]:
+        kill(node)
+        node.start()
+    with pytest.raises(fencedlock.LockLostError):
+        lock.renew()
+    with pytest.raises(fencedlock.LockLostError):
+        lock.release()
+
+
 def test_a_frozen_server_delays_nobody_for_long(nodes: list[RedisServer], connect: Connect) -> None:
     client, alone = connect(url_of(nodes), ttl=60), connect(nodes[0].url)
     with client.RLock("warm"):

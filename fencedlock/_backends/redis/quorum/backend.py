@@ -245,6 +245,9 @@ class QuorumBackend(Backend):
         if now_seconds() >= hold.deadline:
             vote.missed_lease()
             return
+        if vote.is_missing:
+            self._regain_soon(hold, vote)
+            return
         with self._mutex:
             if vote.claim.issued is not None:
                 vote.begin_anew()  # Its queue entry would outlive the grant.
@@ -260,7 +263,7 @@ class QuorumBackend(Backend):
             self._regain_soon(hold, vote)
 
     def _regain_soon(self, hold: Hold, vote: Vote) -> None:
-        """Bring the next renewal of a hold forward, because another claim has one of its servers.
+        """Bring the next renewal of a hold forward, because it cannot win one of its servers yet.
 
         A waiter soon gives up a server that is no majority. Until the hold has won that server, it
         may not survive the failure of another server.
@@ -277,13 +280,17 @@ class QuorumBackend(Backend):
             renewed = [response for response in responses if isinstance(response, Renewed)]
             if len(renewed) >= ballot.majority:
                 return Renewed(ballot.deadline_of(ballot.grants(now_seconds())))
-            lost = sum(vote.is_lost for vote in ballot.votes)
+            lost = sum(vote.is_lost or vote.is_missing for vote in ballot.votes)
             return NotOurs() if lost > len(self._nodes) - ballot.majority else None
 
     def _renewed(
         self, hold: Hold, responses: Sequence[RenewResponse], results: Sequence[object]
     ) -> RenewResponse | Exception:
         verdict = self._verdict(hold, responses)
+        if isinstance(verdict, Renewed):
+            with self._mutex:
+                for vote in _bound(hold).ensure_ballot(hold.claim).votes:
+                    vote.renewed_by_majority()
         if verdict is not None:
             return verdict
         try:

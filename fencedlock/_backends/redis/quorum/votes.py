@@ -65,6 +65,11 @@ class Vote:
     """The ``run_id`` of the server when it granted or last renewed the lock."""
     is_lost: bool = False
     """True if the hold has ended on this server. The hold must not win the server again."""
+    is_missing: bool = False
+    """True if the server lacks the hold, and may have either forgotten it or ended it by force.
+
+    The hold must not win the server again until a majority of the servers have renewed the hold.
+    """
     is_requesting: bool = False
     """True while an acquire request to the server is pending."""
     lifts_to: int = 0
@@ -105,6 +110,7 @@ class Vote:
     def begin_request(self, run_id: str) -> None:
         """Record that an acquire request is about to be sent to this run of the server."""
         self.is_requesting = True
+        self.is_missing = False
         self.run_id = run_id
         self.claim.sending(now_seconds())
 
@@ -152,8 +158,8 @@ class Vote:
         """Record the response to a renewal, which came from the given run of the server.
 
         If the server does not have the hold, somebody ended it on purpose and the vote is lost. But
-        if the server has restarted, or was unreachable for a whole lease, it has merely forgotten
-        the hold and may grant it again.
+        if the server has restarted, or was unreachable for a whole lease, it may merely have
+        forgotten the hold. See :attr:`is_missing`.
         """
         grant = self.claim.grant
         if self.claim is not hold.claim or grant is None:
@@ -166,7 +172,12 @@ class Vote:
         elif hold.deadline > now and self.run_id == run_id:
             self.is_lost = True
         else:
+            self.is_missing = True
             self.begin_anew()
+
+    def renewed_by_majority(self) -> None:
+        """Record that a majority of the servers still have the hold, so nobody has ended it."""
+        self.is_missing = False
 
     def begin_anew(self) -> None:
         """Give up the grant or the queue entry, and prepare a new claim for this server.
@@ -208,6 +219,7 @@ class Vote:
             return
         self.lifts_to = 0
         if grant is None:
+            self.is_missing = True
             self.begin_anew()
         else:
             claim.granted(grant)
@@ -217,7 +229,7 @@ class Vote:
         self.is_lost = True
 
     def back_off(self, lease_seconds: float) -> float:
-        """Record that another claim has this server. Return the holder's delay before a retry."""
+        """Record that the server cannot be won yet. Return the holder's delay before a retry."""
         self.regain_seconds = min(2 * self.regain_seconds or REGAIN_SECONDS, lease_seconds / 3)
         return self.regain_seconds
 
