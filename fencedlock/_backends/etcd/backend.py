@@ -237,10 +237,10 @@ class _Round:
         """Renew the lease if it needs that. Return True if doing so has found this entry."""
         if lease in self._failed:
             raise self._failed[lease]
-        if lease.is_recently_renewed(self._began_at):
+        if lease.is_recently_renewed(self._began_at):  # once is enough, even in a long round
             return False
         try:
-            return self._session.leases.renew(lease, self._seconds_left(), entry)
+            return self._session.leases.refresh(lease, self._seconds_left(), entry)
         except FencedLockError as error:
             self._failed[lease] = error
             raise

@@ -166,16 +166,31 @@ class Leases:
 
         return self._under_mutex(mutex, timeout_seconds, renew_or_replace)
 
-    def renew(self, lease: Lease, timeout_seconds: float, entry: Entry | None = None) -> bool:
+    def renew(self, lease: Lease, timeout_seconds: float) -> None:
         """Renew this lease, unless another thread has done so since this call began.
+
+        Raises BackendError.
+        """
+        asked_at = now_seconds()
+
+        def renew() -> None:
+            if lease.asked_at < asked_at:
+                self._renew(lease, asked_at + timeout_seconds - now_seconds())
+
+        self._under_mutex(lease.mutex, timeout_seconds, renew)
+
+    def refresh(self, lease: Lease, timeout_seconds: float, entry: Entry | None = None) -> bool:
+        """Renew this lease, unless that was done recently or another thread is doing it now.
 
         A renewal has to read some key, so it can check ``entry`` without a further request. Return
         True if it has found that entry. False proves nothing. Raises BackendError.
         """
         asked_at = now_seconds()
+        if lease.is_recently_renewed(asked_at):
+            return False
 
         def renew() -> bool:
-            if lease.asked_at >= asked_at:
+            if lease.is_recently_renewed(asked_at):
                 return False
             return self._renew(lease, asked_at + timeout_seconds - now_seconds(), entry)
 

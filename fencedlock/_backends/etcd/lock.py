@@ -96,7 +96,7 @@ class EtcdLock:
         state = claim_state_of(claim)
         lease = state.maybe_lease
         if lease is not None and not lease.suffices_for_grant(now_seconds()):
-            leases.renew(lease, give_up_at - now_seconds())
+            leases.refresh(lease, give_up_at - now_seconds())
         if lease is None or lease.gone:
             state.use_lease(leases.obtain(claim.lease_seconds, give_up_at - now_seconds()))
 

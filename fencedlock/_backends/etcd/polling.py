@@ -51,8 +51,7 @@ def keep_alive(
     # Renewing the leases for holds now keeps that request out of the hand-off.
     for seconds in {each.lease_seconds for each in claims}:
         hold_lease = session.leases.obtain(seconds, give_up_at - now_seconds())
-        if not hold_lease.is_recently_renewed(now_seconds()):
-            session.leases.renew(hold_lease, give_up_at - now_seconds())
+        session.leases.refresh(hold_lease, give_up_at - now_seconds())
     polled = heapq.nsmallest(MAX_POLLS, claims, key=lambda each: claim_state_of(each).polled_at)
     ranges = {claim: _ranges_for(claim) for claim in polled}
     wanted = list(dict.fromkeys([each for own in ranges.values() for each in own]))

@@ -14,6 +14,7 @@ from fencedlock._backends.etcd import polling
 from fencedlock._backends.etcd.round_trips import MIN_TRY_SECONDS, RoundTrips
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
+from tests.backends.etcd.internals import session_of
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
@@ -61,6 +62,22 @@ def test_a_timeout_that_is_shorter_than_a_round_trip_is_extended(
     far.ping()
     far._state.backend.ping(0.02)
     assert not far._state.backend.was_disconnected()
+
+
+def test_concurrent_threads_share_one_renewal_of_a_lease(
+    distant_url: str, connect: Connect
+) -> None:
+    leases = session_of(connect(distant_url)).leases
+    lease = leases.obtain(600, 60)
+    lease.asked_at -= 200  # so that the lease is due for a renewal
+
+    def refresh(_: int) -> float:
+        leases.refresh(lease, 60)
+        return lease.asked_at
+
+    with ThreadPoolExecutor(4) as threads:
+        assert len(set(threads.map(refresh, range(4)))) == 1
+    assert lease.is_recently_renewed(now_seconds())
 
 
 def test_a_timeout_is_not_extended_after_a_failure() -> None:
