@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from fencedlock._backends.postgresql import refusals
@@ -245,7 +245,7 @@ class Pool:
                 self._queue.insert(sum([each.is_urgent for each in list(self._queue)]), loan)
             else:
                 self._queue.append(loan)
-            self._stand_in_for_stalled(loan)
+            self._stand_in_for_stalled(loan, self._queue)
             self._serve_queue()
         return self._wait_for_slot(loan, wakeup)
 
@@ -268,16 +268,17 @@ class Pool:
                 self._stand_in_for_stalled(loan)
                 self._serve_queue()
 
-    def _stand_in_for_stalled(self, waiting: Loan) -> None:
+    def _stand_in_for_stalled(self, waiting: Loan, queued: Iterable[Loan] = ()) -> None:
         """Add a slot for each loan whose thread is running a signal handler or a destructor.
 
         That code may need a connection itself, or wait for a thread that does. Such a loan belongs
-        to the thread that is waiting now, or has not ended by its deadline.
+        to the thread that is waiting now, or has not ended by its deadline. A caller passes
+        ``queued`` only once, because a crowd that kept searching its queue would never move.
         """
         users = [user for slot in self._slots if (user := slot.user) is not None]
         overdue_at = now_seconds() - CHECK_SECONDS
         stalled = [each for each in users if each.until < overdue_at]
-        stalled += [each for each in [*users, *self._queue] if each.thread == waiting.thread]
+        stalled += [each for each in [*users, *queued] if each.thread == waiting.thread]
         for loan in stalled:
             has_stand_in = loan in [slot.stands_in_for for slot in self._slots]
             if loan is waiting or loan.is_over or has_stand_in:
