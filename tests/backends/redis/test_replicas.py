@@ -146,6 +146,7 @@ def test_a_repeated_request_that_finds_its_work_done_has_to_be_confirmed_too(
             operate()
     assert len([request for request in wire.requests if b"{x}" in request]) > 1
     replica.thaw()
+    client.close()  # releases the locks before they are garbage-collected
 
 
 @pytest.mark.parametrize("moment", ["during WAIT", "before the request"])
