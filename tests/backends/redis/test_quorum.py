@@ -832,6 +832,17 @@ def test_restarts_after_a_forced_release_do_not_bring_the_hold_back(
         lock.release()
 
 
+def test_inspect_reports_the_depth_that_most_servers_have(
+    nodes: list[RedisServer], connect: Connect
+) -> None:
+    lock = connect(url_of(nodes), ttl=300).RLock("x")
+    with lock:
+        eventually(partial(has_all, lock, nodes))
+        with nodes[0].client() as server:
+            server.hset("fencedlock:{x}", "count", "2")  # as if a renewal had not arrived yet
+        eventually(lambda: lock.info().count == 1, 10)
+
+
 def test_a_frozen_server_delays_nobody_for_long(nodes: list[RedisServer], connect: Connect) -> None:
     client, alone = connect(url_of(nodes), ttl=60), connect(nodes[0].url)
     with client.RLock("warm"):

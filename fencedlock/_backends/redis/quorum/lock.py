@@ -547,11 +547,13 @@ class QuorumLock:
         unresponsive = len(self._nodes) - len(inspections)
         remaining += [max(remaining)] * unresponsive
         remaining.sort(reverse=True)
+        # A renewal returns once a majority has the new depth, so another server may lag behind.
+        counts = Counter(sorted([info.count for info in same], reverse=True))
         return replace(
             same[0],
             owner=owner,
             token=Counter(info.token for info in same).most_common(1)[0][0],
-            count=max(info.count for info in same),
+            count=counts.most_common(1)[0][0],
             remaining=remaining[majority - 1],
             issued=issued,
             waiters=waiters,
