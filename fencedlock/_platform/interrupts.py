@@ -155,42 +155,31 @@ def _check_private_methods(mutex: Mutex) -> None:
 _check_private_methods(threading.RLock())
 
 
-def _depth_reader(lock: Mutex) -> Callable[[], int]:
-    """Return a function that counts how many times the calling thread has acquired the lock.
-
-    This is the adapter for CPython's private ``RLock._recursion_count``. It raises AttributeError
-    if the method is missing, and :func:`make_mutex` then falls back to a plain ``RLock``.
-    """
-    reader: Callable[[], int] = attrgetter("_recursion_count")(lock)
-    return reader
-
-
 class InterruptibleMutex:
     """A reentrant mutex that an interrupted ``with`` statement never leaves locked.
 
-    From Python 3.14 on, the interpreter runs signal handlers after the C implementation of
+    In Python 3.14, the interpreter runs signal handlers after the C implementation of
     ``__enter__`` has returned, but before the ``with`` block is entered. An exception at that
     moment leaves a ``threading.RLock`` locked forever. In a tight loop, this happened in two of
     three interruptions.
+
+    Python does not run handlers after reading an attribute, or after returning from a Python
+    function. ``__enter__`` therefore acquires the lock by reading a property, and needs no cleanup
+    that a second exception could interrupt.
     """
 
-    __slots__ = ("__weakref__", "_depth", "_lock", "acquire", "release")
+    __slots__ = ("__weakref__", "_lock", "acquire", "release")
+
+    _acquire_on_read = property(methodcaller("acquire"))
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._depth = _depth_reader(self._lock)
         self.acquire: Callable[..., bool] = self._lock.acquire
         self.release: Callable[[], None] = self._lock.release
 
     def __enter__(self) -> bool:
-        before = self._depth()
-        try:
-            self._lock.acquire()
-        except BaseException:
-            if self._depth() > before:
-                self._lock.release()
-            raise
-        return True
+        is_acquired: bool = self._acquire_on_read
+        return is_acquired
 
     if TYPE_CHECKING:
 
@@ -203,16 +192,6 @@ class InterruptibleMutex:
         _is_owned = property(attrgetter("_lock._is_owned"))
         _at_fork_reinit = property(attrgetter("_lock._at_fork_reinit"))
 
-
-def _can_read_depth() -> bool:
-    try:
-        _depth_reader(threading.RLock())
-    except AttributeError:
-        return False
-    return True
-
-
-_use_interruptible = sys.version_info >= (3, 14) and _can_read_depth()
 
 _mutexes: weakref.WeakValueDictionary[int, Mutex] = weakref.WeakValueDictionary()
 """The mutexes that :func:`wait_without_mutexes` releases, by their ids.
@@ -232,7 +211,7 @@ def make_mutex(*, released_in_waits: bool = True) -> Mutex:
             the holder may itself wait for a lock, or may call user code that does, and needs the
             mutex throughout. A holder that only waits for a server or a file does not count.
     """
-    mutex = InterruptibleMutex() if _use_interruptible else threading.RLock()
+    mutex = InterruptibleMutex() if sys.version_info >= (3, 14) else threading.RLock()
     if released_in_waits:
         _mutexes[id(mutex)] = mutex
     return mutex

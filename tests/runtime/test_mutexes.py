@@ -11,20 +11,13 @@ from typing import Any
 import pytest
 
 from fencedlock._platform.interrupts import Event, InterruptibleMutex, is_owned, make_mutex
-from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.interrupts import Interrupt, TimeLimit, TwoInterrupts
 from tests.support.waiting import eventually
 
 SECONDS = 0.5
 
-where_it_can_be = pytest.mark.skipif(
-    not hasattr(threading.RLock(), "_recursion_count"),
-    reason="this old patch release has no RLock._recursion_count, and needs no such mutex",
-)
 
-
-@pytest.mark.parametrize(
-    "make", [make_mutex, pytest.param(InterruptibleMutex, marks=where_it_can_be)]
-)
+@pytest.mark.parametrize("make", [make_mutex, InterruptibleMutex])
 def test_no_interrupt_leaves_a_mutex_taken(make: Callable[[], Any]) -> None:
     mutex, interrupts, ending = make(), 0, threading.Event()
     main = threading.main_thread().ident
@@ -70,8 +63,8 @@ def test_no_interrupt_leaves_a_mutex_taken(make: Callable[[], Any]) -> None:
         signal.signal(signal.SIGUSR1, before)
 
 
-@where_it_can_be
-def test_no_place_of_its_entry_leaves_a_mutex_taken() -> None:
+@pytest.mark.parametrize("gap", [1, 2, 100])
+def test_two_interrupts_while_entering_do_not_leave_a_mutex_locked(gap: int) -> None:
     mutex = InterruptibleMutex()
 
     def enter() -> None:
@@ -79,18 +72,17 @@ def test_no_place_of_its_entry_leaves_a_mutex_taken() -> None:
             pass
 
     for number in range(1, 100):
-        interrupt = Interrupt(number, TimeLimit)
+        interrupts = TwoInterrupts(number, gap, TimeLimit)
         try:
-            interrupt.run(enter)
+            interrupts.run(enter)
         except TimeLimit:
             pass
         assert not is_owned(mutex)
-        if not interrupt.came:
+        if not interrupts.first:
             break
     assert number > 2
 
 
-@where_it_can_be
 def test_a_mutex_keeps_others_out_and_lets_its_thread_in_again() -> None:
     mutex = InterruptibleMutex()
     with mutex, mutex:

@@ -16,9 +16,7 @@ from fencedlock._platform import interrupts, liveness, process
 from fencedlock._platform.interrupts import Mutex, is_owned, make_mutex, reinit_after_fork
 from fencedlock._runtime import lifecycle, owners
 
-MUTEX_TYPES: list[Callable[[], Mutex]] = [make_mutex]
-if hasattr(threading.RLock(), "_recursion_count"):
-    MUTEX_TYPES.append(interrupts.InterruptibleMutex)
+MUTEX_TYPES: list[Callable[[], Mutex]] = [make_mutex, interrupts.InterruptibleMutex]
 
 
 def run_in_thread(function: Callable[[], object]) -> threading.Thread:
@@ -55,16 +53,6 @@ def test_the_import_names_a_method_that_rlock_has_lost(missing: str) -> None:
     del methods[missing]
     with pytest.raises(ImportError, match=f"needs threading.RLock.{missing}, .* upgrade"):
         interrupts._check_private_methods(SimpleNamespace(**methods))
-
-
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions need no such mutex")
-def test_mutexes_are_interruptible_where_python_needs_it() -> None:
-    assert isinstance(make_mutex(), interrupts.InterruptibleMutex)
-
-
-def test_an_rlock_without_a_recursion_count_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interrupts, "threading", SimpleNamespace(RLock=object))
-    assert not interrupts._can_read_depth()
 
 
 def test_the_objects_of_ended_threads_are_found(monkeypatch: pytest.MonkeyPatch) -> None:

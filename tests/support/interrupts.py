@@ -38,7 +38,7 @@ _PACKAGES = (
 _OPENERS = ("redis.connection", "fencedlock._backends.redis.connector")
 """The modules through whose local variables a new socket passes."""
 
-_TRACES_ARE_INCOMPLETE = sys.version_info >= (3, 14)
+_TRACES_ARE_INCOMPLETE = sys.version_info >= (3, 12)
 """True if ``sys.settrace`` leaves out instructions of a function in which a trace function has
 raised an exception. ``sys.monitoring`` is then used instead.
 """
