@@ -540,9 +540,14 @@ class Client(BaseClient):
         self.close()
 
 
+def recipe_if_any(client: Client) -> Recipe | None:
+    """Return the recipe of a client, or None if it was created from a client object."""
+    return client._recipe  # noqa: SLF001 - this module defines the field
+
+
 def recipe_of(client: Client) -> Recipe:
     """Return the recipe of a client that was created from a URL."""
-    recipe = client._recipe  # noqa: SLF001 - this module defines the field
+    recipe = recipe_if_any(client)
     assert recipe is not None
     return recipe
 

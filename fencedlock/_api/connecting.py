@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import multiprocessing
 import os
 import secrets
 import signal
@@ -16,6 +18,12 @@ from typing import Any, TypedDict, Unpack, cast
 from fencedlock._api.base_client import find_default_client_by, realm_of, state_of
 from fencedlock._api.client import Client, Recipe, recipe_of
 from fencedlock._api.django_tests import close_with_test_databases
+from fencedlock._api.parent_settings import (
+    IMPLICIT_SITE,
+    ParentSettings,
+    cannot_inherit,
+    current_call,
+)
 from fencedlock._api.required_features import check_required_features
 from fencedlock._api.route import route_of
 from fencedlock._backends.registry import backend_factory, capabilities_by_scheme
@@ -34,10 +42,18 @@ from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import SHUTDOWN_SIGNALS, unlock_in_child
+from fencedlock._platform.workers import (
+    is_isolated_interpreter,
+    is_starting_by_forkserver,
+    is_worker,
+    send_to_workers,
+)
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import split_slot
 from fencedlock.errors import ConfigurationError
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 
@@ -61,6 +77,10 @@ unlock_in_child(_mutex)
 _default: Client | None = None
 _reconnect: Callable[[], Client] | None = None
 """Repeats the last call of :func:`configure`. None if there was no such call."""
+_sites: dict[str, Callable[[], Client]] = {}
+"""The value that ``_reconnect`` got from the last call of :func:`configure` at each site."""
+_parent_settings: ParentSettings | None = None
+"""The default client of the parent, if this is a worker that was not forked from its parent."""
 _followers: list[Callable[[Client], None]] = []
 """The functions to call with a client before it becomes the default client."""
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
@@ -215,6 +235,11 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
     if target is not None:
         return _connect(unwrapped(target), settings)
     url = os.environ.get(URL_VARIABLE)
+    if not url and is_worker():
+        raise ConfigurationError(
+            "no lock server is configured in this worker: call fencedlock.configure(url) before "
+            f"the parent starts its workers, or in each worker, or set {URL_VARIABLE}"
+        )
     if not url:
         local = "memory://" if sys.platform == "win32" else "embedded://"
         raise ConfigurationError(
@@ -311,7 +336,8 @@ def unpickle_client(
     with _mutex:
         client = _by_origin.get(origin)
         if client is None or client.closed:
-            if _is_memory(url):
+            # A worker gets its error when it uses the lock. An error here would make a Pool hang.
+            if _is_memory(url) and not is_worker():
                 raise ConfigurationError(
                     "a memory:// lock or client can't be passed to another process: use "
                     f"{for_several_processes()}"
@@ -362,6 +388,10 @@ def configure(
     that this process holds or waits for stays with the previous client until it is no longer in
     use. The previous client is not closed. See :ref:`changing-the-default-client`.
 
+    Worker processes that you start afterwards inherit these settings, with every start method of
+    ``multiprocessing``. If a worker's imports repeat one of your earlier calls, that call does not
+    change the worker's default client. See :doc:`/howto/process-pools`.
+
     Args:
         target: The server's URL, or an existing Redis or etcd client. See :func:`connect`. Defaults
             to the URL in the environment variable ``FENCEDLOCK_URL``.
@@ -395,11 +425,38 @@ def configure(
         raise
     if exit_on_sigterm:
         _exit_on_shutdown_signals()
+    call = current_call()
+    if call.is_by_import and _defer_to_parent(client, call.site):
+        return client
+    _warn_about_running_workers(client)
+    reconnect = _repeating(target, settings)
+    with _mutex:
+        _sites[call.site] = reconnect
+        return _become_default(client, reconnect)
+
+
+def _repeating(target: Any, settings: Settings) -> Callable[[], Client]:
+    """Return a function that repeats a call of :func:`connect`."""
     if target is not None:
-        return _become_default(client, partial(_connect, unwrapped(target), settings))
+        return partial(_connect, unwrapped(target), settings)
     environment = dict(os.environ)  # a later change must not move the locks to another server
-    url = environment[URL_VARIABLE]
-    return _become_default(client, partial(_connect, url, settings, environment=environment))
+    return partial(_connect, environment[URL_VARIABLE], settings, environment=environment)
+
+
+def _warn_about_running_workers(new: Client) -> None:
+    """Log a warning if workers have started with other locks than those of a new default client."""
+    if not multiprocessing.active_children():
+        return
+    try:
+        old = default_client()
+    except ConfigurationError:
+        return  # The workers get this error too.
+    if realm_of(old) != realm_of(new):
+        logger.warning(
+            "configure() has changed the lock server or the namespace, but the worker processes "
+            "that are already running keep the old one, and do not share locks with this process: "
+            "call configure() before you start them"
+        )
 
 
 def _exit_on_shutdown_signals() -> None:
@@ -421,6 +478,7 @@ def _become_default(client: Client, reconnect: Callable[[], Client] | None) -> C
             follow(client)
         _reconnect = reconnect
         _default = client
+    send_to_workers(_Inheritance())  # again, for the packages that were imported after this one
     return client
 
 
@@ -430,12 +488,14 @@ def default_client() -> Client:
     Returns:
         The client from the most recent call of :func:`configure`. If that client was closed, a new
         default client is created with the same target and settings. If :func:`configure` was never
-        called, the default client is created from the environment variable ``FENCEDLOCK_URL``.
+        called, a :doc:`worker process </howto/process-pools>` uses the settings of its parent's
+        default client. Otherwise the client is created from ``FENCEDLOCK_URL``.
 
     Raises:
         ConfigurationError: :func:`configure` was never called, and ``FENCEDLOCK_URL`` is not set.
             The library never falls back to a local server, because each host would then silently
             get its own separate locks.
+        ConfigurationError: This is a worker that can't inherit the settings of its parent.
     """
     client = _default
     if client is not None and not client.closed:
@@ -443,17 +503,109 @@ def default_client() -> Client:
     with _mutex:
         if _default is not None and not _default.closed:
             return _default
-        return _become_default((_reconnect or connect)(), _reconnect)
+        return _become_default((_reconnect or _connect_unconfigured)(), _reconnect)
+
+
+def _connect_unconfigured() -> Client:
+    """Create the default client of a process that has not called :func:`configure`."""
+    if is_isolated_interpreter():
+        raise cannot_inherit("it runs in a subinterpreter")
+    if _parent_settings is None:
+        return connect()
+    recipe = _parent_settings.recipe()
+    # As in a forked child, the parent's client is this client when it arrives in a pickle.
+    client = unpickle_client(recipe.url, recipe.settings, recipe.origin)
+    _connected_here.add(client)
+    return client
+
+
+class _Inheritance:
+    """Is pickled whenever a worker starts, and calls :func:`_inherit` when it is unpickled."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        variables = _our_variables() if is_starting_by_forkserver() else None
+        settings = _default_settings()
+        if settings is None and not variables:
+            return object, ()  # The worker need not import fencedlock.
+        return _inherit, (settings, variables)
+
+
+def _inherit(settings: ParentSettings | None, variables: dict[str, str] | None) -> _Inheritance:
+    """Give a new worker the settings that it would have had after a fork.
+
+    Args:
+        settings: The parent's default client.
+        variables: The parent's environment variables, if the worker's may be out of date. A fork
+            server keeps the environment that the parent had when it started its first worker.
+
+    Returns:
+        The object to send to this worker's own workers.
+    """
+    global _default, _reconnect, _parent_settings
+    if variables is not None:
+        for name in _our_variables().keys() - variables.keys():
+            del os.environ[name]
+        os.environ.update(variables)
+    with _mutex:
+        site = _default_site()  # The import of the main module may have created a default client.
+        _parent_settings = settings
+        if _default is not None and _defer_to_parent(_default, site):
+            _reconnect = None
+            _default = None
+    return _Inheritance()
+
+
+def _defer_to_parent(client: Client, site: str) -> bool:
+    """Return True if the parent's settings overrule a client that a worker's import has created."""
+    global _parent_settings
+    with _mutex:
+        instead = None if _parent_settings is None else _parent_settings.instead_of(client, site)
+        if instead is not None:
+            _parent_settings = instead
+        return instead is not None
+
+
+def _our_variables() -> dict[str, str]:
+    return {name: text for name, text in os.environ.items() if name.startswith("FENCEDLOCK_")}
+
+
+def _default_settings() -> ParentSettings | None:
+    """Describe the default client without creating it. None if the environment will decide."""
+    with _mutex:
+        client = _chosen_default()
+        if client is None:
+            return _parent_settings
+        sites = [IMPLICIT_SITE, *_sites]
+        if _parent_settings is not None:
+            sites += [_parent_settings.site, *_parent_settings.superseded]
+        return ParentSettings.of(client, _default_site(), sites)
+
+
+def _default_site() -> str:
+    """Return the site at which the default client was configured, or "" if that is unknown."""
+    if _reconnect is None:
+        return IMPLICIT_SITE if _parent_settings is None else _parent_settings.site
+    sites = {reconnect: site for site, reconnect in _sites.items()}
+    return sites.get(_reconnect, "")
+
+
+def _chosen_default() -> Client | None:
+    """Return the default client, unless it is closed and its successor may have other settings."""
+    client = _default
+    return None if client is None or (client.closed and _reconnect is None) else client
 
 
 def _default_capabilities() -> Capabilities | None:
-    client = _default
-    if client is None or (client.closed and _reconnect is None):
-        return capabilities_by_scheme(os.environ.get(URL_VARIABLE, ""))
-    return state_of(client).backend.capabilities
+    client = _chosen_default()
+    if client is not None:
+        return state_of(client).backend.capabilities
+    if _parent_settings is not None:
+        return None
+    return capabilities_by_scheme(os.environ.get(URL_VARIABLE, ""))
 
 
 find_default_client_by(default_client, _default_capabilities)
+send_to_workers(_Inheritance())
 
 
 def default_client_for(lock: str) -> Client:

@@ -57,6 +57,8 @@ _PLACE_OPTIONS = ("db", "host", "hostaddr", "port", "dbname", "service")
 _HOST_LISTS = ("host", "hostaddr", "port")
 """The options of libpq that have one value for each host."""
 
+_BOOLEANS = {"true": True, "1": True, "on": True, "false": False, "0": False, "off": False}
+
 _ALIASES = {
     "valkey": "redis",
     "valkeys": "rediss",
@@ -142,6 +144,13 @@ class Address:
     def error(self, problem: str) -> ConfigurationError:
         """Return an error about this URL. ``problem`` says what is wrong, and what to do."""
         return ConfigurationError(f"the URL {self._server!r} {problem}")
+
+    def flag(self, name: str, *, default: bool) -> bool:
+        """Return the value of a boolean option, or raise ConfigurationError if it is invalid."""
+        value = _BOOLEANS.get(self.options.get(name, str(default)).lower())
+        if value is None:
+            raise self.error(f"has an invalid {name}= option: write {name}=true or {name}=false")
+        return value
 
     def refuse_other_options(self, known: Collection[str], takes: str) -> None:
         """Raise ConfigurationError if the query has an option that is not in ``known``.

@@ -165,7 +165,8 @@ class InterruptibleMutex:
 
     Python does not run handlers after reading an attribute, or after returning from a Python
     function. ``__enter__`` therefore acquires the lock by reading a property, and needs no cleanup
-    that a second exception could interrupt.
+    that a second exception could interrupt. This does not hold under a debugger's trace function,
+    or if gevent has replaced the lock with one that is written in Python.
     """
 
     __slots__ = ("__weakref__", "_lock", "acquire", "release")

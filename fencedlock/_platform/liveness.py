@@ -12,7 +12,7 @@ import hashlib
 import os
 import re
 import sys
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from fencedlock._platform.interrupts import raise_if_handlers
 
@@ -103,12 +103,13 @@ class ProcessStatus(NamedTuple):
     """One letter, such as ``Z`` for a zombie."""
     parent_pid: int
     session: int
+    flags: int
     threads: int
     start_ticks: int
     """When the process started, in clock ticks since the boot."""
 
 
-def process_status(pid: int) -> ProcessStatus:
+def process_status(pid: int | Literal["self"]) -> ProcessStatus:
     """Read the status of a process from ``/proc``.
 
     Raises:
@@ -122,6 +123,7 @@ def process_status(pid: int) -> ProcessStatus:
         state=fields[0],
         parent_pid=int(fields[1]),
         session=int(fields[3]),
+        flags=int(fields[6]),
         threads=int(fields[17]),
         start_ticks=int(fields[19]),
     )

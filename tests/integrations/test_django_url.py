@@ -126,6 +126,23 @@ def test_locks_move_to_the_test_database_and_let_it_be_copied_and_dropped(
     assert project.server.sql(query, [project.name]) == [(project.name,)]
 
 
+IN_MEMORY = """
+class First(SimpleTestCase):
+    def test_lock(self):
+        with LOCK:
+            assert LOCK.locked()
+
+class Second(First):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_parallel_test_processes_may_use_memory(project: Project) -> None:
+    output = project.run(IN_MEMORY, "test", "shop.models", "--parallel", "2", url="memory://")
+    assert "Ran 2 tests" in output
+
+
 WITHOUT_DATABASE = """
 class Simple(SimpleTestCase):
     def test_refused(self):

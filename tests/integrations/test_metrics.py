@@ -214,7 +214,7 @@ WORKERS = """
 import contextlib, multiprocessing, os, sys, fencedlock
 from fencedlock.contrib.prometheus import Collector
 from fencedlock.testing import lose
-clients = [fencedlock.connect("memory://") for _ in range(2)]
+clients = [fencedlock.connect("memory://?per_worker=true") for _ in range(2)]
 for client in clients * 2:
     collector = Collector(client)
 

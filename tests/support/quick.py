@@ -53,6 +53,9 @@ PROMISES = {
     "The embedded server": [
         "backends/test_embedded.py::test_a_crashed_server_is_restarted_with_its_data",
     ],
+    "Process pools": [
+        "environments/test_process_pools.py::test_a_worker_uses_the_namespace_of_its_parent",
+    ],
     "Tools": [
         "cli/test_demo.py::test_with_tokens_no_update_is_lost_and_the_stale_write_is_refused",
         "cli/test_commands.py::test_the_command_gets_the_token_and_the_input_and_gives_its_status",

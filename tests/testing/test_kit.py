@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -39,32 +38,6 @@ def test_a_lock_in_memory_does_not_go_to_another_process(connect: Connect) -> No
     lock = pickle.dumps(connect("memory://").RLock("x"))
     said = subprocess.run(command, input=lock, capture_output=True).stderr
     assert b"can't be passed to another process" in said
-
-
-CHILD = """
-import multiprocessing, sys, fencedlock
-lock = fencedlock.connect("memory://").RLock("x")
-
-def work():
-    for _ in range(2):
-        with lock:
-            pass
-
-if __name__ == "__main__":
-    work()
-    child = multiprocessing.get_context(sys.argv[1]).Process(target=work)
-    child.start()
-    child.join()
-    work()
-"""
-
-
-@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_memory_warns_once_in_a_child_process(method: str, tmp_path: Path) -> None:
-    (tmp_path / "program.py").write_text(CHILD)
-    command = [sys.executable, "program.py", method]
-    said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stderr
-    assert said.count("work only within one process") == 1
 
 
 def test_trouble_comes_when_the_test_asks_for_it(

@@ -31,12 +31,12 @@ class MemoryBackend(Backend):
         ),
     )
 
-    def __init__(self, store_name: str, settings: BackendSettings) -> None:
+    def __init__(self, store_name: str, settings: BackendSettings, *, per_worker: bool) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
         self.lock_delay_seconds: float = settings.lock_delay_seconds
         self.max_lease_seconds: float = math.inf
         self.store: Store = open_store(store_name, settings.namespace)
-        self._session = Session(settings.lock_delay_seconds)
+        self._session = Session(settings.lock_delay_seconds, per_worker=per_worker)
 
     def bind_lock(self, name: str) -> MemoryLock:
         checked_name(name)

@@ -14,11 +14,12 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
     called again in a forked child, so everything is validated here and nothing is opened.
 
     Raises:
-        ConfigurationError: The URL has an option, or a setting applies only to other backends.
+        ConfigurationError: An option is invalid, or a setting applies only to other backends.
     """
     settings.refuse_quarantine()
-    address.refuse_other_options((), "memory:// accepts only")
+    address.refuse_other_options(("per_worker",), "memory:// accepts per_worker= and")
+    per_worker = address.flag("per_worker", default=False)
     settings.refuse_replicas("memory://")
     settings.refuse_password("memory://")
     store_name = f"{address.hosts}{address.path}"
-    return lambda _client_id: MemoryBackend(store_name, settings)
+    return lambda _client_id: MemoryBackend(store_name, settings, per_worker=per_worker)

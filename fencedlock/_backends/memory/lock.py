@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from fencedlock._backends.memory.child_warning import child_warning
 from fencedlock._backends.memory.store import StoredLock
+from fencedlock._backends.memory.workers import refuse_in_worker
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import (
@@ -29,7 +29,9 @@ class Session:
 
     unanswered: bool = False
 
-    def __init__(self, lock_delay_seconds: float) -> None:
+    def __init__(self, lock_delay_seconds: float, *, per_worker: bool) -> None:
+        self.per_worker: bool = per_worker
+        """True if the user knows that workers do not share these locks."""
         self.lock_delay_seconds: float = lock_delay_seconds
         self._verify_holds: Callable[[], object] = lambda: None
 
@@ -67,7 +69,8 @@ class MemoryLock:
         return self._session
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
-        child_warning.warn_if_due(self.name)
+        if not self._session.per_worker:
+            refuse_in_worker(self.name)
         if self._stored.grants or self._stored.queue:
             self._hand_off()
         return self._stored.acquire(claim, join=join)
@@ -94,6 +97,8 @@ class MemoryLock:
         self._hand_off()
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
+        if not self._session.per_worker:
+            refuse_in_worker(self.name)
         self._hand_off(spare_recent=True)
         return self._stored.info()
 

@@ -22,8 +22,6 @@ from fencedlock._core.backend import BackendFactory, BackendSettings
 from fencedlock._core.passwords import Password
 from fencedlock.errors import ConfigurationError
 
-_BOOLEANS = {"true": True, "1": True, "on": True, "false": False, "0": False, "off": False}
-
 _TLS_MODES = ("require", "verify-ca", "verify-full")
 _SSL_MODES = ("disable", "allow", "prefer", *_TLS_MODES)
 
@@ -44,10 +42,9 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
     keywords = _libpq_keywords()
     from fencedlock._backends.postgresql.backend import PostgreSQLBackend
 
+    is_durable = address.flag("durable", default=True)
     options = dict(address.options)
-    is_durable = _BOOLEANS.get(options.pop("durable", "true").lower())
-    if is_durable is None:
-        raise address.error("has an invalid durable= option: write durable=true or durable=false")
+    options.pop("durable", None)
     listen_url = options.pop("listen_url", "")
     make_target = _django_target if address.scheme == "django" else _target
     target = make_target(replace(address, options=options), keywords, settings)

@@ -1,0 +1,86 @@
+"""Recognizes workers, and sends an object to the workers that this process starts.
+
+A worker runs a part of its parent's program, but does not share the parent's memory. It is a forked
+child, a process that ``multiprocessing`` has started, or an isolated subinterpreter. A program that
+``subprocess`` has started is not a worker.
+
+This module is the adapter for the private names that this needs.
+"""
+
+from __future__ import annotations
+
+import _thread
+import functools
+import multiprocessing
+import os
+import sys
+
+from fencedlock._platform.interrupts import raise_if_handlers
+from fencedlock._platform.liveness import process_status
+
+_PACKAGES = ("multiprocessing", "billiard", "multiprocess")
+"""The standard package, on which joblib and Dask build, and the copies in Celery and pathos."""
+
+_PF_FORKNOEXEC = 0x40
+"""The flag with which Linux marks a process that has not run a new program since its fork."""
+
+_IMPORTING_PID = os.getpid()
+
+
+def is_worker() -> bool:
+    """Return True if the calling code runs in a worker."""
+    if os.getpid() != _IMPORTING_PID or _was_forked_before_import() or is_isolated_interpreter():
+        return True
+    parent_pids = [getattr(process, "_parent_pid", None) for process in _current_processes()]
+    return any(parent_pids)
+
+
+def is_isolated_interpreter() -> bool:
+    """Return True in a subinterpreter such as those of ``InterpreterPoolExecutor``.
+
+    They are recognized by their ban on daemon threads. The subinterpreters of mod_wsgi, each of
+    which runs a whole application, have no such ban.
+    """
+    allows_daemon_threads = getattr(_thread, "daemon_threads_allowed", None)
+    return allows_daemon_threads is not None and not allows_daemon_threads()
+
+
+@functools.cache
+def _was_forked_before_import() -> bool:
+    """Return True in a worker such as gunicorn's, which imports the application. Needs Linux."""
+    try:
+        return bool(process_status("self").flags & _PF_FORKNOEXEC)
+    except (OSError, LookupError, ValueError) as error:
+        raise_if_handlers(error)
+        return False
+
+
+def send_to_workers(message: object) -> None:
+    """Have each process that is started by ``spawn`` or ``forkserver`` unpickle this object.
+
+    The object is pickled anew for each process. The process unpickles it after it has imported the
+    main module, and before it runs its target or initializer.
+
+    Every ``Process`` gets a copy of its parent's private ``_config``, in which ``multiprocessing``
+    passes on its own authentication key. Copies of that package are left out unless they have been
+    imported.
+    """
+    for process in {multiprocessing.current_process(), *_current_processes()}:
+        getattr(process, "_config", {})["fencedlock"] = message
+
+
+def is_starting_by_forkserver() -> bool:
+    """Return True while this thread pickles a process for a fork server."""
+    for package in _PACKAGES:
+        get_popen = getattr(sys.modules.get(f"{package}.context"), "get_spawning_popen", None)
+        if get_popen is not None and getattr(get_popen(), "method", None) == "forkserver":
+            return True
+    return False
+
+
+def _current_processes() -> list[object]:
+    """Return the object that stands for this process, in each of the imported packages."""
+    modules = [sys.modules.get(f"{package}.process") for package in _PACKAGES]
+    # Another thread may be importing a module, so that the name is not defined yet.
+    processes = [getattr(module, "_current_process", None) for module in modules]
+    return [process for process in processes if process is not None]

@@ -1,0 +1,342 @@
+"""A worker shares its parent's locks, or gets an error that names the remedy."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent, indent
+
+import pytest
+
+from tests.support.servers import RedisServer
+
+METHODS = multiprocessing.get_all_start_methods()
+every_method = pytest.mark.parametrize("method", METHODS)
+without_fork = pytest.mark.parametrize("method", [each for each in METHODS if each != "fork"])
+needs_interpreter_pool = pytest.mark.skipif(
+    sys.version_info < (3, 14), reason="InterpreterPoolExecutor is new in Python 3.14"
+)
+
+TASKS = """
+import multiprocessing, os, sys
+from concurrent.futures import ProcessPoolExecutor
+import fencedlock
+
+URL = os.environ["TEST_URL"]
+context = multiprocessing.get_context(os.environ["TEST_METHOD"])
+lock = fencedlock.RLock(os.environ["TEST_NAME"])
+
+def attempt():
+    try:
+        if not lock.acquire(blocking=False):
+            return "busy"
+    except fencedlock.ConfigurationError as error:
+        return str(error)
+    lock.release()
+    return "acquired"
+
+def in_worker(function, *arguments, **options):
+    with ProcessPoolExecutor(1, context, **options) as pool:
+        return pool.submit(function, *arguments).result()
+
+def contend(function=attempt, *arguments, **options):
+    with lock:
+        print(in_worker(function, *arguments, **options))
+
+def use_memory():
+    fencedlock.configure("memory://")
+
+def use_shop():
+    fencedlock.configure(URL, namespace="shop")
+"""
+
+
+class Script:
+    """A script that can use everything in ``TASKS``. By default, ``FENCEDLOCK_URL`` is set."""
+
+    def __init__(self, folder: Path, url: str, name: str) -> None:
+        self.folder = folder
+        self.variables = {**os.environ, "FENCEDLOCK_URL": url, "TEST_URL": url, "TEST_NAME": name}
+        self.log = ""
+        (folder / "tasks.py").write_text(TASKS)
+
+    def run(self, method: str, main: str, *, at_import: str = "") -> str:
+        """Run the script with a start method, and return what it has printed."""
+        body = indent(dedent(main), "    ")
+        source = f"from tasks import *\n{dedent(at_import)}\nif __name__ == '__main__':\n{body}"
+        return self.run_source(method, source)
+
+    def run_source(self, method: str, source: str) -> str:
+        (self.folder / "main.py").write_text(source)
+        done = subprocess.run(
+            [sys.executable, "main.py"],
+            cwd=self.folder,
+            env={**self.variables, "TEST_METHOD": method},
+            capture_output=True,
+            text=True,
+        )
+        assert done.returncode == 0, done.stderr
+        self.log = done.stderr
+        return done.stdout.strip()
+
+
+@pytest.fixture
+def script(tmp_path: Path, server: RedisServer, name: str) -> Script:
+    return Script(tmp_path, server.url, name)
+
+
+@every_method
+def test_a_worker_uses_the_namespace_of_its_parent(method: str, script: Script) -> None:
+    main = """
+        fencedlock.configure(namespace="shop")
+        with context.Pool(1) as pool:
+            with lock:
+                print(pool.apply(attempt))
+            print(pool.apply(attempt))
+    """
+    assert script.run(method, main) == "busy\nacquired"
+
+
+@every_method
+def test_a_worker_needs_no_environment_variable(method: str, script: Script) -> None:
+    del script.variables["FENCEDLOCK_URL"]
+    assert script.run(method, "use_shop(); contend()") == "busy"
+
+
+@without_fork
+def test_the_worker_of_a_worker_inherits_the_settings(method: str, script: Script) -> None:
+    assert script.run(method, "use_shop(); contend(in_worker, attempt)") == "busy"
+
+
+@without_fork
+def test_a_process_gets_the_settings_at_its_start(method: str, script: Script) -> None:
+    main = """
+        worker = context.Process(target=report)
+        use_shop()
+        with lock:
+            worker.start()
+            worker.join()
+    """
+    assert script.run(method, main, at_import="def report(): print(attempt())") == "busy"
+
+
+@without_fork
+def test_a_second_pool_gets_the_current_environment(method: str, script: Script) -> None:
+    main = """
+        in_worker(int)
+        os.environ["FENCEDLOCK_NAMESPACE"] = "shop"
+        with context.Pool(1) as pool, lock:
+            print(pool.apply(attempt))
+    """
+    assert script.run(method, main) == "busy"
+
+
+@without_fork
+@pytest.mark.parametrize("at_import", ["fencedlock.configure(URL)", "lock.locked()"])
+def test_the_import_of_the_main_module_does_not_undo_later_settings(
+    method: str, at_import: str, script: Script
+) -> None:
+    assert script.run(method, "use_shop(); contend()", at_import=at_import) == "busy"
+
+
+APPLICATION = """
+from tasks import *
+fencedlock.configure(URL)
+
+def work():
+    return attempt()
+"""
+
+
+@without_fork
+def test_the_import_of_a_task_does_not_undo_later_settings(method: str, script: Script) -> None:
+    (script.folder / "application.py").write_text(APPLICATION)
+    main = "import application; use_shop(); contend(application.work)"
+    assert script.run(method, main) == "busy"
+
+
+@without_fork
+@pytest.mark.parametrize("at_import", ["", "import application"])
+def test_an_import_with_a_random_namespace_needs_a_later_configure(
+    method: str, at_import: str, script: Script
+) -> None:
+    source = APPLICATION.replace("(URL)", "(URL, namespace=os.urandom(8).hex())")
+    (script.folder / "application.py").write_text(source)
+    main = "import application; contend(application.work); use_shop(); contend(application.work)"
+    error, after_configure = script.run(method, main, at_import=at_import).splitlines()
+    assert "application.py:3 now selects another server or namespace" in error
+    assert after_configure == "busy"
+
+
+def test_a_worker_does_not_import_fencedlock_if_nothing_is_configured(script: Script) -> None:
+    source = """if __name__ == "__main__":
+        import tasks
+        print(tasks.in_worker(eval, "'fencedlock' in __import__('sys').modules"))
+    """
+    assert script.run_source("spawn", source) == "False"
+
+
+@every_method
+def test_a_module_that_only_the_worker_imports_can_configure(method: str, script: Script) -> None:
+    (script.folder / "application.py").write_text(APPLICATION)
+    main = "use_shop(); contend(initializer=__import__, initargs=['application'])"
+    assert script.run(method, main) == "acquired"
+
+
+@every_method
+def test_an_initializer_overrides_the_parent(method: str, script: Script) -> None:
+    main = "use_shop(); fencedlock.configure(URL); contend(initializer=use_shop)"
+    assert script.run(method, main) == "acquired"
+
+
+@without_fork
+def test_callbacks_are_inherited(method: str, script: Script) -> None:
+    at_import = """
+        import threading
+        told = threading.Event()
+
+        def on_lost(lock, reason):
+            told.set()
+
+        def work(client):
+            assert client is fencedlock.default_client()
+            lock.acquire()
+            client.force_release(lock.name)
+            return told.wait(60)
+    """
+    main = """
+        client = fencedlock.configure(URL, ttl=3, on_lost=on_lost)
+        print(in_worker(work, client))
+    """
+    assert script.run(method, main, at_import=at_import) == "True"
+
+
+OBSTACLES = {
+    "redis.Redis.from_url(URL)": "a client object instead of a URL",
+    "URL, on_lost=lambda lock, reason: None": "on_lost is not a module-level function",
+    "URL, on_safe=[].append": "on_safe is not a module-level function",
+    "URL, on_lost=only_in_main": "can't import one of their functions",
+}
+
+
+@pytest.mark.parametrize("arguments", OBSTACLES)
+def test_settings_that_cannot_be_inherited_raise_an_error(arguments: str, script: Script) -> None:
+    main = f"""
+        import redis
+        def only_in_main(lock, reason): pass
+        fencedlock.configure({arguments}, namespace="shop")
+        contend()
+        contend(initializer=use_shop)
+    """
+    error, with_initializer = script.run("spawn", main).splitlines()
+    assert OBSTACLES[arguments] in error
+    assert "call fencedlock.configure() in the worker" in error
+    assert with_initializer == "busy"
+
+
+@without_fork
+@pytest.mark.parametrize("arguments", list(OBSTACLES)[:2])
+def test_any_settings_work_at_module_level(method: str, arguments: str, script: Script) -> None:
+    at_import = f"import redis; fencedlock.configure({arguments}, namespace='shop')"
+    assert script.run(method, "contend()", at_import=at_import) == "busy"
+
+
+def test_a_second_client_object_is_not_mistaken_for_the_first(script: Script) -> None:
+    at_import = "import redis; fencedlock.configure(redis.Redis(port=1))"
+    main = "fencedlock.configure(redis.Redis.from_url(URL)); contend()"
+    assert "can't inherit" in script.run("spawn", main, at_import=at_import)
+
+
+CONFIGURED_TOO_LATE = """
+with context.Pool(1) as pool:
+    use_shop()
+    use_shop()
+    print(pool.apply(attempt))
+"""
+
+
+@every_method
+def test_configure_warns_about_running_workers(method: str, script: Script) -> None:
+    script.run(method, CONFIGURED_TOO_LATE)
+    assert script.log.count("call configure() before you start them") == 1
+
+
+@every_method
+def test_a_worker_that_started_too_early_names_the_remedy(method: str, script: Script) -> None:
+    del script.variables["FENCEDLOCK_URL"]
+    assert "before the parent starts its workers" in script.run(method, CONFIGURED_TOO_LATE)
+
+
+def test_a_spawned_worker_of_billiard_inherits_the_settings(script: Script) -> None:
+    pytest.importorskip("billiard")
+    main = """
+        import billiard
+        use_shop()
+        with lock:
+            worker = billiard.get_context("spawn").Process(target=report)
+            worker.start()
+            worker.join()
+    """
+    assert script.run("spawn", main, at_import="def report(): print(attempt())") == "busy"
+
+
+@every_method
+@pytest.mark.parametrize("place", ["main", "import", "environment"])
+def test_memory_is_refused_in_a_worker(method: str, place: str, script: Script) -> None:
+    code = {"main": "", "import": "", place: "fencedlock.configure('memory://')"}
+    if place == "environment":
+        script.variables["FENCEDLOCK_URL"] = "memory://"
+    main = f"{code['main']}\nprint(in_worker(attempt))"
+    assert "work only within one process" in script.run(method, main, at_import=code["import"])
+
+
+@every_method
+def test_per_worker_gives_each_worker_its_own_locks(method: str, script: Script) -> None:
+    main = "fencedlock.configure('memory://?per_worker=true'); contend()"
+    assert script.run(method, main, at_import="use_memory()") == "acquired"
+
+
+@every_method
+def test_a_task_that_is_passed_a_memory_lock_raises_the_error(method: str, script: Script) -> None:
+    main = """
+        use_memory()
+        with ProcessPoolExecutor(1, context) as pool:
+            print(pool.submit(lock.locked).exception())
+    """
+    assert "work only within one process" in script.run(method, main)
+
+
+@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
+def test_memory_is_refused_after_a_fork_that_precedes_the_import(script: Script) -> None:
+    script.variables["FENCEDLOCK_URL"] = "memory://"
+    source = "import os\nif os.fork(): os.wait()\nimport tasks\nprint(tasks.attempt())"
+    child, parent = script.run_source("fork", source).splitlines()
+    assert "work only within one process" in child
+    assert parent == "acquired"
+
+
+IN_INTERPRETER = """
+from concurrent.futures import InterpreterPoolExecutor
+use_shop()
+with lock, InterpreterPoolExecutor(1, initializer={}) as pool:
+    print(pool.submit(attempt).result())
+"""
+
+
+@needs_interpreter_pool
+@pytest.mark.parametrize(
+    ("initializer", "expected"),
+    [
+        ("None", "call fencedlock.configure() in the worker"),
+        ("use_shop", "busy"),
+        ("fencedlock.configure", "acquired"),
+        ("use_memory", "work only within one process"),
+    ],
+)
+def test_a_subinterpreter_needs_its_own_configure_and_a_server(
+    initializer: str, expected: str, script: Script
+) -> None:
+    assert expected in script.run("spawn", IN_INTERPRETER.format(initializer))
