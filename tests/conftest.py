@@ -9,6 +9,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from fencedlock.testing import shared_fixture
 from tests.support.any_server import any_kind_of, end_server, make_server, shared_server
 from tests.support.contenders import Contender
 from tests.support.databases import DATABASE_SERVERS, DatabaseServer
-from tests.support.etcd_servers import EtcdServer, any_etcd
+from tests.support.etcd_servers import EtcdServer, any_etcd, skip_without_grpc
 from tests.support.fixture_types import (
     Connect,
     NewContender,
@@ -96,6 +97,14 @@ def own_server() -> Iterator[Callable[..., Any]]:
         yield make
         for server in made:
             end_server(server)
+
+
+@pytest.fixture(autouse=find_spec("grpc") is None)
+def _skip_etcd_urls() -> Iterator[None]:
+    """Without grpcio, skips a test when it connects to etcd, even if it starts no server."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("fencedlock._backends.etcd.connect.find_spec", lambda _: skip_without_grpc())
+        yield
 
 
 @pytest.fixture(params=["redis", "etcd", "postgresql"])

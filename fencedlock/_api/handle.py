@@ -462,8 +462,8 @@ class Handle:
         settings = self.settings
         holds = settings.entry.holds
         hold = holds[owner.id] if owner.id in holds else self.own_hold()
+        hold.levels += released.levels[1:]
         hold.replaces = released.replaces or released
-        hold.depth = released.depth
         settings.entry.entered.set((hold.claim.id, hold.depth))
         depth_changed(settings.state, hold)
 

@@ -10,6 +10,7 @@ method, and under which mutex.
 
 A signal handler can raise an exception at any function call, but not between two assignments.
 Fields that must change together are therefore assigned in one method, with no call between them.
+That does not keep other threads out, because free-threaded Python runs them at the same time.
 """
 
 from __future__ import annotations
@@ -54,6 +55,10 @@ LOST = "lost"
 # Looking up a member of an enum is slow, and every release needs these.
 _LOST = LeaseState.LOST
 _RELEASED = LeaseState.RELEASED
+
+# The items of Hold.levels.
+_OUTERMOST = "outermost"
+_NESTED = "nested"
 
 
 class BoundLock(Protocol):
@@ -499,23 +504,23 @@ class Hold:
       ``reason``, ``reported_at_risk``, ``has_notice`` and the private fields: by any
       thread, under ``STATE_MUTEX``.
     - ``removed_levels``, ``replaces``: by the owner, without a mutex.
-    - ``depth``: by the owner, and by the heartbeat for a ``with`` statement that was cut short.
-      Each change is one step without a call, so neither an interrupt nor a thread can split it.
-    - ``state``: under ``STATE_MUTEX``, except that a release sets RELEASED without the mutex. If
+    - ``levels``: by the owner, and by the heartbeat for a ``with`` statement that was cut short.
+      Each change is one list operation, so neither an interrupt nor a thread can split it. A mutex
+      would not do, because a signal handler can raise an exception when a mutex is released.
+    - ``state``: under ``STATE_MUTEX``, except that a cleanup sets RELEASED without the mutex. If
       that races with :meth:`happened`, the state may be overwritten, but only the removal from
       ``siblings`` decides who releases the hold.
-    - ``siblings``: the hold adds and removes its own entry with single dictionary operations. If
-      the owner is a handle, the removal takes ``STATE_MUTEX``, because another thread may have
-      replaced the entry.
+    - ``siblings``: the hold adds its own entry without a mutex, and removes the entry under
+      ``STATE_MUTEX``. The claimant first removes an earlier hold of its owner that has ended.
     - ``token``, ``server_token``, ``claim_id``, ``first_of_batch``, and the first values of
       ``deadline`` and ``unconfirmed``: by the claimant, before any other thread knows the hold.
     - ``renew_until``, ``acquirer``, ``release_deadline``, ``is_detached``: by the thread
       that is acting as the owner, without a mutex.
     - ``successor``, ``closed_until``, ``is_settled``: by the thread that ends the hold.
 
-    Code that has caught an interrupt assigns to ``state`` or ``depth`` itself, because a second
+    Code that has caught an interrupt changes ``state`` or ``levels`` itself, because a second
     interrupt could keep a method from running. For the same reason, ``replaces`` is assigned
-    directly, and so is the depth after ``Condition.wait``.
+    directly, and so are the levels after ``Condition.wait``.
     """
 
     # The defaults are class attributes, for the same reason as in Claim.
@@ -536,7 +541,6 @@ class Hold:
     """The first hold whose place this one has taken, in ``Condition.wait`` or in a downgrade."""
 
     # --- what the server must learn
-    depth: int = 1
     removed_levels: int = 0
     """Counts the owner's nested releases. The depth can't tell whether one of them has happened,
     because the heartbeat may remove a level at any time.
@@ -610,6 +614,13 @@ class Hold:
         self.deadline: float = deadline
         """When the lease ends unless it is renewed. Infinite if the backend's leases never end."""
         self.lease_seconds: float = claim.lease_seconds
+        self.levels: list[str] = [_OUTERMOST]
+        """One item for each acquisition that the owner has not released."""
+
+    @property
+    def depth(self) -> int:
+        """The reentrancy count. It is at least 1, because a late renewal may still send it."""
+        return len(self.levels) or 1
 
     @property
     def bound(self) -> BoundLock:
@@ -629,7 +640,9 @@ class Hold:
         copy = Hold(claim, token, deadline, False, self.handle, {})
         update = self._last_update
         if update is not None:
-            copy.operation, copy.depth, copy.lease_seconds = update
+            copy.operation = update.operation
+            copy.levels += [_NESTED] * (update.depth - 1)
+            copy.lease_seconds = update.lease_seconds
             copy._last_update = update
         return copy
 
@@ -662,7 +675,8 @@ class Hold:
     def give_to_owner(self, registered: dict[str, Claim]) -> bool:
         """Make this the current hold of its owner, and remove its claim from ``registered``.
 
-        Return False if the claim has been closed. This makes no call, so it cannot be interrupted.
+        Return False if the claim has been closed. Otherwise this makes no call, so it cannot be
+        interrupted.
         """
         claim = self.claim
         if claim.closed:
@@ -671,9 +685,12 @@ class Hold:
         claim.has_entered = True
         # Another thread closes the claim and then reads has_entered, so one sees the other.
         if claim.closed:
+            self.take_from_owner()  # the other thread may have looked for the hold too early
             return False
-        if claim.id in registered:
+        try:
             del registered[claim.id]
+        except KeyError:
+            pass
         return True
 
     # --- tokens and permits
@@ -804,10 +821,11 @@ class Hold:
             after = LEASE_TRANSITIONS.get((before, event), before)
             if after is before:
                 return False
-            self.state = after
             if after is not _LOST:
+                self.state = after
                 return True
-            self.reason = reason
+            self.reason = reason  # first, because the owner reads both fields without the mutex
+            self.state = after
             self.reported_at_risk = False
             if event is LeaseEvent.FORKED:
                 self._lost_event = None  # whoever waits for the event is not in the child
@@ -835,23 +853,25 @@ class Hold:
         """Count a nested acquisition. Return False if the hold has been released."""
         if self.state is _RELEASED:
             return False
-        self.depth += 1
+        self.levels += [_NESTED]
+        if _OUTERMOST not in self.levels:  # drop_level() was first
+            self.state = _RELEASED
+            return False
         return True
 
     def remove_level(self) -> bool:
         """Count a nested release. Return False, and change nothing, if this is the last level."""
-        if self.depth == 1:
+        try:
+            del self.levels[1]
+        except IndexError:
             return False
-        self.depth -= 1
         self.removed_levels += 1
         return True
 
     def drop_level(self) -> None:
         """Remove a level on behalf of the owner. The last level leaves the hold RELEASED."""
-        if self.depth == 1:
+        if self.levels.pop() == _OUTERMOST:
             self.state = _RELEASED
-        else:
-            self.depth -= 1
 
     def number_change(self) -> bool:
         """Give the current depth its :attr:`operation`. Return True if the server must be updated.
@@ -925,9 +945,9 @@ class Hold:
         with STATE_MUTEX:
             if self.has_notice or not self.is_active():
                 return False
+            self.reason = reason  # first, as in happened()
             self.has_notice = True
             self.reported_at_risk = False
-            self.reason = reason
             if self._lost_event is not None:
                 self._lost_event.set()
             return True
@@ -943,24 +963,18 @@ class Hold:
 
         The state becomes RELEASED unless it is LOST.
         """
-        siblings = self.siblings
-        owner = self.claim.owner
+        owner_id = self.claim.owner.id
         # The entry may already belong to the owner's next hold. No call may come between the check
-        # and the removal, because Python could switch threads there.
-        if owner.thread is not None:
+        # and the removal, because a signal handler could acquire the lock there.
+        with STATE_MUTEX:
             try:
-                if siblings[owner.id] is not self:
+                if self.siblings[owner_id] is not self:
                     return False
-                del siblings[owner.id]
+                del self.siblings[owner_id]
             except KeyError:
                 return False
-        else:
-            with STATE_MUTEX:  # any thread may use a handle
-                taken = siblings.pop(owner.id, None) if siblings.get(owner.id) is self else None
-            if taken is not self:
-                return False
-        if self.state is not _LOST:
-            self.state = _RELEASED
+            if self.state is not _LOST:
+                self.state = _RELEASED
         return True
 
     def pass_to(self, heir: Claim) -> bool:

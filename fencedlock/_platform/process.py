@@ -36,6 +36,9 @@ if hasattr(_thread, "_ThreadHandle"):
 CAN_FORK: bool = hasattr(os, "fork")
 """False on Windows."""
 
+IS_FREE_THREADED: bool = "free-threading" in sys.version
+"""True on a build of Python that can run without the GIL. Such a build needs its own wheels."""
+
 SHUTDOWN_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGTERM,)
 """The signals by which another process asks this one to shut down."""
 if sys.platform == "win32":

@@ -510,6 +510,7 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
         renew_after = min(renew_after, hold.next_renewal_seconds(now))
     state.scheduler.begin(hold, renew_after, now + renew_after)
 
+    previous = entry.holds.get(owner.id)
     if owner.thread is owner:
         entry.entered.set((claim.id, 1))
     elif isinstance(owner, TaskOwner):
@@ -517,10 +518,11 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
     else:
         acquirer = current_owner()
         hold.acquired_by(acquirer)
-        previous = entry.holds.get(owner.id)
         if claim.closed:
             return False  # the grant has ended, so the previous hold may be a valid one
         settings.supersede(previous, acquirer)
+    if previous is not None and not previous.is_active():
+        previous.take_from_owner()  # or a thread that is removing it could remove the new hold
     # A permit can be handed on, so only its statement encloses.
     if claim.shared is not None and owner.thread is not None:
         nesting.enclose(hold)

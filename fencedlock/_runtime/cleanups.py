@@ -111,7 +111,7 @@ class Cleanups:
                 seconds = min(deadline.left() / 2, request_timeout_seconds)
                 error = queue[0].run(max(MIN_REQUEST_SECONDS, seconds))
                 if isinstance(error, BackendUnavailableError):
-                    failed += queue
+                    failed += queue.copy()  # another thread may still be adding to it
                     break
                 cleanup = queue.popleft()
                 if error is not None:

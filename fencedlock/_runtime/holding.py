@@ -270,9 +270,9 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
         if hold.renew_until != math.inf and hold.show_progress(now_seconds()):
             state.scheduler.add(hold, 0.0)
     except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
-        if hold.depth > 1:
-            hold.depth -= 1
-        else:  # the heartbeat has just removed the outer level
+        try:
+            del hold.levels[1]
+        except IndexError:  # the heartbeat has just removed the outer level
             hold.state = _RELEASED
             state.scheduler.dropped(hold)
         raise

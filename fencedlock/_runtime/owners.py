@@ -178,8 +178,9 @@ class TaskOwner(Caller):
 
     def forget(self, hold: Hold) -> None:
         """Cancel the report for a hold that the task no longer has."""
-        if self._at_end:
-            self._at_end.pop(hold, None)
+        at_end = self._at_end  # the task may end in another thread
+        if at_end:
+            at_end.pop(hold, None)
 
     def _ended(self, _task: object) -> None:
         holds = self._at_end or {}

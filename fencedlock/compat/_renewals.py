@@ -7,6 +7,7 @@ import logging
 import threading
 import weakref
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 from typing import NamedTuple
 
 from fencedlock._platform.threads import become_service_thread
@@ -54,7 +55,8 @@ class ThreadRenewal:
             name="fencedlock-renewal",
             daemon=True,
         )
-        self._thread.start()
+        # A thread that inherited a context variable with the lock would renew the lock for ever.
+        Context().run(self._thread.start)
 
     async def stop(self) -> None:
         """Stop the renewal, and return when it can send no more requests."""

@@ -10,7 +10,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing
 from typing import Any
 
@@ -37,6 +37,7 @@ from fencedlock.testing import lose
 from tests.backends.etcd.internals import session_of
 from tests.support.any_server import for_release
 from tests.support.contenders import processes
+from tests.support.executors import UnrelatedThreads
 from tests.support.fixture_types import Connect, NewEtcd, NewRedis, NewServer
 from tests.support.forks import fork_in_python
 from tests.support.proxy import LOSE, Proxy
@@ -62,7 +63,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 
 
 def in_thread(call: Callable[[], Any]) -> Future[Any]:
-    threads = ThreadPoolExecutor(1)
+    threads = UnrelatedThreads(1)
     future = threads.submit(call)
     threads.shutdown(wait=False)
     return future

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
@@ -15,6 +16,7 @@ from fencedlock import Client
 from fencedlock._core.capabilities import Feature
 from fencedlock._runtime.nesting import MAX_GENERATIONS
 from tests.support.contenders import visit
+from tests.support.executors import UnrelatedThreads
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
@@ -24,7 +26,7 @@ pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
 
 @pytest.fixture
 def threads(client: Client) -> Iterator[ThreadPoolExecutor]:
-    with ThreadPoolExecutor(4) as pool:
+    with UnrelatedThreads(4) as pool:
         yield pool
         client.close()
 
@@ -53,6 +55,20 @@ def test_the_tasks_of_a_reader_pass_a_waiting_writer(
         assert writing.result(60) > token
 
     asyncio.run(main())
+
+
+def test_a_thread_of_a_reader_passes_a_waiting_writer_if_threads_inherit_the_context(
+    client: Client, name: str, threads: ThreadPoolExecutor
+) -> None:
+    read = client.RWLock(name).read
+    with read as token, ThreadPoolExecutor(1) as own:
+        writing = queue_writer(client, name, threads)
+        assert own.submit(lambda: read.depth).result(60) == 0
+        has_passed = own.submit(read.acquire, False).result(60)
+        assert has_passed == getattr(sys.flags, "thread_inherit_context", False)
+        if has_passed:
+            own.submit(read.release).result(60)
+    assert writing.result(60) > token
 
 
 def test_a_job_passes_a_waiting_writer_only_in_a_copy_of_the_readers_context(

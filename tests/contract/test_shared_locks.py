@@ -22,6 +22,7 @@ from fencedlock.testing import lose
 from tests.support import contenders
 from tests.support.any_server import for_release
 from tests.support.contenders import processes
+from tests.support.executors import UnrelatedThreads
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, exit_of_statement
 from tests.support.waiting import eventually, is_free
@@ -50,7 +51,7 @@ def queued(client: Client, name: str) -> Iterator[Queue]:
         assert not made.done(), made.result()
         return made
 
-    with ThreadPoolExecutor(8) as threads:
+    with UnrelatedThreads(8) as threads:
         yield begin
         client.close()
 

@@ -41,7 +41,9 @@ def test_a_release_leaves_what_unwinding_leaves(
     state: LeaseState, siblings: str, depth: int
 ) -> None:
     released, unwound = a_hold(state, siblings), a_hold(state, siblings)
-    released.depth = unwound.depth = depth
+    for _ in range(depth - 1):
+        released.add_level()
+        unwound.add_level()
     assert released.take_from_owner()
     unwound.happened(LeaseEvent.RELEASED)
     del unwound.siblings[1]

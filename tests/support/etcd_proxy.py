@@ -10,13 +10,18 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import grpc
+import pytest
 
 from fencedlock._backends.etcd.entries import read_value
 from fencedlock._backends.etcd.messages import MOD, messages
 from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
+
+if TYPE_CHECKING:
+    import grpc
+else:
+    grpc = pytest.importorskip("grpc")
 
 _STREAMS = ("Watch", "LeaseKeepAlive")
 

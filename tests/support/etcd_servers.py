@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import closing
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -41,10 +42,18 @@ RESTART_PAUSE_SECONDS = 0.5
 """The pause before a restart is retried. Another socket may have taken the port meanwhile."""
 
 
+def skip_without_grpc() -> None:
+    """Skip the test or the module if grpcio is missing."""
+    if find_spec("grpc") is None:
+        reason = "etcd needs grpcio, which is not installed (it has no free-threaded wheels)"
+        pytest.skip(reason, allow_module_level=True)
+
+
 def find_etcd(kind: str, program: str = "etcd") -> str:
     """Return the path of a program of this kind of etcd. Skip the test, with the reason, if there
     is none here.
     """
+    skip_without_grpc()
     if program == "etcd" and kind in LINUX_PROGRAMS:
         return LINUX_PROGRAMS[kind]
     if kind == "etcd":

@@ -19,7 +19,7 @@ import threading
 import traceback
 import warnings
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from types import CodeType, FrameType
 from typing import Any
 
@@ -240,6 +240,43 @@ class ThreadSwitch(_AtPlace):
         outcome = pool.submit(self._other)
         pool.shutdown(wait=False)
         outcome.result(60)
+
+
+class ParallelThread(_AtPlace):
+    """Lets another thread call ``other`` before the instruction with this number.
+
+    Without the GIL, that can happen at any instruction. Only those of one function are counted.
+    """
+
+    def __init__(
+        self, number: int, function: Callable[..., object], other: Callable[[], object]
+    ) -> None:
+        super().__init__(number)
+        self._code = function.__code__
+        self._other = other
+        self._outcomes: list[Future[object]] = []
+
+    def run(self, action: Callable[[], object]) -> None:
+        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before settrace().
+        super().run(action)
+        for outcome in self._outcomes:
+            outcome.result(60)
+
+    def _trace(self, frame: FrameType, event: str, _arg: Any) -> Any:
+        if self.came or frame.f_code is not self._code:
+            return None
+        if not _TRACES_ARE_INCOMPLETE:
+            frame.f_trace = self._tracer  # Python 3.13 needs this before the next line.
+            frame.f_trace_opcodes = True
+        if event == "opcode":
+            self._pass(frame)
+        return self._tracer
+
+    def _happen(self) -> None:
+        pool = ThreadPoolExecutor(1)
+        self._outcomes.append(pool.submit(self._other))
+        pool.shutdown(wait=False)
+        wait(self._outcomes, 0.02)  # It may need a mutex of this thread. Any order must be correct.
 
 
 class Handler(_AtPlace):

@@ -263,6 +263,8 @@ def _find_python() -> str:
     """
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     python = Path(sys.exec_prefix, "bin", f"python{version}")
+    if not python.exists():  # a free-threaded build may be installed only as python3.14t
+        python = python.with_name(python.name + sys.abiflags)
     if not python.exists():
         raise ConfigurationError(
             f"embedded:// needs a Python interpreter to supervise its server, but {python} does "

@@ -14,6 +14,7 @@ from fencedlock._backends.etcd.settings import Settings
 from fencedlock._backends.urls import Address
 from fencedlock._core.backend import BackendFactory, BackendSettings
 from fencedlock._core.passwords import Password
+from fencedlock._platform.process import IS_FREE_THREADED
 from fencedlock.errors import ConfigurationError
 
 ETCD_PORT = 2379
@@ -64,7 +65,10 @@ def settings_of(address: Address, password: Password | None = None) -> Settings:
         ConfigurationError: The URL is invalid, or the packages for etcd are not installed.
     """
     if not (find_spec("grpc") and find_spec("google") and find_spec("google.protobuf")):
-        raise ConfigurationError("etcd needs grpcio and protobuf: pip install 'fencedlock[etcd]'")
+        advice = "pip install 'fencedlock[etcd]'"
+        if IS_FREE_THREADED:
+            advice = f"grpcio has no free-threaded wheels, so use a regular Python and {advice}"
+        raise ConfigurationError(f"etcd needs grpcio and protobuf: {advice}")
     if not all(host.name for host in address.hosts):
         raise address.error(
             f"is missing a host: list each as host:{ETCD_PORT}, separated by commas"

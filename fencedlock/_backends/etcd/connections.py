@@ -586,7 +586,8 @@ class Connections:
     # --- authentication
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        return () if self._auth_token is None else (("token", self._auth_token),)
+        auth_token = self._auth_token  # another thread may forget it
+        return () if auth_token is None else (("token", auth_token),)
 
     def _authenticated(self, index: int, timeout_seconds: float) -> str | None:
         """Return the authentication token, and log in first if needed. None without a user."""

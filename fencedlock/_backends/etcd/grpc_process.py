@@ -228,7 +228,8 @@ class Gate:
                 return
             self.inside.pop(visit, None)
             # A thread that is already inside must not wait, because the fork waits for it.
-            if me in self.inside.values() or not self._opened.wait(give_up_at - now_seconds()):
+            is_inside = me in self.inside.copy().values()
+            if is_inside or not self._opened.wait(give_up_at - now_seconds()):
                 raise BackendUnavailableError("the process is being forked")
 
     @property

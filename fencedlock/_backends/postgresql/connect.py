@@ -20,6 +20,7 @@ from fencedlock._backends.postgresql.settings import (
 from fencedlock._backends.urls import Address, Host, parsed
 from fencedlock._core.backend import BackendFactory, BackendSettings
 from fencedlock._core.passwords import Password
+from fencedlock._platform.process import IS_FREE_THREADED
 from fencedlock.errors import ConfigurationError
 
 _TLS_MODES = ("require", "verify-ca", "verify-full")
@@ -89,9 +90,10 @@ def _libpq_keywords() -> set[str]:
     try:
         from psycopg import pq
     except ImportError as error:  # psycopg also raises this if it finds no libpq.
-        raise ConfigurationError(
-            "PostgreSQL needs psycopg 3 and libpq: pip install 'fencedlock[postgresql]'"
-        ) from error
+        advice = "pip install 'fencedlock[postgresql]'"
+        if IS_FREE_THREADED:  # psycopg[binary] has no wheels there.
+            advice = "on free-threaded Python, pip install psycopg, and install your system's libpq"
+        raise ConfigurationError(f"PostgreSQL needs psycopg 3 and libpq: {advice}") from error
     return {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
 
 

@@ -321,7 +321,8 @@ class Connection:
     @property
     def is_closed(self) -> bool:
         """True once the connection has been closed, or has broken."""
-        return self._pgconn.status != pq.ConnStatus.OK
+        with self._mutex:  # close() frees the memory that holds the status
+            return self._pgconn.status != pq.ConnStatus.OK
 
     def close(self) -> None:
         """Close the connection, without waiting for the server."""

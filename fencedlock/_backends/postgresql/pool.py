@@ -87,7 +87,8 @@ class _Slot:
         return self.stands_in_for is None or not self.stands_in_for.is_over
 
     def is_free(self) -> bool:
-        return self.user is None or self.user.is_over
+        user = self.user  # the heartbeat calls this without the mutex
+        return user is None or user.is_over
 
     def has_ordinary_user(self) -> bool:
         user = self.user
@@ -371,8 +372,10 @@ class Pool:
         end = partial(self._cancel_and_close, connection)
         worker = run_in_background(end, "fencedlock-cancel")
         with self._mutex:
-            if not connection.is_closed:
-                self._abandoned[connection] = worker
+            self._abandoned[connection] = worker
+        if connection.is_closed:  # the worker may have been faster
+            with self._mutex:
+                self._abandoned.pop(connection, None)
 
     def _cancel_and_close(self, connection: Connection) -> None:
         try:
@@ -427,9 +430,10 @@ class Pool:
                 self._lose(slot)
 
         self._for_each_idle(check)
-        has_lost_one = self._has_lost_one
+        if not self._has_lost_one:
+            return False
         self._has_lost_one = False
-        return has_lost_one
+        return True
 
     def trim(self, now: float) -> float | None:
         """Close the connections that are idle. Return when to call again, if at all."""

@@ -10,7 +10,6 @@ handles any such failure by closing the connection, and retries if there is time
 from __future__ import annotations
 
 import weakref
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -113,7 +112,7 @@ class Connections:
     Any thread may call any method. There is deliberately no mutex, because a signal handler or a
     destructor may need a connection while its thread is anywhere in this class. The writers are:
 
-    - ``_idle``: any thread, by single deque operations. Removing a connection makes it that
+    - ``_idle``: any thread, by single list operations. Removing a connection makes it that
       thread's own.
     - ``_known``, ``_kept``: the threads that open and close a connection, and the garbage
       collector, by single set operations.
@@ -127,7 +126,7 @@ class Connections:
 
     def __init__(self, connector: Connector, callbacks: ConnectionCallbacks) -> None:
         self._connector = connector
-        self._idle: deque[Wire] = deque()
+        self._idle: list[Wire] = []
         self._known: set[weakref.ref[Wire]] = set()
         """All connections of the pool that may be open, whether idle or in use."""
         self._kept: set[weakref.ref[Wire]] = set()
@@ -452,10 +451,10 @@ class Connections:
 
     def was_disconnected(self) -> bool:
         """Return True if a connection, even an idle one, has ended since the last call."""
-        for wire in list(self._idle):
+        for wire in self._idle.copy():
             used_at = wire.used_at
             # If a request has taken the connection meanwhile, the readable data is its reply.
-            if wire.is_readable() and wire in list(self._idle) and wire.used_at == used_at:
+            if wire.is_readable() and wire in self._idle.copy() and wire.used_at == used_at:
                 self._callbacks.on_failure()
                 self.close_idle()
         if not self._has_lost_one:
@@ -470,7 +469,7 @@ class Connections:
         """
         if now >= self._trim_at:
             self._trim_at = now + IDLE_SECONDS
-            for wire in list(self._idle)[:-1]:  # The last one is the next to be taken.
+            for wire in self._idle[:-1]:  # The last one is the next to be taken.
                 if now - wire.used_at >= IDLE_SECONDS:
                     try:
                         self._idle.remove(wire)

@@ -397,11 +397,13 @@ class Subscriber:
                 self._drop_stream(stream)
 
     def _disconnect(self) -> None:
-        if self._stream is not None:
-            self._stream.close()
+        stream = self._stream  # the reading thread may drop it at any time
+        if stream is not None:
+            stream.close()
             self._stream = None
-        if self._wire is not None:
-            self._connections.drop(self._wire)
+        wire = self._wire
+        if wire is not None:
+            self._connections.drop(wire)
             self._wire = None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import sysconfig
 from typing import Any
 
 import pytest
@@ -223,5 +224,8 @@ def test_without_psycopg_the_error_names_the_extra() -> None:
         cwd=ROOT,
     )
     assert "ConfigurationError" in done.stderr
-    assert "pip install 'fencedlock[postgresql]'" in done.stderr
+    package = (
+        "psycopg," if sysconfig.get_config_var("Py_GIL_DISABLED") else "'fencedlock[postgresql]'"
+    )
+    assert f"pip install {package}" in done.stderr
     assert SECRET not in done.stderr

@@ -101,9 +101,11 @@ class ClusterLock:
 
     def bind_to(self, node: RedisBackend) -> RedisLock:
         """Return the operations on the lock at this node, and remember them as :attr:`present`."""
-        if self._binding is None or self._binding.node is not node:
-            self._binding = _Binding(node, RedisLock(node, self.name, keys_of(self._key)))
-        return self._binding.lock
+        binding = self._binding  # another thread may bind the lock to another node
+        if binding is None or binding.node is not node:
+            binding = _Binding(node, RedisLock(node, self.name, keys_of(self._key)))
+            self._binding = binding
+        return binding.lock
 
     @property
     def present(self) -> RedisLock:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 from collections import deque
 from collections.abc import Callable, Generator
@@ -132,10 +131,9 @@ class Node(RedisBackend):
 
     Any thread may call any method. Besides those of :class:`RedisServer`, the writers are:
 
-    - ``_withdrawals``: any thread, under ``_mutex``, which guards nothing else.
-    - ``_newest``: any thread, in :meth:`may_have_restarted`.
-    - ``run_id``, ``counts_from``, ``_checked``: any thread, in :meth:`learn_run`. It sets
-      ``_checked`` last, so that :meth:`is_trusted` never relies on outdated values of the others.
+    - ``_withdrawals``, ``_newest``: any thread, under ``_mutex``.
+    - ``run_id``, ``counts_from``, ``_checked``: any thread, in :meth:`learn_run`, under ``_mutex``.
+      It sets ``_checked`` last, so that :meth:`is_trusted` needs no mutex.
     - ``_away_since``: :meth:`failed` and :meth:`served`. A race only affects the log.
     - ``_closed``: :meth:`close`. It is never cleared.
     """
@@ -148,7 +146,6 @@ class Node(RedisBackend):
         """The local time at which the quarantine ends and the server's grants count."""
         self.run_id: str = ""
         """The server's ``run_id``, which changes with each restart."""
-        self._numbers = itertools.count(1)
         self._newest = 0
         """The number of the newest connection. Any new connection may follow a restart."""
         self._checked = -1
@@ -180,15 +177,19 @@ class Node(RedisBackend):
             newest = self._newest
             run_id, began_at = self._ask_run()
             counts_from = began_at + self.quarantine_seconds
-            if run_id == self.run_id:
-                counts_from = min(counts_from, self.counts_from)
-            self.run_id = run_id
-            self.counts_from = counts_from
-            self._checked = newest
+            with self._mutex:
+                if newest < self._checked:
+                    continue  # another thread has a later response
+                if run_id == self.run_id:
+                    counts_from = min(counts_from, self.counts_from)
+                self.run_id = run_id
+                self.counts_from = counts_from
+                self._checked = newest
 
     def may_have_restarted(self) -> None:
         """Distrust the server until its uptime has been checked again."""
-        self._newest = next(self._numbers)
+        with self._mutex:
+            self._newest += 1
 
     def is_trusted(self) -> bool:
         """Return True if the server is known to remember who holds its locks."""
