@@ -88,7 +88,10 @@ def life_of_a_kept_lock(remote: fencedlock.Client, client: fencedlock.Client, na
     assert lock.acquire()
     begun = time.monotonic()
     lock.release(keep=0.9)
-    assert not client.RLock(name).acquire(False) or time.monotonic() > begun + 0.9
+    rival = client.RLock(name)
+    if rival.acquire(False):  # a release that has lost a packet can take that long
+        assert time.monotonic() > begun + 0.9
+        rival.release()
     eventually(lambda: not client.inspect(name).locked, TTL_SECONDS + 2)
     assert time.monotonic() > begun + 0.9
 
