@@ -166,7 +166,7 @@ def test_an_error_of_a_server_keeps_nothing_alive(
     try:
         with lock:
             pass
-        eventually(lambda: not [each for each in gc.get_objects() if isinstance(each, _Calls)])
+        eventually(lambda: not [each for each in gc.get_objects() if type(each) is _Calls])
     finally:
         gc.enable()
 
@@ -178,7 +178,7 @@ def test_an_acquisition_leaves_nothing_to_the_garbage_collector(
     lock = client.RLock("x")
 
     def votes() -> list[Vote]:
-        found = [each for each in gc.get_objects() if isinstance(each, Vote)]
+        found = [each for each in gc.get_objects() if type(each) is Vote]
         return [vote for vote in found if vote.whole_id.startswith(client.id)]
 
     gc.disable()
