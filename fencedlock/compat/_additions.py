@@ -147,7 +147,7 @@ class Additions:
 
     def start_renewal(self, key: Key, seconds: float) -> None:
         """Renew the key until it is released, or the lock object or its owning thread is gone."""
-        job = Job(text_of(key.name), seconds, partial(key.renew, seconds))
+        job = Job(text_of(key.name), seconds, partial(key.renew, seconds), weakref.ref(self))
         self._latest.renewal = TaskRenewal(job) if key.is_async else ThreadRenewal(job)
 
     async def release(self, key: Key, release_key: Callable[[], Any]) -> None:

@@ -29,9 +29,13 @@ class Job(NamedTuple):
     timeout_seconds: float
     renew: Callable[[], Awaitable[bool]]
     """Renews the lock, and returns False if the lock is no longer held."""
+    additions: weakref.ref[object]
+    """Is freed with the lock. Without the GIL, the lock's thread-local data is freed much later."""
 
     async def run_once(self) -> bool:
-        """Renew the lock. Return False if it is lost."""
+        """Renew the lock. Return False if it is lost, or if its lock object is gone."""
+        if self.additions() is None:
+            return False
         try:
             is_held = await self.renew()
         except Exception as error:

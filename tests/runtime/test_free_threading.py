@@ -5,6 +5,7 @@ Most tests let a second thread act at each instruction of a function, so they wo
 
 from __future__ import annotations
 
+import gc
 import itertools
 import logging
 import math
@@ -226,10 +227,11 @@ def test_the_postgresql_pool_is_trimmed_while_a_connection_is_returned(
 
 
 @free_threaded
+@pytest.mark.slow
 def test_the_heartbeat_checks_redis_connections_that_other_threads_use(client: Client) -> None:
     connections = backend_of(client).connections
     connections._idle.extend([connections._take(60) for _ in range(20)])
-    deadline = Deadline(0.5)
+    deadline = Deadline(3)
     with repeating(partial(connections.take_ready, math.inf)):  # takes one and puts it back
         while deadline.left():
             assert not connections.was_disconnected()
@@ -284,6 +286,7 @@ def test_a_drop_in_lock_in_a_context_variable_is_not_renewed_for_ever(
         lock.acquire()
         return weakref.ref(lock)
 
+    gc.disable()  # until the end of the test: an idle program never collects
     reference = Context().run(abandon)
     assert reference() is None
     eventually(lambda: not raw.exists(name))
