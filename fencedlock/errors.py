@@ -15,7 +15,8 @@
         └── BackendMisconfiguredError
 
 An exception also inherits from the built-in exception shown in parentheses. Every exception can be
-pickled, so it can be passed from a worker process to its parent.
+pickled, so it can be passed from a worker process to its parent. Task queues that store results as
+JSON rebuild an exception from its class and its message, so its attributes have their defaults.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class FencedLockError(Exception):
     """The base class of all fencedlock exceptions.
 
     Args:
-        message: What happened, and what to do about it.
+        message: What happened, and what to do about it. Defaults to an empty string.
         lock: The name of the lock. Defaults to None.
         token: The fencing token involved. Defaults to None.
         owner: The unique ID of the acquisition. Defaults to None.
@@ -57,12 +58,12 @@ class FencedLockError(Exception):
     # Only fencedlock._core.failures reads and changes these.
     _sent = True
     _is_final = False
-    _is_kind_conflict = False
+    _reason: str | None = None
     _asked_at: float | None = None
 
     def __init__(
         self,
-        message: str,
+        message: str = "",
         *,
         lock: str | None = None,
         token: FencingToken | None = None,
@@ -74,10 +75,7 @@ class FencedLockError(Exception):
         self.owner = owner
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # A backend's private subclass may be renamed, so a stored pickle must not refer to it.
-        bases = type(self).__mro__
-        public = [cls for cls in bases if not cls.__module__.startswith("fencedlock._")]
-        return _rebuild, (public[0], self.args, self.__dict__)
+        return _rebuild, (type(self), self.args, self.__dict__)
 
 
 def _rebuild(
@@ -134,15 +132,16 @@ class StaleTokenError(FencedLockError):
     reject a token as soon as the token's holder no longer holds the lock.
 
     Args:
-        message: What happened, and what to do about it.
-        presented: The number of the rejected token.
-        stored: The number of the higher token, or None if it is unknown.
+        message: What happened, and what to do about it. Defaults to an empty string.
+        presented: The number of the rejected token. Defaults to None.
+        stored: The number of the higher token. Defaults to None.
         lock: The name of the lock. Defaults to None.
         token: The fencing token involved. Defaults to None.
         owner: The unique ID of the acquisition. Defaults to None.
 
     Attributes:
-        presented: The number of the rejected token.
+        presented: The number of the rejected token. None if a task queue has rebuilt the exception
+            from its message.
         stored: The number of the higher token, or None if it is unknown. With ``EtcdFence`` and
             ``PostgreSQLLockFence``, the number of the current holder's token, or None if the lock
             is free.
@@ -150,10 +149,10 @@ class StaleTokenError(FencedLockError):
 
     def __init__(
         self,
-        message: str,
+        message: str = "",
         *,
-        presented: int,
-        stored: int | None,
+        presented: int | None = None,
+        stored: int | None = None,
         lock: str | None = None,
         token: FencingToken | None = None,
         owner: str | None = None,

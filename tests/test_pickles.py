@@ -69,7 +69,7 @@ def records(client: fencedlock.Client) -> Iterator[object]:
 
 
 def errors(_client: fencedlock.Client) -> Iterator[object]:
-    """Yield an error of each public class, and of each private class that the library raises."""
+    """Yield an error of each public class."""
     token = fencedlock.FencingToken("x", 1)
     for cls in with_subclasses(fencedlock.FencedLockError):
         if cls is fencedlock.StaleTokenError:

@@ -22,8 +22,7 @@ from fencedlock._api.handle import ObjectOwned, handle_of
 from fencedlock._api.spec import LockSpec
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
 from fencedlock._core.claims import KEPT, LOST, Hold
-from fencedlock._core.failures import is_kind_conflict
-from fencedlock._core.formats import NewerFormatError
+from fencedlock._core.failures import has_reason, is_kind_conflict
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
 from fencedlock._core.waiting import pause_seconds
@@ -236,7 +235,7 @@ class Retries:
 
 def can_pass(error: FencedLockError) -> bool:
     """Return True if the error of a campaign depends on the server, so a retry may succeed."""
-    if isinstance(error, NewerFormatError):
+    if has_reason(error, "newer format"):
         return False
     return isinstance(error, BackendError) or is_kind_conflict(error)
 

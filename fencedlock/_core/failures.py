@@ -1,11 +1,13 @@
 """What the library records on its own errors, in order to decide on a retry or a withdrawal.
 
-These are functions and not methods, so that they do not become part of the public exceptions.
+These are functions and not methods, so that they do not become part of the public exceptions. For
+the same reason, the exceptions have no private subclasses: users would see those in tracebacks, and
+task queues would store their paths.
 """
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from fencedlock._token import FencingToken
 from fencedlock.errors import (
@@ -15,19 +17,38 @@ from fencedlock.errors import (
     FencedLockError,
 )
 
-_Error = TypeVar("_Error", bound=BackendError)
+_Error = TypeVar("_Error", bound=FencedLockError)
+
+Reason = Literal[
+    "blocked",  # Another session has locked what the request needs. PostgreSQL itself works.
+    "broken connection",  # It was closed during a request. A new connection may work at once.
+    "kind conflict",  # The name is in use as another kind of lock.
+    "lease gone",  # etcd does not know the lease, or has forgotten it.
+    "newer format",  # The server has refused a request and changed nothing. No retry can succeed.
+    "request pending",  # Nothing was sent, because an earlier request has had no response yet.
+]
+"""The failures that need special handling. They are strings, because pickles contain them."""
+
+
+def with_reason(error: _Error, reason: Reason) -> _Error:
+    """Record why a request has failed. Return the error."""
+    error._reason = reason
+    return error
+
+
+def has_reason(error: object, reason: Reason) -> bool:
+    """Return True for an error on which :func:`with_reason` has recorded this reason."""
+    return isinstance(error, FencedLockError) and error._reason == reason
 
 
 def kind_conflict(message: str, lock: str) -> ConfigurationError:
     """Return the error for a name that is in use as another kind of lock."""
-    error = ConfigurationError(message, lock=lock)
-    error._is_kind_conflict = True
-    return error
+    return with_reason(ConfigurationError(message, lock=lock), "kind conflict")
 
 
 def is_kind_conflict(error: object) -> bool:
     """Return True for an error from :func:`kind_conflict`."""
-    return isinstance(error, ConfigurationError) and error._is_kind_conflict
+    return has_reason(error, "kind conflict")
 
 
 def add_context(

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
+from fencedlock._core.failures import with_reason
 from fencedlock.errors import BackendMisconfiguredError
 
 
-class NewerFormatError(BackendMisconfiguredError):
-    """The server has refused a request and changed nothing. No retry can succeed."""
-
-
-def newer_format(where: str, found: str) -> NewerFormatError:
+def newer_format(where: str, found: str) -> BackendMisconfiguredError:
     """Return the error for the format number that was found on the server at ``where``."""
-    return NewerFormatError(
+    error = BackendMisconfiguredError(
         f"the lock server at {where} stores this lock in format {found:.20}, but this version of "
         "fencedlock supports only format 1: upgrade fencedlock"
     )
+    return with_reason(error, "newer format")

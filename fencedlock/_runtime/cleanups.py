@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
-from fencedlock._core.formats import NewerFormatError
+from fencedlock._core.failures import has_reason
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -44,9 +44,10 @@ class Cleanup:
         try:
             if now_seconds() < self.expires_at():
                 self.action(timeout_seconds)
-        except NewerFormatError as error:
-            logger.debug("%s failed for good: %s", self.what, error)
         except FencedLockError as error:
+            if has_reason(error, "newer format"):
+                logger.debug("%s failed for good: %s", self.what, error)
+                return None
             logger.debug("%s failed; retrying until the lease expires: %s", self.what, error)
             return error
         except Exception as error:  # for example, a certificate that is being replaced on disk

@@ -373,7 +373,7 @@ def raise_if_stale(response: Any, *_: Any, **__: Any) -> None:
     stored = problem.get("stored")
     if (
         not isinstance(lock, str | None)
-        or not isinstance(presented, int)
+        or not isinstance(presented, int | None)
         or not isinstance(stored, int | None)
     ):
         return
@@ -382,5 +382,5 @@ def raise_if_stale(response: Any, *_: Any, **__: Any) -> None:
         presented=presented,
         stored=stored,
         lock=lock,
-        token=None if lock is None else FencingToken(lock, presented),
+        token=None if lock is None or presented is None else FencingToken(lock, presented),
     )

@@ -20,6 +20,8 @@ import fencedlock
 app = Celery("tests.environments.celery_application", broker=os.environ["BROKER_URL"])
 app.conf.update(
     task_ignore_result=True,
+    result_backend=os.environ.get("RESULT_URL"),
+    result_serializer=os.environ.get("RESULT_SERIALIZER", "json"),
     worker_prefetch_multiplier=1,
     worker_hijack_root_logger=False,
     broker_connection_retry_on_startup=True,
@@ -76,6 +78,13 @@ def wait() -> None:
 def keep() -> None:
     """Take the lock, and do not release it."""
     note(f"kept {lock.acquire()}")
+
+
+@app.task(ignore_result=False)
+def fail(class_name: str) -> None:
+    """Raise an error of this public class."""
+    more = {"presented": 1, "stored": 2} if class_name == "StaleTokenError" else {}
+    raise getattr(fencedlock, class_name)("message", lock="orders", **more)
 
 
 @worker_ready.connect

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from importlib.util import find_spec
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from fencedlock import errors
 from tests.support.fixture_types import Connect
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer
@@ -144,3 +146,31 @@ def test_what_children_hold_is_released_when_they_end(
     assert set(notes(tmp_path)) == {"kept True"}
     ended(running)
     eventually(lambda: lock_server.leftovers(name) == set())
+
+
+CALLER = """
+import sys, celery, fencedlock.errors
+url, serializer, queue = sys.argv[1:]
+app = celery.Celery(broker=url, backend=url)
+app.conf.update(result_serializer=serializer, result_accept_content=[serializer])
+for name in fencedlock.errors.__all__:
+    try:
+        app.send_task("tests.environments.celery_application.fail", [name], queue=queue).get(60)
+    except getattr(fencedlock, name) as error:
+        print(type(error).__name__, error, error.lock)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("serializer", "lock"), [("json", None), ("pickle", "orders")])
+def test_the_caller_of_a_task_gets_the_class_and_message_of_its_error(
+    serializer: str, lock: str | None, server: RedisServer, worker: Worker, name: str
+) -> None:
+    url = server.url
+    running = worker("prefork", url, "fail", 0, RESULT_URL=url, RESULT_SERIALIZER=serializer)
+    caller = subprocess.run(
+        [sys.executable, "-c", CALLER, url, serializer, name], capture_output=True, text=True
+    )
+    expected = [f"{each} message {lock}" for each in errors.__all__]
+    assert caller.stdout.splitlines() == expected, caller.stderr
+    ended(running)

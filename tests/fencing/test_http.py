@@ -410,6 +410,13 @@ class TestClients:
             raise_if_stale(response)
             return response.status_code
 
+    def test_a_stale_token_is_reported_even_if_its_number_is_unknown(self) -> None:
+        """The service may have got the error from a Celery task, which keeps only the message."""
+        problem = {"type": "urn:fencedlock:stale-token", "lock": None, "presented": None}
+        headers = {"Content-Type": "application/problem+json"}
+        with pytest.raises(StaleTokenError):
+            raise_if_stale(httpx.Response(409, json=problem, headers=headers))
+
     def test_other_conflicts_are_none_of_ours(self) -> None:
         raise_if_stale(httpx.Response(200))
         raise_if_stale(httpx.Response(409, text="edit conflict"))

@@ -41,7 +41,7 @@ _spawn = multiprocessing.get_context("spawn")
 @dataclass
 class Outcome:
     accepted: list[int] = field(default_factory=list)
-    refused: list[tuple[int, int | None]] = field(default_factory=list)
+    refused: list[tuple[int | None, int | None]] = field(default_factory=list)
     """The presented and the stored token of each refused update."""
     refused_while_held: list[int] = field(default_factory=list)
 
@@ -168,7 +168,7 @@ def test_no_update_is_lost_and_no_stale_one_accepted(
     refused = [pair for outcome in outcomes for pair in outcome.refused]
     tokens = {token for _, token in history}
     assert all(
-        stored in tokens and presented < stored
+        stored in tokens and presented is not None and presented < stored
         for presented, stored in refused
         if stored is not None
     )

@@ -15,7 +15,6 @@ import time
 from dataclasses import replace
 
 from fencedlock._backends.etcd.claim_state import claim_state_of
-from fencedlock._backends.etcd.connections import LeaseGoneError
 from fencedlock._backends.etcd.entries import THIS_WRITE, Entry, EntryValue, Queue
 from fencedlock._backends.etcd.grants import Plan, follows_abandoned_hold, marks_of, plan_for
 from fencedlock._backends.etcd.leases import CUTOFF_SECONDS, MARK_SECONDS
@@ -33,6 +32,7 @@ from fencedlock._backends.etcd.messages import (
 from fencedlock._backends.etcd.queueing import QueueRequests, rewrite
 from fencedlock._backends.etcd.waiter_leases import JOIN_SECONDS, WAITER_TTL_SECONDS, WaiterLease
 from fencedlock._core.claims import Claim, client_id_of
+from fencedlock._core.failures import has_reason
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.shared_locks import refusal
 from fencedlock._platform.clock import now_seconds
@@ -287,7 +287,10 @@ def cut_off_joins(requests: QueueRequests, give_up_at: float) -> TxnResponse:
 
     try:
         return write_cutoff()
-    except LeaseGoneError:  # etcd has restarted without its data
+    except BackendError as error:
+        if not has_reason(error, "lease gone"):
+            raise
+        # etcd has restarted without its data
         session.leases.forget_shared()
         return write_cutoff()
 

@@ -35,7 +35,7 @@ from fencedlock._backends.etcd.message_types import (
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.round_trips import MIN_TRY_SECONDS, RoundTrips
 from fencedlock._backends.etcd.settings import Settings
-from fencedlock._core.failures import as_final, is_final, record_attempt
+from fencedlock._core.failures import as_final, is_final, record_attempt, with_reason
 from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
@@ -143,10 +143,6 @@ class Renewal(NamedTuple):
     """The length of the new term. 0 if the lease is gone."""
     key_created_at: int
     """The ``create_revision`` of the key that was read before the renewal, or 0 if it is absent."""
-
-
-class LeaseGoneError(BackendError):
-    """The cluster does not know this lease, or has forgotten it."""
 
 
 _Result = TypeVar("_Result")
@@ -645,7 +641,8 @@ class Connections:
                 f"etcd at {endpoint} did not respond: {details or code.name}"
             )
         if "requested lease not found" in details:
-            return LeaseGoneError(f"etcd at {endpoint} returned an error: {details}")
+            gone = BackendError(f"etcd at {endpoint} returned an error: {details}")
+            return with_reason(gone, "lease gone")
         if "user name is empty" in details:
             return BackendMisconfiguredError(
                 f"etcd at {endpoint} requires authentication: add a user to the URL, as in "

@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import math
 
-from fencedlock._backends.etcd.connections import LEASE_REVOKE, RANGE, Connections, LeaseGoneError
+from fencedlock._backends.etcd.connections import LEASE_REVOKE, RANGE, Connections
 from fencedlock._backends.etcd.entries import Entry, Expiry, Queue
 from fencedlock._backends.etcd.member_clock import ClockReading
 from fencedlock._backends.etcd.messages import messages
+from fencedlock._core.failures import has_reason
 from fencedlock._platform.clock import now_seconds
-from fencedlock.errors import BackendMisconfiguredError
+from fencedlock.errors import BackendError, BackendMisconfiguredError
 
 READING_SECONDS = 10.0
 """How long one reading of etcd's clock is used."""
@@ -72,12 +73,14 @@ class Expiries:
         request = messages().LeaseRevokeRequest(ID=holder.lease)
         try:
             self._connections.call(LEASE_REVOKE, request, give_up_at - now_seconds())
-        except LeaseGoneError:
+        except BackendMisconfiguredError:
+            return False  # a user who may only read can still inspect the lock
+        except BackendError as error:
+            if not has_reason(error, "lease gone"):
+                raise
             # Usually another client was faster. But a key that has outlived its lease, because of a
             # bug in etcd or a manual write, must not make the caller try again forever.
             return self._has_changed(holder, give_up_at)
-        except BackendMisconfiguredError:
-            return False  # a user who may only read can still inspect the lock
         return True
 
     def _has_changed(self, holder: Entry, give_up_at: float) -> bool:

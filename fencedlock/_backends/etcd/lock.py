@@ -11,7 +11,7 @@ from typing import Final
 
 from fencedlock._backends.etcd.acquiring import ClaimRequest, accept_grant, withdraw
 from fencedlock._backends.etcd.claim_state import EtcdClaimState, claim_state_of
-from fencedlock._backends.etcd.connections import RANGE, TXN, Counted, LeaseGoneError
+from fencedlock._backends.etcd.connections import RANGE, TXN, Counted
 from fencedlock._backends.etcd.entries import Entry, EntryValue, Queue
 from fencedlock._backends.etcd.expiries import is_lease_restarted
 from fencedlock._backends.etcd.grants import marks_of
@@ -37,7 +37,7 @@ from fencedlock._backends.etcd.messages import (
 from fencedlock._backends.etcd.queueing import QueueRequests, rewrite
 from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._core.claims import KEPT, LOST, Claim, Hold, HoldUpdate
-from fencedlock._core.failures import record_attempt
+from fencedlock._core.failures import has_reason, record_attempt
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import RELEASED, ClaimResponse, Gone, NotOurs, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
@@ -80,7 +80,10 @@ class EtcdLock:
                     return self._attach(claim, give_up_at)
                 self._ensure_lease(claim, give_up_at)
                 return ClaimRequest(self.requests, claim, join=join, give_up_at=give_up_at).run()
-            except LeaseGoneError:  # The error does not say which of the leases is gone.
+            except BackendError as error:
+                if not has_reason(error, "lease gone"):
+                    raise
+                # The error does not say which of the leases is gone.
                 session.leases.forget_shared()
                 session.leases.renew(state.lease, give_up_at - now_seconds())
                 if state.waiter_lease is not None:

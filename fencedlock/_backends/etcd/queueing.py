@@ -43,7 +43,7 @@ class QueueRequests:
         """The condition that no newer version has converted the lock."""
 
     def check_format(self, kvs: Iterable[KeyValue]) -> None:
-        """Raise NewerFormatError if the key of the format is among these keys."""
+        """Raise BackendMisconfiguredError if the key of the format is among these keys."""
         for kv in kvs:
             if kv.key == self.keys.format:
                 where = ",".join(self.session.connections.endpoints)

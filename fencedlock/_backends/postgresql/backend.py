@@ -16,7 +16,7 @@ from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.diagnose import PostgreSQLDiagnosis
 from fencedlock._backends.postgresql.keys import full_name
 from fencedlock._backends.postgresql.lock import Pollers, PostgreSQLLock
-from fencedlock._backends.postgresql.refusals import BlockedError, blocked
+from fencedlock._backends.postgresql.refusals import blocked, for_heartbeat
 from fencedlock._backends.postgresql.server import BLOCKED, Reply, Server
 from fencedlock._backends.postgresql.settings import Settings
 from fencedlock._backends.thread_calls import ThreadCalls
@@ -194,7 +194,7 @@ class PostgreSQLBackend(Backend):
 
 
 def _for_heartbeat(responses: list[_Response | Exception]) -> list[_Response | Exception]:
-    return [each.as_refusal() if isinstance(each, BlockedError) else each for each in responses]
+    return [for_heartbeat(each) if isinstance(each, BackendError) else each for each in responses]
 
 
 def _bound(target: Claim | Hold) -> PostgreSQLLock:

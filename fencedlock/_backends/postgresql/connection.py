@@ -23,7 +23,7 @@ from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.schema import ON_PRIMARY
 from fencedlock._backends.postgresql.settings import Target
-from fencedlock._core.failures import record_attempt
+from fencedlock._core.failures import record_attempt, with_reason
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import call_without_blocking_eventlet
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
@@ -55,10 +55,6 @@ _LACKS_STANDBY = (
     ") FROM lower(current_setting('synchronous_standby_names')) AS names"
 )
 """The standbys are recognized by their names, because few roles may see their ``sync_state``."""
-
-
-class BrokenConnectionError(BackendUnavailableError):
-    """The connection was closed during a request. A new connection may work at once."""
 
 
 class Hello(NamedTuple):
@@ -234,8 +230,8 @@ class Connection:
             raise self._broken(words)
         return StatementError(sqlstate, words)
 
-    def _broken(self, words: str) -> BrokenConnectionError:
-        return BrokenConnectionError(*refusals.unavailable(self.target, words, sent=True).args)
+    def _broken(self, words: str) -> BackendUnavailableError:
+        return with_reason(refusals.unavailable(self.target, words, sent=True), "broken connection")
 
     def _receive(self, until: float) -> bool:
         """Wait for data, and let libpq read it. Return False if there is none by this time."""
@@ -256,7 +252,7 @@ class Connection:
         """Wait for notifications until this time, and return their payloads.
 
         Raises:
-            BrokenConnectionError: The connection was closed.
+            BackendUnavailableError: The connection was closed.
         """
         payloads = []
         try:
@@ -273,7 +269,7 @@ class Connection:
     def is_alive(self) -> bool:
         """Return False if this idle connection is of no more use. This does not wait."""
         if self.is_usable and self._poll.poll(0):
-            with suppress(BrokenConnectionError):
+            with suppress(BackendUnavailableError):
                 self.notifications(0.0)
         return self.is_usable
 

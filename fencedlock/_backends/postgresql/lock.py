@@ -21,10 +21,9 @@ from fencedlock._backends.postgresql.open_checks import (
     checked_by_test,
     checked_through_any_client,
 )
-from fencedlock._backends.postgresql.refusals import BlockedError
 from fencedlock._backends.postgresql.server import Reply, Server
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.failures import was_sent
+from fencedlock._core.failures import has_reason, was_sent
 from fencedlock._core.info import Blocker, Detail, Holder, LockInfo, Waiter
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._core.responses import (
@@ -123,7 +122,7 @@ class PostgreSQLLock:
         except BackendError as error:
             if not was_sent(error):
                 state.settled(earlier_us)
-            if isinstance(error, BlockedError) and not claim.detached:
+            if has_reason(error, "blocked") and not claim.detached:
                 return self._blocked_response(claim, error, timeout_seconds)
             raise
         if not reply.is_replayed:
@@ -206,7 +205,7 @@ class PostgreSQLLock:
         return Waiting(asked_at, 0, recheck_at, owner, held_until=held_until)
 
     def _blocked_response(
-        self, claim: Claim, error: BlockedError, timeout_seconds: float
+        self, claim: Claim, error: BackendError, timeout_seconds: float
     ) -> Busy | Waiting:
         """Return the response for a claim whose request was blocked by another session.
 
@@ -254,10 +253,11 @@ class PostgreSQLLock:
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         try:
             reply = self._server.ask(partial(self.release_sql, hold), timeout_seconds, attempts)
-        except BlockedError as error:
-            if hold.is_detached:  # Only detach() passes its error on to the caller.
+        except BackendError as error:
+            # Only detach() passes its error on to the caller.
+            if hold.is_detached or not has_reason(error, "blocked"):
                 raise
-            raise error.as_refusal() from None
+            raise refusals.for_heartbeat(error) from None
         return self.read_release_response(reply.values[0], reply)
 
     def release_sql(self, hold: Hold, deadline_us: int) -> str:
@@ -284,8 +284,10 @@ class PostgreSQLLock:
         )
         try:
             self._call("withdraw_v1", arguments, timeout_seconds)
-        except BlockedError as error:
-            raise error.as_refusal() from None
+        except BackendError as error:
+            if not has_reason(error, "blocked"):
+                raise
+            raise refusals.for_heartbeat(error) from None
 
     # --- checked transactions
 
@@ -312,7 +314,9 @@ class PostgreSQLLock:
 
         try:
             was_held = end_holds()
-        except BlockedError:
+        except BackendError as error:
+            if not has_reason(error, "blocked"):
+                raise
             self._terminate_blockers(token, timeout_seconds)
             was_held = end_holds()
         return self._terminate_blockers(token, timeout_seconds) or was_held

@@ -6,7 +6,14 @@ import re
 
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._backends.postgresql.settings import Target
-from fencedlock._core.failures import as_final, is_final, record_attempt
+from fencedlock._core.failures import (
+    as_final,
+    has_reason,
+    is_final,
+    record_attempt,
+    was_sent,
+    with_reason,
+)
 from fencedlock._core.formats import newer_format
 from fencedlock.errors import (
     BackendError,
@@ -62,27 +69,27 @@ class StatementError(Exception):
         self.sqlstate: str = sqlstate
 
 
-class BlockedError(BackendUnavailableError):
-    """Another session has locked something that the request needs. The server itself works."""
+def for_heartbeat(error: BackendError) -> BackendError:
+    """Turn the error of a blocked request into a refusal. Return other errors as they are.
 
-    def as_refusal(self) -> BackendError:
-        """Return the same error for the heartbeat, which must not conclude that the server is down.
+    The heartbeat must not conclude that the server is down. It would then hold back the renewals
+    and releases of other locks.
+    """
+    if not has_reason(error, "blocked"):
+        return error
+    refusal = BackendError(*error.args)
+    record_attempt(refusal, sent=was_sent(error))
+    return refusal
 
-        It would then hold back the renewals and releases of other locks.
-        """
-        refusal = BackendError(*self.args)
-        record_attempt(refusal, sent=self.sent)
-        return refusal
 
-
-def blocked(target: Target) -> BlockedError:
+def blocked(target: Target) -> BackendUnavailableError:
     """Return the error for a request that was rolled back because it could not get a lock."""
-    error = BlockedError(
+    error = BackendUnavailableError(
         f"another session at {target.where} has locked the row or the table of the lock, or its "
         "commit is slow: look for that session with `fencedlock show` or in pg_stat_activity"
     )
     record_attempt(error, sent=False)
-    return error
+    return with_reason(error, "blocked")
 
 
 def unavailable(target: Target, why: str, *, sent: bool) -> BackendUnavailableError:

@@ -11,17 +11,17 @@ from typing import NamedTuple
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.floors import Floors
 from fencedlock._backends.postgresql import refusals
-from fencedlock._backends.postgresql.connection import OWN_PATH, BrokenConnectionError, Connection
+from fencedlock._backends.postgresql.connection import OWN_PATH, Connection
 from fencedlock._backends.postgresql.hosts import Hosts
 from fencedlock._backends.postgresql.keys import escaped
 from fencedlock._backends.postgresql.listener import Listening
 from fencedlock._backends.postgresql.pool import Loan, Pool
-from fencedlock._backends.postgresql.refusals import BlockedError, StatementError
+from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
 from fencedlock._core.backend import BackendSettings
-from fencedlock._core.failures import is_final, record_attempt, was_sent
+from fencedlock._core.failures import has_reason, is_final, record_attempt, was_sent
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendError, BackendUnavailableError
 
@@ -127,9 +127,11 @@ class Server:
             quoted = [call(deadline_us).replace("'", "''") for call in calls]
             return "; ".join([f"SELECT fencedlock.isolate_v1('{each}')" for each in quoted])
 
-        try:
+        try:  # first without isolation, which costs a subtransaction for each operation
             return self.ask(together, timeout_seconds, is_urgent=is_urgent, latest=latest)
-        except BlockedError as error:  # Isolation costs a subtransaction for each operation.
+        except BackendError as error:
+            if not has_reason(error, "blocked"):
+                raise
             sent_before = was_sent(error)
         try:
             reply = self.ask(isolated, timeout_seconds, is_urgent=is_urgent, latest=latest)
@@ -173,10 +175,10 @@ class Server:
             except BackendUnavailableError as error:
                 is_replayed = is_replayed or was_sent(error)
                 if connection is not None and was_sent(error):
-                    if not isinstance(error, BrokenConnectionError):
+                    if not has_reason(error, "broken connection"):
                         self._hosts.demote(connection.target)
                     self.pool.discard_idle()
-                if isinstance(error, BrokenConnectionError) and may_reconnect and not loan.is_new:
+                if has_reason(error, "broken connection") and may_reconnect and not loan.is_new:
                     may_reconnect = False
                     timeout_seconds = max(0.0, loan.until - now_seconds())
                     continue

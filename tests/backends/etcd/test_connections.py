@@ -16,10 +16,11 @@ import trustme
 
 from fencedlock import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._backends.etcd import connections as wire
-from fencedlock._backends.etcd.connections import Connections, LeaseGoneError
+from fencedlock._backends.etcd.connections import Connections
 from fencedlock._backends.etcd.grpc_process import TASKS
 from fencedlock._backends.etcd.messages import CREATE, EQUAL, messages
 from fencedlock._backends.etcd.settings import Settings
+from fencedlock._core.failures import has_reason
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import NewEtcd
 from tests.support.servers import free_port
@@ -79,8 +80,9 @@ class TestCalls:
         self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(start().endpoint)
-        with pytest.raises(LeaseGoneError, match="requested lease not found"):
+        with pytest.raises(BackendError, match="requested lease not found") as gone:
             connection.call(wire.LEASE_REVOKE, M.LeaseRevokeRequest(ID=77), 10)
+        assert has_reason(gone.value, "lease gone")
         with pytest.raises(BackendError, match="key is not provided"):
             connection.call(wire.PUT, M.PutRequest(key=b""), 10)
         connection.close()

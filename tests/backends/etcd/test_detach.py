@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, LeaseGoneError
+from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE
 from fencedlock._backends.etcd.messages import messages
+from fencedlock.errors import BackendError
 from tests.backends.etcd.internals import entries_of
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
@@ -29,8 +30,8 @@ def test_attaching_ends_the_lease_of_the_detached_hold(
         secret = lock.detach(ttl=600)
         (entry,) = entries_of(backend, name)
         lock.attach(secret)
-        with pytest.raises(LeaseGoneError):
+        with pytest.raises(BackendError, match="lease not found"):
             request = messages().LeaseTimeToLiveRequest(ID=entry.lease)
             if connections.call(LEASE_TIME_TO_LIVE, request, 5).TTL < 0:
-                raise LeaseGoneError("it has ended")
+                raise BackendError("lease not found")
     lock.release()

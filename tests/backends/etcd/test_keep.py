@@ -8,12 +8,14 @@ import pytest
 
 import fencedlock
 from fencedlock._api.handle import handle_of
-from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE, LeaseGoneError
+from fencedlock._backends.etcd.connections import LEASE_TIME_TO_LIVE
 from fencedlock._backends.etcd.leases import Leases
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._core.claims import KEPT
+from fencedlock._core.failures import has_reason
 from fencedlock._core.responses import RELEASED
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 
@@ -33,7 +35,9 @@ def lives(client: fencedlock.Client, lease_id: int) -> bool:
     try:
         request = messages().LeaseTimeToLiveRequest(ID=lease_id)
         return int(connections.call(LEASE_TIME_TO_LIVE, request, 5).TTL) > 0
-    except LeaseGoneError:
+    except BackendError as error:
+        if not has_reason(error, "lease gone"):
+            raise
         return False
 
 

@@ -11,9 +11,15 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from fencedlock._backends.redis.connections import remaining_timeout, reply_seconds
-from fencedlock._backends.redis.quorum.nodes import Node, RequestPendingError, Steps
+from fencedlock._backends.redis.quorum.nodes import Node, Steps
 from fencedlock._backends.redis.wire import Wire
-from fencedlock._core.failures import as_final, is_final, record_attempt, was_sent
+from fencedlock._core.failures import (
+    as_final,
+    is_final,
+    record_attempt,
+    was_sent,
+    with_reason,
+)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.sockets import make_poll, poll_within
@@ -137,9 +143,9 @@ class _Calls:
     def _make_in_time(self, steps: Steps[object], reply: bytes) -> object:
         """Finish a call, unless it has waited for a free thread until the timeout."""
         if now_seconds() >= self._late_at:
-            error = RequestPendingError("the server has not responded to earlier requests yet")
+            error = BackendUnavailableError("the server has not responded to earlier requests yet")
             record_attempt(error, sent=False)
-            steps.throw(error)
+            steps.throw(with_reason(error, "request pending"))
         return finish(steps, reply)
 
     def _failed(self, index: int, error: Exception) -> None:
@@ -179,7 +185,7 @@ def ask_all(
 
     A result is the call's return value, the exception that it raised, or :data:`UNDECIDED` if it
     has not finished. Unfinished calls continue in the background. A call that finds no free thread
-    before the timeout is not made, and fails with :class:`RequestPendingError`.
+    before the timeout is not made, and fails with the reason "request pending".
 
     Args:
         nodes: The servers.

@@ -35,7 +35,7 @@ from fencedlock._backends.redis.quorum.calls import (
     raise_if_no_majority,
     responses_in,
 )
-from fencedlock._backends.redis.quorum.nodes import LockAtServer, Node, RequestPendingError, Steps
+from fencedlock._backends.redis.quorum.nodes import LockAtServer, Node, Steps
 from fencedlock._backends.redis.quorum.votes import (
     Ballot,
     Standing,
@@ -45,6 +45,7 @@ from fencedlock._backends.redis.quorum.votes import (
     key_of,
 )
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import with_reason
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (
     RELEASED,
@@ -193,9 +194,8 @@ class QuorumLock:
             self._withdraw_earlier(vote, lock, timeout_seconds)
         with self._mutex:
             if vote.is_requesting or vote.ended:
-                raise RequestPendingError(
-                    "the server has not responded to the previous request yet"
-                )
+                words = "the server has not responded to the previous request yet"
+                raise with_reason(BackendUnavailableError(words), "request pending")
             requested = vote.claim
             vote.begin_request(node.run_id)
             known = requested.grant

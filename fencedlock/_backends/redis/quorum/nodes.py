@@ -19,6 +19,7 @@ from fencedlock._backends.redis.lock import (
 from fencedlock._backends.redis.scripts import keys_of, lock_key, pack
 from fencedlock._core.backend import BackendSettings, Listener
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import has_reason
 from fencedlock._core.responses import ClaimResponse, Gone, NotOurs, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
@@ -48,10 +49,6 @@ arrived, and empty bytes if the command was not sent or the server refused it. I
 continues in a thread of the server, where it may block. It can also yield None to move to such a
 thread.
 """
-
-
-class RequestPendingError(BackendUnavailableError):
-    """A request was not sent, because the server has not responded to an earlier one yet."""
 
 
 class ServerClaimState(RedisClaimState):
@@ -226,7 +223,7 @@ class Node(RedisBackend):
             self._away_since is None
             and not self._closed
             and isinstance(error, BackendUnavailableError)
-            and not isinstance(error, RequestPendingError)
+            and not has_reason(error, "request pending")
         ):
             self._away_since = now_seconds()
             logger.warning(

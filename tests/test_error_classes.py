@@ -1,0 +1,87 @@
+"""Users see only public exception classes, and these survive the way to another process."""
+
+from __future__ import annotations
+
+import copy
+import multiprocessing
+import pickle
+import re
+from pathlib import Path
+from typing import NoReturn
+from unittest import mock
+
+import pytest
+
+from fencedlock import FencedLockError, FencingToken, errors
+from tests.docs.test_reference import MODULES, PACKAGE
+
+CAUGHT_INSIDE = {
+    "fencedlock._backends.postgresql.refusals.StatementError(Exception)",
+    "fencedlock._backends.redis.pipe.GarbledError(ValueError)",
+    "fencedlock._cli.run._Signalled(BaseException)",
+    "fencedlock.fencing.http._RefusedError(Exception)",
+}
+"""The private exceptions. The callers of the code that raises them catch and replace them.
+
+None may inherit from a public exception, which the library passes on. Use ``with_reason`` instead.
+"""
+
+
+def private_exceptions(path: Path) -> set[str]:
+    module = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+    classes = re.findall(r"^ *class (\w+)\(([^)]*)\):", path.read_text("utf-8"), re.MULTILINE)
+    return {
+        f"{module}.{name}({bases})"
+        for name, bases in classes
+        if re.search(r"(Error|Exception|Warning)\b", f"{name} {bases}")
+        and bases != "Protocol"
+        and name not in MODULES.get(module, ())
+    }
+
+
+def test_only_exceptions_that_never_leave_the_library_are_private() -> None:
+    found = {each for path in PACKAGE.rglob("*.py") for each in private_exceptions(path)}
+    assert found == CAUGHT_INSIDE
+
+
+def example(class_name: str) -> FencedLockError:
+    cls: type[FencedLockError] = getattr(errors, class_name)
+    if cls is errors.StaleTokenError:
+        return errors.StaleTokenError("message", presented=1, stored=2, lock="x")
+    return cls("message", lock="x", token=FencingToken("x", 1), owner="owner")
+
+
+def fail(class_name: str) -> NoReturn:
+    raise example(class_name)
+
+
+def contents(error: BaseException) -> tuple[object, ...]:
+    return type(error), str(error), vars(error)
+
+
+def test_every_error_can_be_copied_and_pickled() -> None:
+    for error in map(example, errors.__all__):
+        for other in (copy.copy(error), copy.deepcopy(error), pickle.loads(pickle.dumps(error))):
+            assert contents(other) == contents(error)
+
+
+def test_every_error_can_be_rebuilt_from_its_arguments() -> None:
+    for error in map(example, errors.__all__):
+        rebuilt = type(error)(*error.args)
+        assert (type(rebuilt), str(rebuilt)) == (type(error), "message")
+        assert vars(rebuilt) == dict.fromkeys(vars(error))
+
+
+def test_every_error_class_can_be_the_side_effect_of_a_mock() -> None:
+    for error in map(example, errors.__all__):
+        with pytest.raises(type(error)):
+            mock.Mock(side_effect=type(error))()
+
+
+@pytest.mark.slow
+def test_every_error_comes_back_from_a_pool() -> None:
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        for class_name in errors.__all__:
+            with pytest.raises(FencedLockError) as raised:
+                pool.apply(fail, [class_name])
+            assert contents(raised.value) == contents(example(class_name))
