@@ -7,6 +7,7 @@
     ├── AcquireCancelledError
     ├── WouldDeadlockError (RuntimeError)
     ├── NotOwnedError (RuntimeError)
+    │   └── NotOwnedAttributeError (AttributeError)
     ├── LockLostError (RuntimeError)
     ├── StaleTokenError
     ├── ConfigurationError (ValueError)
@@ -34,6 +35,7 @@ __all__ = [
     "ConfigurationError",
     "FencedLockError",
     "LockLostError",
+    "NotOwnedAttributeError",
     "NotOwnedError",
     "StaleTokenError",
     "WouldDeadlockError",
@@ -99,6 +101,15 @@ class NotOwnedError(FencedLockError, RuntimeError):
 
     This exception is also a ``RuntimeError``, which is what ``threading.RLock`` raises in the same
     situation.
+    """
+
+
+class NotOwnedAttributeError(NotOwnedError, AttributeError):
+    """The caller read a property such as ``lock.token``, but does not hold the lock.
+
+    Catch it as a :class:`NotOwnedError`. It is also an ``AttributeError``, so that ``hasattr()``,
+    ``inspect.getmembers()`` and ``unittest.mock`` work on a lock that is not held. Methods such as
+    ``release()`` never raise this subclass, so ``except AttributeError`` cannot hide their errors.
     """
 
 

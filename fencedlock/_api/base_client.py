@@ -58,21 +58,30 @@ class ClientForLock:
 
 
 _find_default_client: Callable[[], BaseClient]
+_existing_default_client: Callable[[], BaseClient | None]
 _default_capabilities: Callable[[], Capabilities | None]
 
 
 def find_default_client_by(
-    find: Callable[[], BaseClient], capabilities: Callable[[], Capabilities | None]
+    find: Callable[[], BaseClient],
+    existing: Callable[[], BaseClient | None],
+    capabilities: Callable[[], Capabilities | None],
 ) -> None:
     """Register the implementations of the functions below, once, when the package is imported."""
-    global _find_default_client, _default_capabilities
+    global _find_default_client, _existing_default_client, _default_capabilities
     _find_default_client = find
+    _existing_default_client = existing
     _default_capabilities = capabilities
 
 
 def find_default_client() -> BaseClient:
     """Return the default client of this process, or raise ConfigurationError if there is none."""
     return _find_default_client()
+
+
+def existing_default_client() -> BaseClient | None:
+    """Return the default client, which may be closed, without creating one."""
+    return _existing_default_client()
 
 
 def default_capabilities() -> Capabilities | None:

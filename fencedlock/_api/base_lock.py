@@ -72,7 +72,7 @@ class BaseLock:
         Raises:
             NotOwnedError: The caller does not hold the lock.
         """
-        return self._handle.usable_hold().fencing_token
+        return self._handle.hold_for_property().fencing_token
 
     @property
     def abandoned(self) -> bool:
@@ -89,7 +89,7 @@ class BaseLock:
         Raises:
             NotOwnedError: The caller does not hold the lock.
         """
-        return self._handle.usable_hold().abandoned
+        return self._handle.hold_for_property().abandoned
 
     def remaining(self) -> float:
         """Return the time left on the lease, without contacting the server.

@@ -604,7 +604,7 @@ def _default_capabilities() -> Capabilities | None:
     return capabilities_by_scheme(os.environ.get(URL_VARIABLE, ""))
 
 
-find_default_client_by(default_client, _default_capabilities)
+find_default_client_by(default_client, lambda: _default, _default_capabilities)
 send_to_workers(_Inheritance())
 
 

@@ -34,6 +34,7 @@ from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._core.wording import blocked_by, counted, who
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.interrupts import Event, raise_if_handlers
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.acquiring import no_such_hold
@@ -51,6 +52,7 @@ from fencedlock._token import FencingToken
 from fencedlock.errors import (
     AcquireTimeoutError,
     ConfigurationError,
+    NotOwnedAttributeError,
     NotOwnedError,
     WouldDeadlockError,
 )
@@ -243,9 +245,25 @@ class Handle:
         """Return the caller's hold, or raise a NotOwnedError that begins with ``otherwise``."""
         hold = self.hold()
         if hold is None:
-            words = otherwise or f"this {self.owner().noun} does not hold the lock"
-            raise NotOwnedError(f"{words} ({self.name!r}){self._who_else()}", lock=self.name)
+            raise self._not_owned(otherwise)
         return hold
+
+    def _not_owned(self, words: str = "") -> NotOwnedError:
+        words = words or f"this {self.owner().noun} does not hold the lock"
+        who_else = self._who_else() if self.is_bound else ""
+        return NotOwnedError(f"{words} ({self.name!r}){who_else}", lock=self.name)
+
+    def _may_have_hold(self) -> bool:
+        """Return False if there is no reason to look for a hold in the default client.
+
+        Looking would create that client, which can fail or start a server. The properties of a lock
+        must do neither, because mocks and debuggers read all of them.
+        """
+        if self.route is None:
+            return True
+        if self._current is not None and (self.settings.entry.holds or self.settings.superseded):
+            return True
+        return self.route.has_holds()
 
     def hold_around(self) -> Hold | None:
         """Return the caller's hold. For a task that has none, return the hold of its thread.
@@ -261,12 +279,29 @@ class Handle:
 
     def usable_hold(self) -> Hold:
         """Return the hold whose token the caller may use, or raise NotOwnedError."""
+        if not self._may_have_hold():
+            raise self._not_owned()
         hold = self.hold_around()
         if hold is None:
             return self.own_hold()
         if not self.settings.entry.is_callers(hold):
             raise NotOwnedError(f"can't use lock {self.name!r}: {_OTHER_WORK}", lock=self.name)
         return hold
+
+    def hold_for_property(self) -> Hold:
+        """Like :meth:`usable_hold`, but the error is also an AttributeError."""
+        try:
+            return self.usable_hold()
+        except NotOwnedError as error:
+            raise_if_handlers(error)
+            raise _as_attribute_error(error) from None
+
+    def lost_event(self) -> Event | None:
+        """Return the event of the caller's hold, or else of the latest hold, if there is one."""
+        hold = self.hold_around() if self._may_have_hold() else None
+        if hold is None and self.is_bound:
+            hold = self.settings.latest
+        return None if hold is None else hold.lost_event()
 
     def hold_in_process(self) -> Hold | None:
         """Return a valid hold of any owner in this process, or None."""
@@ -285,7 +320,7 @@ class Handle:
 
     def depth(self) -> int:
         """Return how many times the caller has to release the lock."""
-        hold = self.hold()
+        hold = self.hold() if self._may_have_hold() else None
         return hold.depth if hold is not None and self.settings.entry.is_callers(hold) else 0
 
     def _who_else(self) -> str:
@@ -466,6 +501,12 @@ class Handle:
         hold.replaces = released.replaces or released
         settings.entry.entered.set((hold.claim.id, hold.depth))
         depth_changed(settings.state, hold)
+
+
+def _as_attribute_error(error: NotOwnedError) -> NotOwnedAttributeError:
+    converted = NotOwnedAttributeError(str(error), lock=error.lock)
+    converted.name = None  # otherwise Python sets it, and suggests "tokens" instead of "token"
+    return converted
 
 
 class NewLease(NamedTuple):

@@ -121,8 +121,7 @@ class BlockingLock(WithStatement, BaseLock):
         A thread that does not hold the lock gets the event of this lock object's most recent
         acquisition. A supervisor thread can therefore wait for a worker thread to lose the lock.
         """
-        hold = self._handle.hold_around() or self._handle.settings.latest
-        return Event() if hold is None else hold.lost_event()
+        return self._handle.lost_event() or Event()
 
     def renew(self, ttl: float | timedelta | None = None) -> None:
         """Renew the lease now, and optionally change its length.

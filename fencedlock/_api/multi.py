@@ -75,7 +75,7 @@ class BaseMultiLock(Generic[_Lock]):
         Raises:
             NotOwnedError: The caller does not hold one of the locks.
         """
-        return tuple([handle_of(lock).usable_hold().fencing_token for lock in self.locks])
+        return tuple([handle_of(lock).hold_for_property().fencing_token for lock in self.locks])
 
     def within(self, timeout: float | timedelta) -> Self:
         """Acquire all the locks in a ``with`` or ``async with`` statement, with a timeout.

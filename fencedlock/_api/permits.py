@@ -98,7 +98,7 @@ class BasePermit(BaseLock):
         Raises:
             NotOwnedError: This object does not hold its permits.
         """
-        return self._handle.usable_hold().slots
+        return self._handle.hold_for_property().slots
 
     @property
     def slot(self) -> int:
@@ -121,7 +121,7 @@ class BasePermit(BaseLock):
         Raises:
             NotOwnedError: This object does not hold its permits.
         """
-        return self._handle.usable_hold().fencing_tokens
+        return self._handle.hold_for_property().fencing_tokens
 
     @property
     def token(self) -> FencingToken:

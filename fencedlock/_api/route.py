@@ -11,7 +11,12 @@ from __future__ import annotations
 
 import weakref
 
-from fencedlock._api.base_client import BaseClient, find_default_client, state_of
+from fencedlock._api.base_client import (
+    BaseClient,
+    existing_default_client,
+    find_default_client,
+    state_of,
+)
 from fencedlock._core.claims import Hold
 from fencedlock._platform.process import in_child, initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
@@ -65,6 +70,17 @@ class Route:
         not exclude the locks that use the route.
         """
         return state is self.state or state.closed or not hold.is_active()
+
+    def has_holds(self) -> bool:
+        """Return True if the name has a hold in a client that :meth:`follow` could return."""
+        clients = [self.client, existing_default_client()]
+        states = [state_of(client) for client in clients if client is not None]
+        return any(
+            entry.holds
+            for state in states
+            if not state.closed
+            for entry in state.entries_of(self._name)
+        )
 
     def _is_in_use(self) -> bool:
         """Return True if this process waits for the name, or holds it with a valid lease.

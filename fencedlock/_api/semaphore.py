@@ -240,7 +240,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
     Example:
         >>> gpus = fencedlock.Semaphore("gpus", 4)
         >>> with gpus.permit(timeout=5) as permit:
-        ...     print(f"using cuda:{permit.slot}, {gpus.value} left")
+        ...     print(f"using cuda:{permit.slot}, {gpus.value()} left")
         using cuda:0, 3 left
     """
 
@@ -337,9 +337,11 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
                 raise
             error.add_note(f"the release also failed: {ours}")
 
-    @property
     def value(self) -> int:
-        """The number of free permits. Reading it sends a request to the server.
+        """Fetch the number of free permits from the server.
+
+        Returns:
+            This object's limit minus the permits held by all processes, but at least 0.
 
         Raises:
             BackendError: The server returned an error or did not respond.
@@ -371,7 +373,7 @@ class BoundedSemaphore(Semaphore):
     Example:
         >>> connections = fencedlock.BoundedSemaphore("db/connections", 20)
         >>> with connections:
-        ...     print(connections.value)
+        ...     print(connections.value())
         19
     """
 

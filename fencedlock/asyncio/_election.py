@@ -99,20 +99,19 @@ class Term(BaseTerm, ObjectOwnedLock, Coroutine[Any, Any, "Term"]):
 
     # --- the methods of a coroutine, so that asyncio.create_task() accepts a term
 
-    @property
     def _steps(self) -> Coroutine[Any, Any, Term]:
         if self._coroutine is None:
             self._coroutine = self._begin()
         return self._coroutine
 
     def send(self, value: Any) -> Any:
-        return self._steps.send(value)
+        return self._steps().send(value)
 
     def throw(self, *error: Any) -> Any:
-        return self._steps.throw(*error)
+        return self._steps().throw(*error)
 
     def close(self) -> None:
-        self._steps.close()
+        self._steps().close()
 
 
 class Election(BaseElection[Term]):

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 import threading
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
@@ -26,6 +27,7 @@ from fencedlock.errors import ConfigurationError
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 _T = TypeVar("_T")
+_Method = TypeVar("_Method", bound=Callable[..., Awaitable[object]])
 
 LOOP_CHECK_SECONDS = 0.05
 """How often a thread that has passed a callback to a loop checks that the loop still runs."""
@@ -45,6 +47,15 @@ class AwaitableResult(Generic[_T]):
 
     def __bool__(self) -> NoReturn:
         raise TypeError("this asyncio call has no result until it is awaited: await it")
+
+
+def must_be_awaited(method: _Method) -> _Method:
+    """Mark a plain method as a coroutine function, so that its mock can be awaited too."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(method)
+    else:  # Python 3.11 has only this private mark
+        vars(method)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return method
 
 
 def for_tasks(kind: LockKind) -> LockKind:

@@ -25,6 +25,7 @@ from fencedlock.asyncio._handles import (
     end_hold,
     for_tasks,
     in_thread,
+    must_be_awaited,
     raise_if_task_would_end,
 )
 from fencedlock.asyncio._operations import (
@@ -47,6 +48,7 @@ from fencedlock.errors import FencedLockError
 class TaskLock(BaseLock):
     """The base class of the locks for tasks."""
 
+    @must_be_awaited
     def acquire(
         self, blocking: bool = True, timeout: float | timedelta = -1
     ) -> Coroutine[Any, Any, bool]:
@@ -130,9 +132,9 @@ class TaskLock(BaseLock):
         A task that does not hold the lock gets the event of this lock object's most recent
         acquisition. A supervisor task can therefore wait for a worker task to lose the lock.
         """
-        hold = self._handle.hold_around() or self._handle.settings.latest
-        return LostEvent(None if hold is None else hold.lost_event())
+        return LostEvent(self._handle.lost_event())
 
+    @must_be_awaited
     def locked(self) -> AwaitableResult[bool]:
         """Check whether anyone, in any process, holds the lock.
 
@@ -151,6 +153,7 @@ class TaskLock(BaseLock):
         self._handle.bind()
         return self._handle.hold_in_process() is not None or (await self.info()).locked
 
+    @must_be_awaited
     def info(self) -> AwaitableResult[LockInfo]:
         """Fetch the lock's current holder and waiters from the server.
 
@@ -162,6 +165,7 @@ class TaskLock(BaseLock):
         """
         return AwaitableResult(in_thread(self._handle.spec, self._handle.client.inspect, self.name))
 
+    @must_be_awaited
     def renew(self, ttl: float | timedelta | None = None) -> AwaitableResult[None]:
         """Renew the lease now, and optionally change its length.
 
@@ -195,6 +199,7 @@ class CallerOwnedLock(TaskLock):
     _handle_class = CallerOwned
     _handle: CallerOwned
 
+    @must_be_awaited
     def acquire(
         self, blocking: bool = True, timeout: float | timedelta = -1
     ) -> Coroutine[Any, Any, bool]:
@@ -290,6 +295,7 @@ class ObjectOwnedLock(TaskLock):
     _handle_class = ObjectOwned
     _handle: ObjectOwned
 
+    @must_be_awaited
     def acquire(
         self, blocking: bool = True, timeout: float | timedelta = -1
     ) -> Coroutine[Any, Any, bool]:
@@ -351,6 +357,7 @@ class ObjectOwnedLock(TaskLock):
 class DetachableLock(TaskLock):
     """The methods that pass a held lock to another process. Only exclusive locks have them."""
 
+    @must_be_awaited
     def detach(self, *, ttl: float | timedelta | None = None) -> AwaitableResult[str]:
         """Give up ownership without releasing the lock, so that another process can take it over.
 
@@ -379,6 +386,7 @@ class DetachableLock(TaskLock):
         state = self._handle.settings_of(lease.hold).state
         return AwaitableResult(detach(state, lease.hold, lease.seconds))
 
+    @must_be_awaited
     def attach(self, secret: str) -> Coroutine[Any, Any, None]:
         """Take over a detached lock, keeping its fencing token.
 

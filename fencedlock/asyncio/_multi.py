@@ -21,7 +21,7 @@ from fencedlock._api.multi import BaseMultiLock
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
-from fencedlock.asyncio._handles import in_thread, raise_if_task_would_end
+from fencedlock.asyncio._handles import in_thread, must_be_awaited, raise_if_task_would_end
 from fencedlock.asyncio._locks import TaskLock
 from fencedlock.asyncio._operations import Release
 from fencedlock.asyncio._statements import leave, report_rollback
@@ -59,6 +59,7 @@ class MultiLock(BaseMultiLock[TaskLock]):
     _package = "fencedlock.asyncio"
     _lock_class = TaskLock
 
+    @must_be_awaited
     def acquire(
         self, blocking: bool = True, timeout: float | timedelta = -1
     ) -> Coroutine[Any, Any, bool]:

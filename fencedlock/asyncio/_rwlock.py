@@ -14,7 +14,7 @@ from fencedlock._api.spec import LockOptions
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
-from fencedlock.asyncio._handles import for_tasks
+from fencedlock.asyncio._handles import for_tasks, must_be_awaited
 from fencedlock.asyncio._locks import CallerOwnedLock
 from fencedlock.asyncio._operations import Release
 
@@ -48,6 +48,7 @@ class WriteLock(CallerOwnedLock):
         super().__init__(name, client=client, **options)
         self._sides = Sides(handle_of(self._read), self._handle)
 
+    @must_be_awaited
     def acquire(
         self, blocking: bool = True, timeout: float | timedelta = -1
     ) -> Coroutine[Any, Any, bool]:
@@ -149,6 +150,7 @@ class RWLock(BaseRWLock):
         self.read: ReadLock = self.write._read  # noqa: SLF001 - a class of this module
         super().__init__(handle_of(self.read).spec)
 
+    @must_be_awaited
     def downgrade(self) -> Coroutine[Any, Any, FencingToken]:
         """Exchange the write lock for the read lock, without letting another writer in between.
 

@@ -17,7 +17,7 @@ from fencedlock._core.owners import Owner
 from fencedlock._runtime.nesting import enclose
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
-from fencedlock.asyncio._handles import AwaitableResult, for_tasks, in_thread
+from fencedlock.asyncio._handles import AwaitableResult, for_tasks, in_thread, must_be_awaited
 from fencedlock.asyncio._locks import ObjectOwnedLock
 from fencedlock.asyncio._operations import Release
 from fencedlock.errors import FencedLockError
@@ -106,6 +106,7 @@ class _ExitOfStatement:
         return partial(semaphore._leave, entered)  # noqa: SLF001 - a class of this module
 
 
+@must_be_awaited
 def _exit_of_class(
     semaphore: Semaphore, kind: object, error: BaseException | None, trace: object
 ) -> Awaitable[None]:
@@ -153,6 +154,7 @@ class Semaphore(BaseSemaphore[Permit]):
     _kind = for_tasks(PERMIT)
     _permit_class = Permit
 
+    @must_be_awaited
     def acquire(
         self, blocking: bool = True, timeout: float | timedelta | None = None
     ) -> Coroutine[Any, Any, bool]:
@@ -226,7 +228,7 @@ class Semaphore(BaseSemaphore[Permit]):
         async def __aexit__(self, *error: object) -> None: ...
 
     else:
-        __aexit__ = _ExitOfStatement()
+        __aexit__ = must_be_awaited(_ExitOfStatement())
 
     async def _leave(
         self, entered: list[Hold], _kind: object, error: BaseException | None, _trace: object
@@ -250,6 +252,7 @@ class Semaphore(BaseSemaphore[Permit]):
         """
         return await in_thread(self._spec, self._counter.free_permits)
 
+    @must_be_awaited
     def locked(self) -> AwaitableResult[bool]:
         """Check with the server whether all permits are held.
 

@@ -135,9 +135,9 @@ class Additions:
         latest: _Latest = vars(self._storage).setdefault("latest", _Latest())
         return latest
 
-    def token(self) -> FencingToken:
-        """Return the caller's fencing token."""
-        return self._grants.token(self._latest.grant, self._not_owned)
+    def token(self, error_class: type[AttributeError]) -> FencingToken:
+        """Return the caller's fencing token, or raise an ``error_class`` if it has none."""
+        return self._grants.token(self._latest.grant, partial(self._not_owned, error_class))
 
     async def complete(self, key: Key) -> None:
         """Get a token for a key that was just acquired."""
@@ -171,8 +171,8 @@ class Additions:
         grant = self._latest.grant
         return grant if grant is not None and grant.is_of(key.holder) else None
 
-    def _not_owned(self, reason: str) -> Exception:
-        error = self._not_owned_class(f"lock {text_of(self._name)!r} is not owned: {reason}")
+    def _not_owned(self, error_class: type[Exception], reason: str) -> Exception:
+        error = error_class(f"lock {text_of(self._name)!r} is not owned: {reason}")
         # redis-py's errors have this attribute, but redis-py 5.0 has no argument for it.
         vars(error)["lock_name"] = self._name
         return error

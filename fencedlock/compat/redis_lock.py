@@ -28,12 +28,21 @@ __all__ = [
     "AlreadyStarted",
     "InvalidTimeout",
     "Lock",
+    "NoTokenError",
     "NotAcquired",
     "NotExpirable",
     "TimeoutNotUsable",
     "TimeoutTooLarge",
     "reset_all",
 ]
+
+
+class NoTokenError(NotAcquired, AttributeError):
+    """The caller read ``fencing_token``, but does not hold the lock.
+
+    Catch it as a ``NotAcquired``. It is also an ``AttributeError``, so that ``hasattr()`` and
+    ``unittest.mock`` work as they do on the original lock.
+    """
 
 
 class Lock(OriginalLock):
@@ -85,7 +94,7 @@ class Lock(OriginalLock):
             NotAcquired: The lock was not acquired through this object.
             redis.RedisError: The lock was acquired, but the request for its token failed.
         """
-        return self._fencedlock.token()
+        return self._fencedlock.token(NoTokenError)
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Acquire the lock as python-redis-lock does, then request a fencing token.

@@ -16,7 +16,15 @@ from fencedlock.compat._additions import Additions
 from fencedlock.compat._keys import TOKEN_KEY, Key
 from fencedlock.compat._steps import finish, result_of
 
-__all__ = ["AsyncLock", "Lock"]
+__all__ = ["AsyncLock", "Lock", "NoTokenError"]
+
+
+class NoTokenError(LockNotOwnedError, AttributeError):
+    """The caller read ``fencing_token``, but does not hold the lock.
+
+    Catch it as a ``LockNotOwnedError``. It is also an ``AttributeError``, so that ``hasattr()`` and
+    ``unittest.mock`` work as they do on the original lock.
+    """
 
 
 class _DropIn:
@@ -49,7 +57,7 @@ class _DropIn:
             LockNotOwnedError: The lock was not acquired through this object.
             redis.RedisError: The lock was acquired, but the request for its token failed.
         """
-        return self._fencedlock.token()
+        return self._fencedlock.token(NoTokenError)
 
 
 class Lock(_DropIn, OriginalLock):

@@ -66,7 +66,7 @@ def test_permits_have_the_lowest_free_slots(client: Client, name: str) -> None:
             assert third.slots == (0, 3)
             third.renew(20)
             (info,) = client.locks(name)
-            assert (info.kind, info.limit, semaphore.value) == ("semaphore", 4, 0)
+            assert (info.kind, info.limit, semaphore.value()) == ("semaphore", 4, 0)
             assert [each.slots for each in info.holders] == [(1, 2), (0, 3)]
             with pytest.raises(fencedlock.AcquireTimeoutError), semaphore.permit(timeout=0.01):
                 pass
@@ -87,7 +87,7 @@ def test_who_waits_for_several_permits_is_not_overtaken(
     assert not small.done()
     two.release()
     assert small.result(60)
-    assert ours.value == 1
+    assert ours.value() == 1
     ours.release()
     theirs.release()
 
@@ -238,7 +238,7 @@ def test_a_release_that_nobody_awaits_outlasts_its_loop(client: Client, name: st
             task.cancel()  # as the shutdown of a service does
 
     asyncio.run(main())
-    eventually(lambda: client.Semaphore(name, 2).value == min(n, 2))
+    eventually(lambda: client.Semaphore(name, 2).value() == min(n, 2))
     client.close()
 
 
@@ -251,7 +251,7 @@ def test_lost_permits_are_given_back_first(client: Client, name: str) -> None:
         with pytest.raises(LockLostError):
             semaphore.release()
         semaphore.acquire()
-    assert semaphore.value == 0
+    assert semaphore.value() == 0
     semaphore.release(3)
 
 
@@ -262,9 +262,9 @@ def test_a_release_is_not_spent_on_an_interrupted_statement(client: Client, name
     exit_ = exit_of_statement(semaphore)
     semaphore.__enter__()
     del exit_  # as an interrupt at the end of the block does
-    eventually(lambda: semaphore.value == 1)
+    eventually(lambda: semaphore.value() == 1)
     semaphore.release()
-    assert semaphore.value == 2
+    assert semaphore.value() == 2
 
 
 def test_a_statement_releases_its_own_permit(client: Client, name: str) -> None:
@@ -301,7 +301,7 @@ def test_an_interrupted_statement_keeps_no_permit(client: Client, name: str) -> 
         interrupt = Interrupt(number, KeyboardInterrupt)
         with suppress(KeyboardInterrupt):
             interrupt.run(visit)
-        eventually(lambda: semaphore.value == 2)
+        eventually(lambda: semaphore.value() == 2)
         if not interrupt.came:
             break
     assert number > 10
@@ -379,7 +379,7 @@ def test_collected_generators_give_back_their_own_permits(client: Client, name: 
         list(map(next, cycle))
         del cycle
         gc.collect()
-        assert (semaphore.limit, semaphore.value) == (3, 2)
+        assert (semaphore.limit, semaphore.value()) == (3, 2)
 
 
 def test_a_task_s_inner_statement_leaves_the_outer_permit(client: Client, name: str) -> None:

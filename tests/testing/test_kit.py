@@ -67,7 +67,7 @@ def test_the_tools_take_all_kinds(client: fencedlock.Client, name: str) -> None:
     with hold_elsewhere(election), hold_elsewhere(rw), hold_elsewhere(semaphore.permit()):
         assert election.leader()
         assert not rw.read.acquire(False)
-        assert semaphore.value == 1
+        assert semaphore.value() == 1
     both = fencedlock.MultiLock([lock, rw.write])
     with pytest.raises(fencedlock.LockLostError), both:
         lose(both)
