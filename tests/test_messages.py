@@ -307,7 +307,7 @@ def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Conne
 
     client = connect("memory://", namespace="statements")
     for manager in context_managers(fencedlock, client):
-        with pytest.raises(TypeError, match="not support the asynchronous context manager"):
+        with pytest.raises(TypeError, match=r"use fencedlock\.asyncio"):
             asyncio.run(enter(manager))
         assert list(client.locks()) == []
 
@@ -318,6 +318,6 @@ def test_with_on_an_asyncio_lock_fails_and_acquires_nothing(connect: Connect) ->
     term = fencedlock.asyncio.Election("election", client=client).campaign()
     managers: list[Any] = [*context_managers(fencedlock.asyncio, client), cancelling, term]
     for manager in managers:
-        with pytest.raises(TypeError, match="not support the context manager"), manager:
+        with pytest.raises(TypeError, match="write 'async with'"), manager:
             pytest.fail("it was entered")
         assert list(client.locks()) == []

@@ -18,6 +18,7 @@ from fencedlock._api.lock_group import (
     timeout_until,
 )
 from fencedlock._api.multi import BaseMultiLock
+from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._token import FencingToken
@@ -28,6 +29,7 @@ from fencedlock.asyncio._statements import leave, report_rollback
 from fencedlock.errors import FencedLockError, LockLostError
 
 
+@refuses_with("fencedlock.{cls}")
 class MultiLock(BaseMultiLock[TaskLock]):
     """A group of asyncio locks that are acquired together, either all of them or none.
 

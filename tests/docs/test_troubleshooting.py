@@ -1,22 +1,18 @@
 """Each message that the troubleshooting page quotes is a message of the package.
 
-The page quotes with the role ``:samp:``, in which braces stand for a value. It quotes Python's own
-messages as literals.
+The page quotes with the role ``:samp:``, in which braces stand for a value.
 """
 
 from __future__ import annotations
 
 import ast
-import asyncio
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import fencedlock
-import fencedlock.asyncio
 from tests.docs.pages import DOCS
 
 PAGE = DOCS / "howto" / "troubleshooting.rst"
@@ -53,21 +49,3 @@ def test_each_quoted_message_is_in_the_code() -> None:
         if not re.search(r"\S+".join(map(re.escape, re.split(r"\{\w+\}", quote))), strings)
     ]
     assert missing == []
-
-
-def test_the_page_quotes_what_python_says_about_the_wrong_statement() -> None:
-    blocking: Any = fencedlock.RLock("x")
-    for_tasks: Any = fencedlock.asyncio.RLock("x")
-
-    async def enter() -> None:
-        async with blocking:
-            pass
-
-    with pytest.raises(TypeError) as in_coroutine:
-        asyncio.run(enter())
-    with pytest.raises(TypeError) as in_thread, for_tasks:
-        pass
-    for caught in (in_coroutine, in_thread):
-        # Newer versions of Python put the module before the class, and add advice.
-        words = re.findall(r"RLock' object .*? protocol", str(caught.value))[0]
-        assert words in PAGE.read_text("utf-8")

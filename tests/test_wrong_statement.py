@@ -1,0 +1,116 @@
+"""``async with`` on a blocking lock and ``with`` on an asyncio lock name the class to use."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+)
+from typing import Any
+from unittest import mock
+
+import pytest
+import redis
+import redis.asyncio
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock.compat import redis_py
+
+
+@pytest.fixture(autouse=True)
+def _configured() -> Iterator[None]:
+    fencedlock.configure("memory://")
+    with fencedlock.default_client():
+        yield
+
+
+def managers(package: Any) -> Iterator[tuple[Any, str]]:
+    """Yield each kind of context manager, with the name of the class that leads to it."""
+    for cls in ("RLock", "FairLock", "Lock", "Semaphore", "BoundedSemaphore"):
+        yield getattr(package, cls)("x"), cls
+    yield type("Subclass", (package.FairLock,), {})("x"), "FairLock"
+    yield package.MultiLock([package.RLock("x")]).within(1), "MultiLock"
+    yield package.RWLock("x").read, "RWLock"
+    yield package.RWLock("x").write, "RWLock"
+    yield package.Semaphore("x").permit(), "Semaphore"
+    yield package.RLock("x").within(1), "RLock"
+    yield package.RLock("x").attaching("secret"), "RLock"
+
+
+async def enter(manager: Any) -> None:
+    async with manager:
+        pass
+
+
+def assert_refuses_async_with(manager: Any, advice: str) -> None:
+    with pytest.raises(TypeError, match=advice):
+        asyncio.run(enter(manager))
+    with pytest.raises(TypeError, match=advice):
+        asyncio.run(AsyncExitStack().enter_async_context(manager))
+    for each in (manager, mock.MagicMock(spec=manager)):
+        assert not hasattr(each, "__aenter__")
+        assert not hasattr(type(each), "__aenter__")
+        assert not isinstance(each, AbstractAsyncContextManager)
+
+
+def assert_refuses_with(manager: Any, advice: str) -> None:
+    with pytest.raises(TypeError, match=advice), manager:
+        pass
+    with pytest.raises(TypeError, match=advice):
+        ExitStack().enter_context(manager)
+    for each in (manager, mock.MagicMock(spec=manager)):
+        assert not hasattr(each, "__enter__")
+        assert not hasattr(type(each), "__enter__")
+        assert not isinstance(each, AbstractContextManager)
+
+
+def test_async_with_on_a_blocking_lock_names_the_asyncio_class(name: str) -> None:
+    for manager, cls in managers(fencedlock):
+        assert_refuses_async_with(manager, f"use fencedlock.asyncio.{cls}")
+    with fencedlock.Election(name).campaign() as term:
+        assert_refuses_async_with(term, "use fencedlock.asyncio.Election")
+
+
+def test_with_on_an_asyncio_lock_names_the_blocking_class() -> None:
+    for manager, cls in managers(fencedlock.asyncio):
+        assert_refuses_with(manager, f"write 'async with', or use fencedlock.{cls}")
+    assert_refuses_with(fencedlock.asyncio.Election("x").campaign(), "fencedlock.Election")
+    assert_refuses_with(fencedlock.asyncio.RLock("x").cancelling(), "fencedlock.RLock")
+
+
+def test_clients_and_drop_ins_have_their_own_advice(raw: redis.Redis) -> None:
+    assert_refuses_async_with(fencedlock.default_client(), "contextlib.aclosing")
+    assert_refuses_async_with(redis_py.Lock(raw, "x"), "redis_py.AsyncLock")
+    assert_refuses_with(redis_py.AsyncLock(redis.asyncio.Redis(), "x"), "redis_py.Lock")
+    redis_lock = pytest.importorskip("fencedlock.compat.redis_lock", exc_type=ImportError)
+    assert_refuses_async_with(redis_lock.Lock(raw, "x"), "in a thread")
+
+
+def test_type_checkers_report_the_mistake_too() -> None:
+    """mypy fails on a "type: ignore" that is not needed."""
+
+    async def pay() -> None:
+        async with fencedlock.FairLock("x").within(1):  # type: ignore[attr-defined]
+            pass
+
+    with pytest.raises(TypeError, match=r"fencedlock\.asyncio\.FairLock"):
+        asyncio.run(pay())
+    with pytest.raises(TypeError), fencedlock.asyncio.Lock("x"):  # type: ignore[attr-defined]
+        pass
+
+
+def test_a_subclass_can_add_the_other_statement() -> None:
+    class Both(fencedlock.Lock):
+        async def __aenter__(self) -> None:
+            await asyncio.to_thread(self.acquire)
+
+        async def __aexit__(self, *_error: object) -> None:
+            await asyncio.to_thread(self.release)
+
+    asyncio.run(enter(Both("x")))
+    asyncio.run(enter(mock.MagicMock(spec=Both("x"))))
