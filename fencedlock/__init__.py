@@ -20,6 +20,7 @@ from fencedlock._api.semaphore import BoundedSemaphore, Permit, Semaphore
 from fencedlock._core.info import Blocker, Holder, LockInfo, Waiter
 from fencedlock._decorators import assert_held, exclusive, limited, requires
 from fencedlock._exports import claim_names as _claim_names
+from fencedlock._platform.imports import resolve_lazy_imports as _resolve_lazy_imports
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._token import FencingToken
 from fencedlock.errors import (
@@ -81,9 +82,10 @@ __all__ = [
     "requires",
 ]
 
-_claim_names(__name__, __all__, globals())
+_resolve_lazy_imports()
+_claim_names(__name__, __all__)
 # Only pickles call these functions, and they need a path that stays when the code moves.
-_claim_names(__name__, ["unpickle_client", "unpickle_lock"], globals())
+_claim_names(__name__, ["unpickle_client", "unpickle_lock"])
 
 if TYPE_CHECKING:
     from fencedlock import asyncio as asyncio

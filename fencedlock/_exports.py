@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import sys
+from collections.abc import Iterable
 
 
-def claim_names(package: str, names: Iterable[str], namespace: Mapping[str, object]) -> None:
+def claim_names(package: str, names: Iterable[str]) -> None:
     """Set ``__module__`` of the objects that a public package imports from private modules.
 
     Without this, tracebacks and ``repr()`` would show private paths, and a stored pickle would stop
@@ -14,9 +15,8 @@ def claim_names(package: str, names: Iterable[str], namespace: Mapping[str, obje
     Args:
         package: The ``__name__`` of the public package.
         names: Its ``__all__``.
-        namespace: Its ``globals()``.
     """
     for name in names:
-        value = namespace[name]
+        value = getattr(sys.modules[package], name)  # globals() may hold a lazy import instead
         if "._" in getattr(value, "__module__", ""):
             value.__module__ = package

@@ -9,4 +9,4 @@ from fencedlock._runtime.statistics import BOUNDS, METRICS, Event, Sample, Stati
 
 __all__ = ["BOUNDS", "METRICS", "Event", "Sample", "Statistics"]
 
-_claim_names(__name__, __all__, globals())
+_claim_names(__name__, __all__)

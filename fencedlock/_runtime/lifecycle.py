@@ -15,6 +15,7 @@ from fencedlock._core.backend import BackendFactory
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import CLOSED_REASON, LeaseEvent
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.imports import resolve_lazy_imports
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.process import in_child, reset_if_forked
 from fencedlock._platform.threads import wait_for_starting_threads
@@ -73,6 +74,7 @@ def open_client(
         drop(state)
         raise
     _release_at_end_of_celery_child()
+    resolve_lazy_imports()
     return state
 
 

@@ -5,6 +5,7 @@ the same clients.
 """
 
 from fencedlock._exports import claim_names as _claim_names
+from fencedlock._platform.imports import resolve_lazy_imports as _resolve_lazy_imports
 from fencedlock.asyncio._election import Election, Term
 from fencedlock.asyncio._locks import FairLock, Lock, RLock
 from fencedlock.asyncio._multi import MultiLock
@@ -26,4 +27,5 @@ __all__ = [
     "WriteLock",
 ]
 
-_claim_names(__name__, __all__, globals())
+_resolve_lazy_imports()
+_claim_names(__name__, __all__)
