@@ -700,10 +700,16 @@ def _copy(
 
 
 def _in_new_namespace(body: Callable[[Copy], object]) -> None:
+    Copy(body, lambda: fork_in_c(prepare=_unshare)).end()
+
+
+def _unshare() -> None:
+    """Give the next child a new PID namespace. That of an earlier child has ended with it."""
+    with Path("/proc/self/ns/pid").open("rb") as own:
+        libc.setns(own.fileno(), _CLONE_NEWPID)  # without this, unshare() works only once
     if libc.unshare(_CLONE_NEWPID) != 0:
         print(f"not permitted: {os.strerror(ctypes.get_errno())}", flush=True)
         os._exit(0)
-    Copy(body).end()
 
 
 SCENARIOS: dict[str, Callable[..., None]] = {

@@ -60,18 +60,21 @@ def settle(until: float = float("inf")) -> dict[str, list[str]] | None:
     return now
 
 
-def fork_in_c(until: float = float("inf")) -> int:
+def fork_in_c(until: float = float("inf"), prepare: Callable[[], None] = lambda: None) -> int:
     """Fork while every other thread sleeps. Return the process id of the child, 0 in the child, or
     -1 if the others did not all sleep by this local time.
 
     If another thread has just woken and waits for the GIL, the interpreter of the copy waits for
     that thread forever, sooner or later. This is a limitation of CPython, not of the library.
     Therefore a copy goes on only when its original has seen that no other thread was given a
-    processor meanwhile.
+    processor meanwhile. ``prepare`` is called before each attempt.
     """
     while (quiet := settle(until)) is not None:
+        prepare()
         there, here = os.pipe()
         pid = int(libc.fork())
+        if pid < 0:  # os.kill() would take -1 for all processes
+            raise OSError(ctypes.get_errno(), "fork() has failed")
         if pid == 0:
             os.close(here)
             if os.read(there, 1):
