@@ -16,6 +16,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -115,7 +116,7 @@ def test_statuses(
     with client.RLock("orders/1"):
         busy = httpx.post(pay, timeout=MAX_SECONDS)
         assert (busy.status_code, busy.headers["Retry-After"]) == (423, "1")
-    with sqlite3.connect(tmp_path / "shop.db", isolation_level=None) as db:
+    with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as db:
         db.execute("UPDATE fences SET token = token + 1000000000000")
     assert httpx.post(pay).status_code == 409
     server.kill()
@@ -224,7 +225,7 @@ def test_no_payment_is_lost_whatever_happens_to_workers_and_lock_server(
     print(f"{dict(outcomes)}, the slowest request took {slowest:.1f} s")
     assert sum(outcomes.values()) == REQUESTS
     assert slowest < MAX_SECONDS
-    with sqlite3.connect(tmp_path / "shop.db") as db:
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
         found = {int(order): amount for order, amount in db.execute("SELECT * FROM orders")}
     for order in range(ORDERS):
         assert paid[order] <= found[order] <= paid[order] + unknown[order]
