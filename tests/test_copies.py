@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
 import itertools
 import os
 import pickle
@@ -23,6 +22,7 @@ from fencedlock._api.client import recipe_of
 from fencedlock._api.handle import handle_of
 from tests.support.fixture_types import Connect, NewContender, ServerOf
 from tests.support.servers import RedisServer
+from tests.support.waiting import collect_garbage
 
 
 class Watch:
@@ -270,7 +270,7 @@ def test_only_so_many_are_kept_for_locks_that_are_gone(
         weakref.ref(handle_of(pickle.loads(_packed_elsewhere(server.url, name))).client)
         for _ in range(4)
     ]
-    gc.collect()
+    collect_garbage()
     assert [ref() is not None for ref in seen] == [False, False, True, True]
     assert handle_of(pickle.loads(pickle.dumps(held))).client is handle_of(held).client, (
         "a client lives as long as its locks do"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import itertools
 import pickle
 import subprocess
@@ -25,7 +24,7 @@ from fencedlock.testing import hold_elsewhere, lose
 from tests.support.fixture_types import ServerOf
 from tests.support.interrupts import Handler, Interrupt, TimeLimit, exit_of_statement
 from tests.support.servers import RedisServer
-from tests.support.waiting import eventually
+from tests.support.waiting import collect_garbage, eventually
 
 Configure = Callable[..., fencedlock.Client]
 
@@ -362,7 +361,7 @@ def test_a_lock_that_has_moved_lets_go_of_its_old_client(name: str) -> None:
     with lock:
         pass
     with fencedlock.configure("memory://new"), lock:
-        gc.collect()
+        collect_garbage()
         assert old() is None
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import signal
 import subprocess
 import sys
@@ -26,7 +25,7 @@ from tests.support.drop_ins import DROP_INS, NOT_OWNED, Locks, each_of, original
 from tests.support.fixture_types import NewProxy, NewRedis
 from tests.support.proxy import HOLD, HOLD_AND_CUT
 from tests.support.servers import RedisServer
-from tests.support.waiting import eventually
+from tests.support.waiting import collect_garbage, eventually
 
 ISSUE_TOKEN = redis.Redis().register_script(_ISSUE_TOKEN).sha.encode()
 
@@ -407,7 +406,7 @@ def test_renewal_on_request(
 @RENEWABLE
 def test_renewal_ends_with_the_lock_object(cls: type, locks: Locks, raw: Any) -> None:
     assert locks(renewed(cls), 1).acquire()
-    gc.collect()
+    collect_garbage()
     eventually(lambda: not raw.exists(locks.key))
 
 

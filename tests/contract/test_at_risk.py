@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import pickle
 import threading
 import time
@@ -18,7 +17,7 @@ from fencedlock._runtime.loss import renewal_failed
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.servers import LockServer, RedisServer
-from tests.support.waiting import eventually
+from tests.support.waiting import collect_garbage, eventually
 
 TTL_SECONDS = 3.0
 
@@ -109,7 +108,7 @@ def test_a_lock_that_is_released_at_risk_is_safe(
     else:
         with pytest.warns(ResourceWarning):
             del lock
-            gc.collect()
+            collect_garbage()
     eventually(lambda: watch.told == [f"at risk {name}", f"safe {name}"])
     server.thaw()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
-import gc
 import pickle
 import threading
 from collections.abc import Callable, Iterator
@@ -21,7 +20,7 @@ from fencedlock._runtime.owners import current_owner
 from tests.support.contenders import Contender
 from tests.support.interrupts import exit_of_statement
 from tests.support.servers import LockServer
-from tests.support.waiting import eventually
+from tests.support.waiting import collect_garbage, eventually
 
 
 def in_thread(action: Callable[[], object]) -> None:
@@ -99,7 +98,7 @@ def test_it_ends_with_its_handle(
     lock.acquire()
     with pytest.warns(ResourceWarning, match="was garbage-collected"):
         del lock
-        gc.collect()
+        collect_garbage()
     assert other.ask("acquire", name, timeout=30) is True
     other.ask("release", name)
     del kept
@@ -121,7 +120,7 @@ def test_a_lost_hold_may_be_removed_while_its_handle_is_collected(
 
     holds.update({1: RemovedWhenRead(), 2: RemovedWhenRead()})
     del lock
-    gc.collect()
+    collect_garbage()
     assert not holds
 
 

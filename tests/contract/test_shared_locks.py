@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import gc
 import itertools
 import threading
 from collections.abc import Callable, Iterator
@@ -25,7 +24,7 @@ from tests.support.contenders import processes
 from tests.support.executors import UnrelatedThreads
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, exit_of_statement
-from tests.support.waiting import eventually, is_free
+from tests.support.waiting import collect_garbage, eventually, is_free
 
 Queue = Callable[..., Future[Any]]
 
@@ -378,7 +377,7 @@ def test_collected_generators_give_back_their_own_permits(client: Client, name: 
         cycle += hold(cycle), hold(cycle)
         list(map(next, cycle))
         del cycle
-        gc.collect()
+        collect_garbage()
         assert (semaphore.limit, semaphore.value()) == (3, 2)
 
 

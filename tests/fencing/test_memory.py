@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import threading
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError, WouldDeadlockError
 from fencedlock._runtime import owners
 from fencedlock.fencing.memory import MonotonicFence
+from tests.support.waiting import collect_garbage
 
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 
@@ -96,7 +96,7 @@ def test_guards_are_not_kept() -> None:
     for number in range(100):
         with fence.guard(FencingToken(f"x{number}", 1)):
             pass
-    gc.collect()
+    collect_garbage()
     assert len(fence._guards) == 0
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import _thread
 import asyncio
-import gc
 import logging
 import threading
 from functools import partial
@@ -21,7 +20,7 @@ from fencedlock._runtime.callbacks import CallbackThreads
 from fencedlock._runtime.loss import report_lost
 from tests.support.fixture_types import Connect, NewRedis
 from tests.support.servers import RedisServer
-from tests.support.waiting import eventually
+from tests.support.waiting import collect_garbage, eventually
 
 
 def test_a_slow_callback_delays_only_those_of_its_own_lock() -> None:
@@ -195,7 +194,7 @@ def test_a_loss_is_recorded_when_its_client_is_closed_and_its_handle_is_gone(
     lock.acquire()
     (hold,) = handle_of(kept).settings.entry.holds.values()
     del lock
-    gc.collect()
+    collect_garbage()
     state = handle_of(kept).settings.state
     state.closed = True
     report_lost(state, hold, LeaseEvent.NOT_OURS, "it was taken")

@@ -29,7 +29,7 @@ from fencedlock._runtime.scheduler import Scheduler
 from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import Connect, NewContender, ServerOf
 from tests.support.servers import LockServer
-from tests.support.waiting import eventually
+from tests.support.waiting import collect_garbage, eventually
 
 TTL_SECONDS = 0.6
 CLOSES = 150
@@ -79,11 +79,11 @@ def test_the_last_handle_of_a_held_lock_releases_it_when_collected(
     handle, twin = client.RLock(name), client.FairLock(name)
     handle.acquire()
     del handle
-    gc.collect()
+    collect_garbage()
     assert twin._is_owned()  # one handle is left
     with pytest.warns(ResourceWarning, match="was garbage-collected while held"):
         del twin
-        gc.collect()
+        collect_garbage()
     eventually(lambda: server.leftovers(name) == set())
     assert not client.RLock(name)._is_owned()
 
@@ -123,7 +123,7 @@ def test_requests_to_postgresql_leave_no_cycles_and_no_sessions(
             unreachable.ping()
 
     use()  # what happens only once
-    gc.collect()
+    collect_garbage()
     gc.disable()
     try:
         use()
@@ -468,7 +468,7 @@ def test_a_client_that_is_dropped_ends_its_threads(server: LockServer, name: str
         heartbeat = dropped._state.scheduler
         assert heartbeat.started
     del dropped
-    gc.collect()
+    collect_garbage()
     heartbeat.wait(Deadline(10))
     assert heartbeat._worker.ended.is_set()
 
@@ -481,7 +481,7 @@ def test_locks_that_come_by_pickle_share_one_client(server: LockServer, name: st
     assert len({id(handle_of(copy).client) for copy in copies}) == 1
     again = handle_of(copies[0]).client
     del copies
-    gc.collect()
+    collect_garbage()
     assert handle_of(pickle.loads(packed)).client is again
     again.close()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import threading
 import time
@@ -19,6 +20,18 @@ def eventually(condition: Callable[[], Any], timeout: float = 60) -> Any:
         assert time.monotonic() < give_up_at, "it did not come to pass"
         time.sleep(0.002)
     return value
+
+
+def collect_garbage() -> None:
+    """Run a full collection. ``gc.collect()`` does nothing while another thread collects."""
+
+    def collect() -> int:
+        cycle: list[object] = []  # so that a real collection finds something
+        cycle.append(cycle)
+        del cycle
+        return gc.collect()
+
+    eventually(collect)
 
 
 def is_free(client: fencedlock.Client, name: str) -> bool:
