@@ -261,7 +261,6 @@ def test_an_election_may_start_before_its_server(
             election.resign()
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_knows_that_the_address_is_right(
     own_server: NewRedis, connect: Connect
 ) -> None:

@@ -229,7 +229,6 @@ def test_a_call_that_hangs_does_not_hold_up_the_retry(gate: threading.Event) -> 
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(gate: threading.Event) -> None:
     parent = os.getpid()
     password = Password(lambda: gate.wait() if os.getpid() == parent else SECRET)

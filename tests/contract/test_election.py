@@ -336,7 +336,6 @@ def test_a_single_try_takes_over_from_a_killed_leader(
     ours.call("resign")
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("server_kind", ["valkey", "postgresql18"])
 def test_a_forked_child_resigns_only_for_itself(client: Client, candidate: NewCandidate) -> None:
     ours = candidate(client)

@@ -143,7 +143,6 @@ def test_at_the_end_only_threads_that_are_waited_for_write_to_the_log(
     assert caplog.messages == ["a daemon thread before the end", "another thread at the end"]
 
 
-@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_copy_does_not_wait_for_threads_that_its_original_was_about_to_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
