@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 TIMEOUT_SECONDS = 120
 
-NOT_RUN = re.compile(r"(sudo |apt |apk |brew |docker |git |kubectl |python -m (pip|tox|venv) )")
+NOT_RUN = re.compile(r"(sudo |apt |apk |brew |docker |git |kubectl |uv |python -m (pip|tox|venv) )")
 """Commands that install software or need a container engine."""
 
 POSTGRESQL_URL = re.compile(r"(?P<scheme>postgresql(\+\w+)?)://localhost/shop")
