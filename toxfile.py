@@ -1,8 +1,11 @@
-"""Lets tox run the tests on systems with the C library musl, such as Alpine.
+"""Lets tox run the tests on free-threaded Python, and with the C library musl, as on Alpine.
 
-The packages that carry servers have no wheels for musl, and no environment marker tells musl from
-glibc. On such a system they are left out, and the tests use the servers of the system.
+Some packages have no wheels there, and no environment marker tells these systems from the others.
+Those packages are left out, and the tests use the servers of the system.
 """
+
+import re
+import sysconfig
 
 from packaging.tags import platform_tags
 from tox.config.loader.memory import MemoryLoader
@@ -12,8 +15,17 @@ from tox.plugin import impl
 
 @impl
 def tox_add_env_config(env_conf: EnvConfigSet) -> None:
-    """Choose the dependencies of the environments ``py`` and ``py3NN`` on musl."""
-    runs_everyday_tests = env_conf.name.rstrip("0123456789") == "py"
-    if runs_everyday_tests and any(tag.startswith("musllinux") for tag in platform_tags()):
-        portable = MemoryLoader(extras=["etcd"], dependency_groups=["test-portable"])
-        env_conf.loaders.insert(0, portable)
+    """Choose the dependencies of the environments that would install the group ``test``."""
+    factor = env_conf.name.partition("-")[0]
+    if factor in ("py", "ci", "full"):  # these use the Python that runs tox
+        is_free_threaded = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
+    elif re.fullmatch(r"(py)?3[\d.]*t?", factor):
+        is_free_threaded = factor.endswith("t")
+    else:
+        return
+    if is_free_threaded:
+        loader = MemoryLoader(extras=["embedded"], dependency_groups=["test-free-threaded"])
+        env_conf.loaders.insert(0, loader)
+    elif any(tag.startswith("musllinux") for tag in platform_tags()):
+        loader = MemoryLoader(extras=["etcd"], dependency_groups=["test-portable"])
+        env_conf.loaders.insert(0, loader)

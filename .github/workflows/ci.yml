@@ -20,7 +20,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest]
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.14t", "3.15"]
         include:
           - { os: macos-latest, python: "3.12" }
           - { os: windows-latest, python: "3.12" }

@@ -17,10 +17,17 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          # The last one runs tox.
+          python-version: |
+            3.15
+            3.14t
+            3.14
+            3.13
+            3.12
+            3.11
       # For the servers that Ubuntu does not have.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      # The packages, the network namespaces and the chroot need root.
+      # The packages and the network namespaces need root.
       - run: sudo env "PATH=$PATH" CI=true .ci/run release

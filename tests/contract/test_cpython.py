@@ -7,6 +7,8 @@ import sys
 import threading
 import unittest
 import warnings
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -58,19 +60,37 @@ def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> N
     client._state.scheduler.start()
     _start_threads(client)
     make = lambda *a, **k: getattr(client, cls)(f"cpython/{next(_numbers)}", *a, **k)  # noqa: E731
-    hole = (
-        {"locktype": staticmethod(make), "semtype": staticmethod(make)}
-        if suite != "ConditionTests"
-        else {"condtype": staticmethod(lambda lock=None: threading.Condition(lock or make()))}
-    )
-    case = type(suite, (getattr(lock_tests, suite),), hole)
+    case = _fill_in(suite, make)
     tests = unittest.defaultTestLoader.loadTestsFromTestCase(case)
     assert tests.countTestCases() > 5
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)  # the suite drops held locks on purpose
         result = unittest.TextTestRunner(stream=sys.stderr, verbosity=2).run(tests)
-    assert result.wasSuccessful(), [*result.failures, *result.errors]
+    for test, traceback in [*result.failures, *result.errors]:
+        assert _threading_fails_too(suite, cls, test), traceback
     assert result.testsRun == tests.countTestCases()
+
+
+def _fill_in(suite: str, make: Callable[..., Any]) -> type[unittest.TestCase]:
+    """Return CPython's suite for the locks that ``make`` creates."""
+    hole = (
+        {"locktype": staticmethod(make), "semtype": staticmethod(make)}
+        if suite != "ConditionTests"
+        else {"condtype": staticmethod(lambda lock=None: threading.Condition(lock or make()))}
+    )
+    return type(suite, (getattr(lock_tests, suite),), hole)
+
+
+def _threading_fails_too(suite: str, cls: str, test: unittest.TestCase) -> bool:
+    """Return True if this Python's own lock fails the test.
+
+    That happens if ``.ci/python`` has taken the tests from a later release of Python.
+    """
+    case = _fill_in(suite, getattr(threading, "RLock" if cls == "FairLock" else cls))
+    method = test.id().split()[0].rpartition(".")[2]  # a subtest's parameters follow a space
+    result = unittest.TestResult()
+    case(method).run(result)
+    return not result.wasSuccessful()
 
 
 def _start_threads(client: fencedlock.Client) -> None:
