@@ -23,7 +23,6 @@ from tests.support.postgresql_programs import (
     at_exit,
     find_postgresql,
     give_to_server,
-    installed_programs,
     make_data,
     run,
     server_folder,
@@ -78,7 +77,7 @@ _numbers = itertools.count(1)
 
 def any_postgresql() -> str:
     """Return the kind of PostgreSQL to use when any will do: the one that comes with a wheel."""
-    return "postgresql18" if installed_programs("postgresql18") else "postgresql"
+    return "postgresql18"  # without its wheel, this kind uses the system's PostgreSQL
 
 
 def _url(port: int, database: str = "postgres") -> str:
