@@ -190,9 +190,7 @@ class Psycopg2(DBAPIStore):
     fence = PostgreSQLFence()
 
     def connect(self) -> Any:
-        import psycopg2
-
-        return psycopg2.connect(**self.database)  # type: ignore[call-overload]
+        return pytest.importorskip("psycopg2").connect(**self.database)
 
 
 class AsyncPsycopg(AsyncStore):
@@ -324,6 +322,7 @@ def sqlalchemy_url(kind: str, database: Database, driver: str) -> Any:
             database=database["database"],
             query={"unix_socket": database["unix_socket"]},
         )
+    pytest.importorskip(driver, exc_type=ImportError)
     return URL.create(
         f"postgresql+{driver}",
         database["user"],
