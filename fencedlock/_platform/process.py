@@ -179,6 +179,27 @@ def _all_thread_objects() -> list[threading.Thread]:
     return list(getattr(threading, "_dangling", ()))
 
 
+def _forget_sleeping_threads_in_children() -> bool:
+    """Have every fork clear CPython's table of sleeping threads. Return False if that fails.
+
+    Python 3.13 and newer keep such a table, and only ``os.fork`` clears it. A worker of uWSGI could
+    therefore hang or crash. :func:`reset_if_forked` would be too late, because the worker's own
+    threads may be in the table by then.
+
+    This is the adapter for CPython's private ``_PyParkingLot_AfterFork``.
+    """
+    if ctypes is None:
+        return False
+    try:
+        clear = ctypes.pythonapi["_PyParkingLot_AfterFork"]
+        libc = ctypes.CDLL(None)
+        if hasattr(libc, "__register_atfork"):  # glibc does not export pthread_atfork
+            return not libc["__register_atfork"](None, None, clear, None)
+        return not libc.pthread_atfork(None, None, clear)
+    except (AttributeError, OSError):
+        return False
+
+
 def _after_fork_in_child() -> None:
     initialized[0] = 0  # It is already 0 if the kernel has wiped the page.
     reinit_after_fork(_resetting)
@@ -187,3 +208,4 @@ def _after_fork_in_child() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork_in_child)
+    _forget_sleeping_threads_in_children()

@@ -55,6 +55,14 @@ def test_the_import_names_a_method_that_rlock_has_lost(missing: str) -> None:
         interrupts._check_private_methods(SimpleNamespace(**methods))
 
 
+@pytest.mark.skipif(
+    sys.version_info < (3, 13) or not process.CAN_FORK,
+    reason="only forks of Python 3.13 and newer need this",
+)
+def test_python_can_be_told_to_forget_sleeping_threads_after_a_fork() -> None:
+    assert process._forget_sleeping_threads_in_children()
+
+
 def test_the_objects_of_ended_threads_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     thread = run_in_thread(int)
     assert thread in process._all_thread_objects()
