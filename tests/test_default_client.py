@@ -50,6 +50,8 @@ def configure(server: RedisServer) -> Iterator[Configure]:
         return clients[-1]
 
     yield configure
+    if not clients:  # the test was skipped
+        return
     for client in [*clients, fencedlock.default_client()]:
         client.close()
 

@@ -20,6 +20,7 @@ import fencedlock
 from fencedlock._core import waiting
 from fencedlock._core.wording import for_several_processes, who
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.process import IS_FREE_THREADED
 from fencedlock._runtime import acquiring, blocking
 from fencedlock.fencing.memory import MonotonicFence
 from tests.support.any_server import SLOW_POSTGRESQL
@@ -224,6 +225,7 @@ def test_a_timeout_names_the_holder(
             )
 
 
+@pytest.mark.skipif(IS_FREE_THREADED, reason="the test pauses the process by keeping the GIL")
 def test_a_process_that_stood_still_says_so(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:

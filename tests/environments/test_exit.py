@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from fencedlock._platform.process import IS_FREE_THREADED
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from tests.environments.exiting import KINDS
 from tests.support.fixture_types import Connect, NewServer
@@ -95,6 +96,7 @@ def slow_threads(tmp_path: Path) -> str:
     return str(library)
 
 
+@pytest.mark.skipif(IS_FREE_THREADED, reason="the scenario needs a build of Python with the GIL")
 def test_an_exit_waits_for_a_thread_that_has_not_begun(
     slow_threads: str, server: RedisServer, command: Callable[..., Program], name: str
 ) -> None:
