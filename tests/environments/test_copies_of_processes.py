@@ -12,14 +12,18 @@ from pathlib import Path
 
 import pytest
 
+from fencedlock._platform.process import IS_FREE_THREADED
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.forks import FORKS
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer
 
-pytestmark = pytest.mark.skipif(
-    not hasattr(ctypes.PyDLL(None), "fork"), reason="this system has no fork()"
-)
+pytestmark = [
+    pytest.mark.skipif(not hasattr(ctypes.PyDLL(None), "fork"), reason="this system has no fork()"),
+    pytest.mark.skipif(
+        IS_FREE_THREADED, reason="the scenario needs a build of Python with the GIL"
+    ),
+]
 
 
 def finished(program: Program, server: LockServer, name: str) -> None:
