@@ -3,6 +3,9 @@
 A client stays with the database to which it first connected, and PostgreSQL neither copies nor
 drops a database that has connections. The default client is opened again at its next use.
 
+A test process that is not forked imports the project first, and switches to its test database
+afterwards. The clients are closed at that moment too.
+
 Django sends no signal at these moments, so its methods are wrapped. Its own runner and
 pytest-django both call them.
 """
@@ -33,7 +36,7 @@ def close_with_test_databases(client: Client) -> None:
 def _wrap_methods() -> None:
     from django.db.backends.base.creation import BaseDatabaseCreation
 
-    for name in ("create_test_db", "clone_test_db", "destroy_test_db"):
+    for name in ("create_test_db", "clone_test_db", "setup_worker_connection", "destroy_test_db"):
         setattr(BaseDatabaseCreation, name, _closing_first(getattr(BaseDatabaseCreation, name)))
 
 
