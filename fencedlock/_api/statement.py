@@ -246,6 +246,7 @@ def leave(
         if (is_unchanged and handle.hold() is hold) or (removed is None and entered is None):
             lock.release()  # an interrupt came before the release began
             is_done = True
+        _post_if_not_owned(watches, ours)
         if error is None or not isinstance(ours, FencedLockError):
             raise
         error.add_note(f"the release also failed: {ours}")
@@ -255,6 +256,17 @@ def leave(
             del watches[0]
     if hold is not None and hold.transaction is not None:
         raise_if_rolled_back(in_doubt([hold], error), error)
+
+
+def _post_if_not_owned(watches: list[Dropped], error: BaseException) -> None:
+    """Have the heartbeat release the level of a statement that another thread has entered.
+
+    Freeing the ``__exit__`` has the same effect, but free-threaded Python leaves that to the thread
+    that has created it, which may stay idle.
+    """
+    post = watches[0].__callback__ if watches else None
+    if post is not None and isinstance(error, NotOwnedError):
+        post(watches[0])
 
 
 def _has_detached(handle: Handle, entered: Hold | None, current: Hold | None) -> bool:

@@ -79,6 +79,29 @@ def test_a_guard_keeps_other_work_out() -> None:
         other.run(fence.guard(token).__enter__)
 
 
+@pytest.mark.parametrize("is_group", [False, True])
+def test_a_statement_that_ends_in_another_thread_is_released_while_its_thread_is_idle(
+    is_group: bool, client: fencedlock.Client, name: str
+) -> None:
+    lock = client.RLock(name)
+
+    def hold() -> Iterator[None]:
+        with fencedlock.MultiLock([lock]) if is_group else lock:
+            yield
+
+    steps = hold()
+    gc.disable()  # a collection would free the statement's objects in place of their thread
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(next, steps).result()
+            assert client.inspect(name).locked
+            with pytest.raises(fencedlock.NotOwnedError):
+                next(steps)
+            eventually(lambda: is_free(client, name))
+    finally:
+        gc.enable()
+
+
 @pytest.mark.parametrize("cls", ["RLock", "Lock", "async"])
 def test_requests_of_fastapi(cls: str, client: fencedlock.Client, name: str) -> None:
     fastapi, httpx = pytest.importorskip("fastapi"), pytest.importorskip("httpx")
