@@ -115,11 +115,13 @@ def test_a_lock_that_is_released_at_risk_is_safe(
 
 @pytest.mark.slow
 def test_no_interrupt_of_a_renewal_leaves_its_holder_without_word(
-    server: RedisServer, connect: Connect, name: str
+    server: RedisServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A signal handler raises at each place at which Python may run it."""
+    # The test waits for many renewals, but a short lease could expire on a busy machine.
+    monkeypatch.setattr("fencedlock._core.claims.Hold.next_renewal_seconds", lambda *_: 0.2)
     watch = Watch()
-    lock = connect(server.url, ttl=1, **watch.callbacks).RLock(name)
+    lock = connect(server.url, ttl=9, **watch.callbacks).RLock(name)
     with lock:
         (hold,) = handle_of(lock).settings.entry.holds.values()
         for number in range(1, 1000):

@@ -111,6 +111,7 @@ def test_two_threads_pass_the_lock_without_the_server(client: Client, name: str)
     assert tokens == list(range(tokens[0], tokens[0] + turns))
 
 
+@pytest.mark.usefixtures("_no_timers")  # a waiter that wakes between two holds ends the batch
 def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
     client: Client, connect: Connect, backend: LockServer, name: str
 ) -> None:

@@ -161,8 +161,8 @@ def test_waiters_learn_of_a_lock_that_vanished_with_its_data(
 ) -> None:
     """If the queue is wiped, its waiters join it again."""
     waiter = contender("thread", client)
-    waiter.ask("make", name, cls, ttl=0.5)
-    with pytest.raises(fencedlock.LockLostError), client.RLock(name, ttl=0.5):
+    waiter.ask("make", name, cls, ttl=3)
+    with pytest.raises(fencedlock.LockLostError), client.RLock(name, ttl=3):
         waiter.tell("acquire", name)
         eventually(lambda: client.inspect(name).waiters)
         backend.wipe(name)

@@ -220,8 +220,11 @@ class TestLatePackets:
         wire: Any,
         ctrl_c: Callable[[], None],
         name: str,
+        monkeypatch: pytest.MonkeyPatch,
     ) -> None:
         """Ctrl-C comes while the request is under way, so the withdrawal overtakes the request."""
+        # A slow withdrawal would continue in the background, and could come after the request.
+        monkeypatch.setattr("fencedlock._runtime.withdrawing.WITHDRAW_SECONDS", 60)
         lock = connect(wire.url, ttl=60).FairLock(name)
         with connect(wire.url, ttl=60).RLock("warm up"):
             pass

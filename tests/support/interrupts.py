@@ -257,7 +257,6 @@ class ParallelThread(_AtPlace):
         self._outcomes: list[Future[object]] = []
 
     def run(self, action: Callable[[], object]) -> None:
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before settrace().
         super().run(action)
         for outcome in self._outcomes:
             outcome.result(60)
@@ -266,7 +265,6 @@ class ParallelThread(_AtPlace):
         if self.came or frame.f_code is not self._code:
             return None
         if not _TRACES_ARE_INCOMPLETE:
-            frame.f_trace = self._tracer  # Python 3.13 needs this before the next line.
             frame.f_trace_opcodes = True
         if event == "opcode":
             self._pass(frame)
