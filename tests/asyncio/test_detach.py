@@ -120,6 +120,7 @@ def test_a_cancelled_detach_releases_the_lock(
     """Nobody has the secret then."""
     bound = client._state.entry(name).bound
     began, go_on = threading.Event(), threading.Event()
+    is_suspended = threading.Event()
     release = type(bound).release
 
     def slow(*arguments: Any) -> Any:
@@ -130,6 +131,8 @@ def test_a_cancelled_detach_releases_the_lock(
         if moment == "after":
             began.set()
             go_on.wait(60)
+        if moment == "during":
+            is_suspended.wait(60)  # otherwise detach() can end before the loop gets to cancel it
         return answer
 
     async def main() -> None:
@@ -141,6 +144,7 @@ def test_a_cancelled_detach_releases_the_lock(
                     task = asyncio.current_task()
                     assert task is not None
                     asyncio.get_running_loop().call_soon(task.cancel)
+                    asyncio.get_running_loop().call_soon(is_suspended.set)
                 await lock.detach(ttl=600)
 
         with monkeypatch.context() as patch:

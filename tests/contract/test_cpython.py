@@ -15,6 +15,7 @@ import pytest
 import fencedlock
 from fencedlock._core.capabilities import Feature
 from tests.support.any_server import contract_kinds_and
+from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import POSTGRESQL_KINDS
 from tests.support.servers import LockServer
@@ -27,6 +28,13 @@ except ImportError:
 needs_shared_locks = pytest.mark.needs(Feature.SHARED_LOCKS)
 
 _numbers = itertools.count(1)
+
+# This test expects the lock of a thread that has ended to stay held. We free such a lock at its
+# next renewal, which on etcd can be due after 50 ms.
+MAY_FAIL_ON_ETCD = ["test_locked_with_2threads"]
+if sys.version_info < (3, 13):
+    # grpcio calls threading.current_thread(), and Python keeps the result for a foreign thread.
+    MAY_FAIL_ON_ETCD.append("test_thread_leak")
 
 
 @pytest.fixture(params=[*contract_kinds_and(*POSTGRESQL_KINDS), "memory"])
@@ -67,7 +75,9 @@ def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> N
         warnings.simplefilter("ignore", ResourceWarning)  # the suite drops held locks on purpose
         result = unittest.TextTestRunner(stream=sys.stderr, verbosity=2).run(tests)
     for test, traceback in [*result.failures, *result.errors]:
-        assert _threading_fails_too(suite, cls, test), traceback
+        method = test.id().split()[0].rpartition(".")[2]  # a subtest's parameters follow a space
+        is_known = isinstance(backend, EtcdServer) and method in MAY_FAIL_ON_ETCD
+        assert is_known or _threading_fails_too(suite, cls, method), traceback
     assert result.testsRun == tests.countTestCases()
 
 
@@ -81,13 +91,12 @@ def _fill_in(suite: str, make: Callable[..., Any]) -> type[unittest.TestCase]:
     return type(suite, (getattr(lock_tests, suite),), hole)
 
 
-def _threading_fails_too(suite: str, cls: str, test: unittest.TestCase) -> bool:
+def _threading_fails_too(suite: str, cls: str, method: str) -> bool:
     """Return True if this Python's own lock fails the test.
 
     That happens if ``.ci/python`` has taken the tests from a later release of Python.
     """
     case = _fill_in(suite, getattr(threading, "RLock" if cls == "FairLock" else cls))
-    method = test.id().split()[0].rpartition(".")[2]  # a subtest's parameters follow a space
     result = unittest.TestResult()
     case(method).run(result)
     return not result.wasSuccessful()

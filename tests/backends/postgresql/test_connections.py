@@ -56,7 +56,8 @@ def test_a_thousand_waiters_share_three_connections(
     server = database.server
     # The holder uses the unix socket, so that only the client's connections are counted.
     holder = connect(database.url(host=str(server.socket_folder), application_name="holder"))
-    client = connect(database.url(durable="false"))
+    # A request that times out is cancelled through one more connection.
+    client = connect(database.url(durable="false"), socket_timeout=60, ttl=600)
     names = [str(number % locks) for number in range(CROWD)]
     statistics = client.statistics()
     others = ports_connected_to(server.port)
