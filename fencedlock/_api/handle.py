@@ -486,6 +486,12 @@ class Handle:
     def release_all_levels(self) -> Hold:
         """Release the caller's hold for ``Condition.wait``, and return it."""
         hold = self.own_hold("cannot release un-acquired lock")
+        if hold.owner is not self.owner():
+            raise ConfigurationError(
+                f"Condition.wait() can't release lock {self.name!r}, because a decorated generator "
+                "holds it: give the condition a lock with another name",
+                lock=self.name,
+            )
         release(self.settings_of(hold), hold)
         return hold
 
@@ -618,6 +624,14 @@ class ObjectOwned(Handle):
     _owner_class: type[HandleOwner] = HandleOwner
     _former: Mapping[Hold, HandleSettings] = {}
     """The settings for the superseded holds that were acquired through earlier clients."""
+    serves_stream: bool = False
+    """True if the lock is that of a decorated generator, and covers only its :attr:`borrower`."""
+    borrower: Owner | None = None
+    """The thread or task that is running the decorated code to which the hold belongs.
+
+    Only that thread or task changes it. It may clear the field directly, because a signal handler
+    could interrupt a call.
+    """
 
     def __init__(
         self, lock: object, spec: LockSpec, permit_request: PermitRequest | None = None
@@ -646,6 +660,44 @@ class ObjectOwned(Handle):
     def label(self, text: str) -> None:
         """Show this ASCII text to other processes, after the holder of each later claim."""
         self._owner.label(text)
+
+    # --- decorated functions and generators
+
+    def reserve_for_stream(self) -> None:
+        """Record that the lock belongs to one call of a decorated generator function."""
+        self.serves_stream = True
+
+    def outer_hold(self) -> Hold | None:
+        """Return the caller's hold of the same lock, which a nested call reuses.
+
+        Raises:
+            LockLostError: That hold was lost.
+        """
+        reset_if_forked()
+        settings = self.bind()
+        hold = settings.entry.holds.get(current_owner().id)
+        if hold is None or hold.state is _RELEASED or not settings.entry.is_callers(hold):
+            return None
+        raise_if_lost(settings.state, hold)
+        return hold
+
+    def lend(self) -> None:
+        """Let the caller reenter the hold, if there is one, until :meth:`take_back`."""
+        self.take_back()  # an interrupt may have prevented the last call
+        hold = self.hold()
+        if hold is not None:
+            self.borrower = current_owner()
+            hold.acquired_by(self.borrower)
+            if self.serves_stream:
+                hold.lend_to(self.borrower)
+
+    def take_back(self) -> None:
+        """Undo :meth:`lend`. Safe to repeat."""
+        if self.borrower is not None:
+            self.latest_hold().take_back_from(self.borrower)
+            self.borrower = None
+
+    # --- acquiring and releasing
 
     def hold(self) -> Hold | None:
         current = super().hold()

@@ -15,8 +15,9 @@ from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.nesting import enclose
-from fencedlock._runtime.owners import Dropped
+from fencedlock._runtime.loss import raise_if_lost
+from fencedlock._runtime.nesting import enclose, enclosing_holds
+from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
 
@@ -38,11 +39,6 @@ class PermitHandle(ObjectOwned):
     """
 
     _is_acquiring = False
-    serves_call: bool = False
-    """True for the permit of a running call of a ``@limited`` function, which sets it.
-
-    A nested call may run under such a permit, but not under others, which may be passed on.
-    """
 
     def acquire_once(
         self, blocking: bool, timeout: float | timedelta, cancel: Cancellation | None
@@ -67,6 +63,20 @@ class PermitHandle(ObjectOwned):
     def end_acquiring(self) -> None:
         """Record that the ``acquire`` of a task has ended."""
         self._is_acquiring = False
+
+    def outer_hold(self) -> Hold | None:
+        """Return the permit of the ``@limited`` code that the caller is running, if there is one.
+
+        A nested call may run under such a permit, but not under others, which may be passed on.
+        """
+        settings = self.settings
+        for hold in enclosing_holds(self.name):
+            outer = hold.handle()
+            is_callers = isinstance(outer, PermitHandle) and outer.borrower is current_owner()
+            if is_callers and hold.bound is settings.entry.bound:
+                raise_if_lost(settings.state, hold)
+                return hold
+        return super().outer_hold()
 
     def enter_thread(self, hold: Hold, statement: Dropped | None) -> FencingToken:
         enclose(hold)

@@ -26,6 +26,7 @@ from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, ReleaseResponse, Waiting
 from fencedlock._core.shared_locks import WRITE, Allocation, PermitRequest
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.greenlets import current_greenlet_id
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._token import FencingToken, slot_name
@@ -514,8 +515,8 @@ class Hold:
       ``STATE_MUTEX``. The claimant first removes an earlier hold of its owner that has ended.
     - ``token``, ``server_token``, ``claim_id``, ``first_of_batch``, and the first values of
       ``deadline`` and ``unconfirmed``: by the claimant, before any other thread knows the hold.
-    - ``renew_until``, ``acquirer``, ``release_deadline``, ``is_detached``: by the thread
-      that is acting as the owner, without a mutex.
+    - ``renew_until``, ``acquirer``, ``greenlet_id``, ``release_deadline``, ``is_detached``: by
+      the thread that is acting as the owner, without a mutex.
     - ``successor``, ``closed_until``, ``is_settled``: by the thread that ends the hold.
 
     Code that has caught an interrupt changes ``state`` or ``levels`` itself, because a second
@@ -571,6 +572,8 @@ class Hold:
     # --- the release
     acquirer: Owner | None = None
     """The thread or task that acquired the hold, if the owner is a handle."""
+    greenlet_id: int = 0
+    """While the hold is lent to a thread that has greenlets, the one that may use the hold."""
     is_settled: bool = False
     """True if the release needs no further request, because the hold was passed to an heir, or
     because a signal handler has completed the release.
@@ -659,6 +662,17 @@ class Hold:
     def acquired_by(self, caller: Owner) -> None:
         """Record the thread or task that uses a hold which belongs to a handle."""
         self.acquirer = caller
+
+    def lend_to(self, borrower: Owner) -> None:
+        """Let the reentrant locks of a thread or task find this hold, which belongs to a handle."""
+        self.greenlet_id = current_greenlet_id() if borrower.kind == "thread" else 0
+        self.siblings.setdefault(borrower.id, self)
+
+    def take_back_from(self, borrower: Owner) -> None:
+        """Undo :meth:`lend_to`. Safe to repeat."""
+        if self.siblings.get(borrower.id) is self:
+            del self.siblings[borrower.id]
+        self.greenlet_id = 0
 
     def limit(self, max_hold_seconds: float, now: float, first_renewal_seconds: float) -> None:
         """Stop the renewals early enough for the lease to end ``max_hold_seconds`` from now.

@@ -78,3 +78,9 @@ def call_without_blocking_eventlet(call: Callable[[], _T]) -> _T:
     if errors:
         raise errors.pop()
     return results.pop()
+
+
+def current_greenlet_id() -> int:
+    """Return the id of the running greenlet, or 0 if the program does not use greenlets."""
+    getcurrent = getattr(sys.modules.get("greenlet"), "getcurrent", None)
+    return 0 if getcurrent is None else id(getcurrent())

@@ -23,6 +23,7 @@ from fencedlock._core.responses import ClaimResponse
 from fencedlock._core.shared_locks import Allocation, Limit
 from fencedlock._core.waiting import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.greenlets import current_greenlet_id
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.liveness import identity
 from fencedlock._platform.process import initialized
@@ -246,7 +247,7 @@ class ClientState:
     def active_holds(self) -> list[Hold]:
         """Return the holds that are neither lost nor released. Takes no mutex."""
         entries = [reference() for reference in self.entries.valuerefs()]
-        holds = [hold for each in entries if each is not None for hold in list(each.holds.values())]
+        holds = [hold for each in entries if each is not None for hold in each.distinct_holds()]
         return [hold for hold in holds if hold.is_active()]
 
     def enable_statistics(self, groups: tuple[str, ...]) -> Recorder:
@@ -454,7 +455,8 @@ class LockEntry:
         self.holds: dict[int, Hold] = {}
         """The holds by the id of their owner. Each hold adds and removes itself.
 
-        An exclusive lock has more than one entry only while a lost hold has not been released.
+        An exclusive lock has more than one entry only while a lost hold has not been released, or
+        while the hold of a decorated generator is also listed under the id of its borrower.
         """
         self.entered: ContextVar[tuple[str, int]] = _take_variable()
         """The claim id and the depth of the hold that the calling context has entered last.
@@ -467,6 +469,10 @@ class LockEntry:
         """Forget all holds, and use the client's new backend."""
         self.holds = {}
         self.bound = self.state.backend.bind_lock(self.name)
+
+    def distinct_holds(self) -> list[Hold]:
+        """Return each hold once, even if it is lent."""
+        return [hold for owner_id, hold in self.holds.copy().items() if hold.owner.id == owner_id]
 
     def recent_info(self, timeout_seconds: float) -> LockInfo | None:
         """Return the holders and the waiters, or None if the server does not respond in time."""
@@ -491,7 +497,8 @@ class LockEntry:
     def is_callers(self, hold: Hold) -> bool:
         """Return False if the calling thread has this hold, but on behalf of another context."""
         if hold.claim.owner.kind != "thread":
-            return True
+            is_lent_here = hold.greenlet_id and hold.acquirer is current_owner()
+            return not is_lent_here or hold.greenlet_id == current_greenlet_id()
         claim_id, depth = self.entered.get()
         if claim_id == hold.claim.id and depth >= hold.depth:
             return True
@@ -528,4 +535,4 @@ def _take_variable() -> ContextVar[tuple[str, int]]:
 def holds_named(name: str) -> list[tuple[LockEntry, Hold]]:
     """Return the holds of this name in all clients of the process, each with its entry."""
     entries = [entry for state in all_states for entry in state.entries_of(name)]
-    return [(entry, hold) for entry in entries for hold in list(entry.holds.values())]
+    return [(entry, hold) for entry in entries for hold in entry.distinct_holds()]

@@ -55,7 +55,7 @@ def _competing_holds(entry: LockEntry, claim: Claim) -> list[Hold]:
     if claim.shared.request.permits > 0 and not entry.state.sessions:
         return []  # any thread may release a thread's permit, and there may be thousands
     entries = entry.state.entries_of(entry.name)
-    holds = [hold for each in entries for hold in list(each.holds.values())]
+    holds = [hold for each in entries for hold in each.distinct_holds()]
     return [hold for hold in holds if hold.owner is not claim.owner]  # a writer may also read
 
 

@@ -25,6 +25,8 @@ def fenced(
     If the lock is still busy after ``timeout``, the response has status 423. If the lock server is
     unavailable, the response has status 503. Both responses have a ``Retry-After`` header.
 
+    The lock does not cover the body of a streaming response. See :ref:`streaming-response`.
+
     Args:
         name: The name of the lock, or a dependency function that returns the name. The function
             gets its parameters after FastAPI has parsed them. With an ``int`` parameter,

@@ -111,7 +111,8 @@ def test_a_function_may_return_what_runs_later(client: fencedlock.Client, name: 
     def squares() -> Any:
         return (number**2 for number in range(3))
 
-    assert list(squares()) == [0, 1, 4]
+    with pytest.warns(RuntimeWarning, match="returned a stream"):
+        assert list(squares()) == [0, 1, 4]
 
 
 def test_a_call_holds_the_lock_that_its_arguments_name(
@@ -242,7 +243,7 @@ def test_wrong_arguments_are_refused_at_once(arguments: dict[str, Any], words: s
 def test_functions_that_would_run_without_the_lock_are_refused() -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="is a generator"):
 
-        @exclusive("x")
+        @fencedlock.requires("x")
         def generate() -> Any:
             yield
 

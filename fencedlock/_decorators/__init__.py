@@ -5,46 +5,52 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import nullcontext
 from datetime import timedelta
 from importlib import import_module
 from typing import (
     Any,
     Literal,
+    NamedTuple,
     ParamSpec,
     Protocol,
     TypedDict,
-    TypeGuard,
     TypeVar,
     Unpack,
+    cast,
     overload,
 )
 
+from fencedlock._api import locks
 from fencedlock._api.arguments import checked_count, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.client import Client
-from fencedlock._api.handle import handle_of
-from fencedlock._api.locks import FairLock
-from fencedlock._api.permits import MAX_VALUE, PermitHandle
+from fencedlock._api.handle import ObjectOwned, handle_of
+from fencedlock._api.permits import MAX_VALUE, BasePermit
 from fencedlock._api.required_features import RequiredFeature
 from fencedlock._api.semaphore import Permit, Semaphore
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep, in_seconds
+from fencedlock._core.claims import Hold
+from fencedlock._core.owners import Owner
+from fencedlock._decorators.results import StreamCheck, raise_if_unfinished
+from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._runtime.loss import raise_if_lost
-from fencedlock._runtime.nesting import enclosing_holds
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+_Stream = TypeVar("_Stream", bound=Iterator[Any] | AsyncIterator[Any])
 
 _BUSY = ("wait", "skip", "retry")
 _AT_LEAST = "@exclusive(at_least=...)"
+_CHECK = "_fencedlock_stream_check"
 
 
 class LimitOptions(TypedDict, total=False):
@@ -63,12 +69,15 @@ class Options(LimitOptions, total=False):
 
 
 class Skipping(Protocol):
-    """A decorator after which a function may return None."""
+    """A decorator after which a function may return None, and a generator may be empty."""
 
     @overload
     def __call__(  # type: ignore[overload-overlap,unused-ignore]
         self, function: Callable[_P, Coroutine[Any, Any, _R]], /
     ) -> Callable[_P, Coroutine[Any, Any, _R | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[_P, _Stream], /) -> Callable[_P, _Stream]: ...
 
     @overload
     def __call__(self, function: Callable[_P, _R], /) -> Callable[_P, _R | None]: ...
@@ -103,6 +112,10 @@ def exclusive(
     Losing the :term:`lease` does not interrupt the function. The call raises :class:`LockLostError`
     after the function returns.
 
+    A generator or an asynchronous generator holds the lock from the request for its first item
+    until it is exhausted, closed or garbage-collected. Any thread or task may advance it. If the
+    lease is lost, the request for the next item raises the error. See :doc:`/howto/streams`.
+
     Args:
         name: The name of the lock. A parameter name in braces, as in ``"reports/{day}"``, is
             replaced with that argument of each call.
@@ -111,7 +124,7 @@ def exclusive(
 
             - ``"wait"`` raises :class:`AcquireTimeoutError`. To raise it without waiting, pass
               ``timeout=0``.
-            - ``"skip"`` returns None without running the function.
+            - ``"skip"`` returns None without running the function. A generator yields nothing.
             - ``"retry"`` retries the current Celery task, using the task's retry settings. Outside
               a Celery task, it raises :class:`AcquireTimeoutError`.
 
@@ -129,11 +142,15 @@ def exclusive(
             no limit.
 
     Returns:
-        A decorator for a function, a method or an ``async def`` function.
+        A decorator for a function, a method or a generator function, with or without ``async``.
+
+    Warns:
+        RuntimeWarning: The decorated function has returned an iterator or a streaming response,
+            which is read after the release. Each function causes this warning only once.
 
     Raises:
-        ConfigurationError: An argument is invalid, ``name`` refers to a parameter that the function
-            does not have, or the function is a generator.
+        ConfigurationError: An argument is invalid, or ``name`` refers to a parameter that the
+            function does not have.
         ConfigurationError: ``at_least`` is used with a quorum of Redis servers. If the client is
             not known yet, the error is :ref:`raised later <quorum-limitations>`.
         ConfigurationError: Raised by a call of the decorated function, if another decorator, below
@@ -156,8 +173,8 @@ def exclusive(
         "at_least_seconds": at_least_seconds,
     }
 
-    def make(name: str, is_async: bool) -> Any:
-        return (_task_lock() if is_async else _ThreadLock)(name, **settings)
+    def make(name: str, shape: _Shape) -> Any:
+        return _lock_class(shape)(name, **settings)
 
     if at_least_seconds:
         _declare(RequiredFeature(Feature.KEEP, _AT_LEAST, name), client, make)
@@ -194,6 +211,9 @@ def limited(
 
     Each call holds one :term:`permit` of a :class:`Semaphore` while the function runs.
 
+    A generator or an asynchronous generator holds its permit from the request for its first item
+    until it is exhausted, closed or garbage-collected. See :doc:`/howto/streams`.
+
     A nested call in the same thread or task reuses the permit of the outer call. A nested call in
     another thread or task needs its own permit. This can deadlock: outer calls may hold all the
     permits while each waits for a nested call that needs one more. The calls then wait until
@@ -215,11 +235,15 @@ def limited(
             no limit.
 
     Returns:
-        A decorator for a function, a method or an ``async def`` function.
+        A decorator for a function, a method or a generator function, with or without ``async``.
+
+    Warns:
+        RuntimeWarning: The decorated function has returned an iterator or a streaming response,
+            which is read after the release. Each function causes this warning only once.
 
     Raises:
-        ConfigurationError: An argument is invalid, ``name`` refers to a parameter that the function
-            does not have, or the function is a generator.
+        ConfigurationError: An argument is invalid, or ``name`` refers to a parameter that the
+            function does not have.
         ConfigurationError: The client uses a quorum of Redis servers. If the client is not known
             yet, the error is :ref:`raised later <quorum-limitations>`.
         ConfigurationError: Raised by a call of the decorated function, if another decorator, below
@@ -236,19 +260,11 @@ def limited(
     raise_if_no_name(name, "limited")
     checked_count("value", value, 0, MAX_VALUE)
 
-    def make(name: str, is_async: bool) -> Any:
-        cls = import_module("fencedlock.asyncio").Semaphore if is_async else Semaphore
+    def make(name: str, shape: _Shape) -> Any:
+        cls = import_module("fencedlock.asyncio").Semaphore if shape.is_async else Semaphore
         permit = cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
-        handle = handle_of(permit)
-        for hold in enclosing_holds(name):
-            outer = hold.handle()
-            serves_call = isinstance(outer, PermitHandle) and outer.serves_call
-            is_callers = serves_call and hold.acquirer is current_owner()
-            if is_callers and hold.bound is handle.settings.entry.bound:
-                raise_if_lost(handle.settings.state, hold)
-                return _SharedPermit()
-        handle.serves_call = True
-        return permit
+        is_nested_call = not shape.is_generator and handle_of(permit).outer_hold() is not None
+        return _SharedPermit() if is_nested_call else permit
 
     _declare(RequiredFeature(Feature.SHARED_LOCKS, "semaphores", name), client, make)
     return _decorator(name, make, busy, timeout)
@@ -267,56 +283,114 @@ class _SharedPermit(nullcontext[None]):
         return self
 
 
-def _decorator(  # noqa: C901 - it contains both wrappers
-    name: str, make: Callable[[str, bool], Any], busy: str, timeout: float | timedelta | None
-) -> Any:
-    """Return a decorator that runs each call under the handle that ``make`` returns."""
-    timeout_seconds = _checked_timeout(busy, timeout)
+class _Shape(NamedTuple):
+    """What kind of function is decorated."""
 
-    def decorate(function: Callable[_P, _R]) -> Callable[_P, _R]:
+    is_async: bool
+    is_generator: bool
+
+
+def _shape_of(function: Callable[..., object]) -> _Shape:
+    """Return the shape of a function, or of the ``__call__`` method of an object."""
+    both = (function, type(function).__call__)
+    if any(map(inspect.isasyncgenfunction, both)):
+        return _Shape(is_async=True, is_generator=True)
+    return _Shape(
+        is_async=any(map(inspect.iscoroutinefunction, both)),
+        is_generator=any(map(inspect.isgeneratorfunction, both)),
+    )
+
+
+def _decorator(
+    name: str, make: Callable[[str, _Shape], Any], busy: str, timeout: float | timedelta | None
+) -> Any:
+    """Return a decorator that runs each call under the lock that ``make`` returns."""
+    timeout_seconds = _checked_timeout(busy, timeout)
+    skips = functools.partial(_skips, busy)
+
+    def decorate(function: Any) -> Any:
         if isinstance(function, (staticmethod, classmethod)):
             return type(function)(decorate(function.__func__))
-        raise_if_generator(function, "acquire the lock")
         name_of = template(name, function)
-        if is_coroutine_function(function):
+        shape = _shape_of(function)
 
-            @functools.wraps(function)
-            async def await_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
-                lock = make(name_of(*args, **kwargs), True)
-                has_begun = False
-                try:
-                    async with lock if timeout_seconds is None else lock.within(timeout_seconds):
-                        has_begun = True
-                        _function_begins(lock)
-                        return await function(*args, **kwargs)
-                except AcquireTimeoutError as error:
-                    if has_begun or not _skips(busy, error):
-                        raise
-                    return None
+        def new_lock(*args: Any, **kwargs: Any) -> Any:
+            return make(name_of(*args, **kwargs), shape)
 
-            return await_alone  # type: ignore[return-value]
-
-        @functools.wraps(function)
-        def call_alone(*args: _P.args, **kwargs: _P.kwargs) -> Any:
-            lock = make(name_of(*args, **kwargs), False)
-            permit = handle_of(lock) if isinstance(lock, Permit) else None
-            has_begun = False
-            try:
-                with lock if timeout_seconds is None else lock.within(timeout_seconds):
-                    has_begun = True
-                    _function_begins(lock)
-                    return _raise_if_unfinished(function, function(*args, **kwargs))
-            except AcquireTimeoutError as error:
-                if has_begun or not _skips(busy, error):
-                    raise
-                return None
-            finally:
-                if permit is not None:  # after an interrupt, the heartbeat is about to release it
-                    permit.serves_call = False
-
-        return call_alone
+        if shape.is_generator:
+            wrap_stream = wrap_async_generator if shape.is_async else wrap_generator
+            return wrap_stream(function, new_lock, timeout_seconds, skips)
+        # Stacked decorators share one check, so that the function gets one warning.
+        check = getattr(function, "__dict__", {}).get(_CHECK) or StreamCheck(function, name)
+        wrap = _wrap_coroutine if shape.is_async else _wrap_function
+        wrapper = wrap(function, new_lock, timeout_seconds, skips, check)
+        setattr(wrapper, _CHECK, check)
+        return wrapper
 
     return decorate
+
+
+def _wrap_function(
+    function: Callable[..., Any],
+    new_lock: Callable[..., Any],
+    timeout_seconds: float | None,
+    skips: Callable[[AcquireTimeoutError], bool],
+    warn_of_stream: StreamCheck,
+) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def call_alone(*args: Any, **kwargs: Any) -> Any:
+        lock = new_lock(*args, **kwargs)
+        permit = handle_of(lock) if isinstance(lock, Permit) else None
+        has_begun = False
+        try:
+            with lock if timeout_seconds is None else lock.within(timeout_seconds):
+                has_begun = True
+                _lend_if_permit(lock)
+                result = function(*args, **kwargs)
+                raise_if_unfinished(function, result)
+        except AcquireTimeoutError as error:
+            if has_begun or not skips(error):
+                raise
+            return None
+        finally:
+            if permit is not None:  # after an interrupt, the heartbeat is about to release it
+                permit.borrower = None
+        warn_of_stream(result)
+        return result
+
+    return call_alone
+
+
+def _wrap_coroutine(
+    function: Callable[..., Any],
+    new_lock: Callable[..., Any],
+    timeout_seconds: float | None,
+    skips: Callable[[AcquireTimeoutError], bool],
+    warn_of_stream: StreamCheck,
+) -> Callable[..., Any]:
+    @functools.wraps(function)
+    async def await_alone(*args: Any, **kwargs: Any) -> Any:
+        lock = new_lock(*args, **kwargs)
+        has_begun = False
+        try:
+            async with lock if timeout_seconds is None else lock.within(timeout_seconds):
+                has_begun = True
+                _lend_if_permit(lock)
+                result = await function(*args, **kwargs)
+        except AcquireTimeoutError as error:
+            if has_begun or not skips(error):
+                raise
+            return None
+        warn_of_stream(result)
+        return result
+
+    return await_alone
+
+
+def _lend_if_permit(lock: object) -> None:
+    """Let the nested calls of a ``@limited`` function run under its permit."""
+    if isinstance(lock, BasePermit):
+        handle_of(lock).lend()
 
 
 def _skips(busy: str, error: AcquireTimeoutError) -> bool:
@@ -325,23 +399,6 @@ def _skips(busy: str, error: AcquireTimeoutError) -> bool:
     if task:
         raise task.retry(exc=error)
     return busy == "skip"
-
-
-def _raise_if_unfinished(function: Callable[..., Any], result: Any) -> Any:
-    """Return the result of a call, or raise ConfigurationError if the body has not run yet."""
-    # What contextlib.contextmanager has made of a generator returns an object that has it.
-    body = getattr(result, "gen", None) if type(result).__module__ == "contextlib" else result
-    code = getattr(body, "gi_code", None) or getattr(body, "ag_code", None)
-    is_own = code is not None and code is getattr(inspect.unwrap(function), "__code__", None)
-    if not (is_own or inspect.iscoroutine(body)):
-        return result
-    if inspect.iscoroutine(body) or inspect.isgenerator(body):
-        body.close()
-    raise ConfigurationError(
-        f"{getattr(function, '__qualname__', function)} returned a generator or coroutine, whose "
-        "code would run without the lock. Put @exclusive directly above the def, below any other "
-        "decorators"
-    )
 
 
 def _checked_timeout(busy: str, timeout: float | timedelta | None) -> float | None:
@@ -363,49 +420,28 @@ def _checked_timeout(busy: str, timeout: float | timedelta | None) -> float | No
 
 
 class _Kept(BaseLock):
-    """A lock that stays unavailable for ``at_least`` seconds, even if it is released earlier.
-
-    Only the holder sets ``_keep_until``, so the lock itself guards it.
-    """
+    """A lock that stays unavailable for ``at_least`` seconds, even if it is released earlier."""
 
     def __init__(self, name: str, *, at_least_seconds: float = 0.0, **settings: Any) -> None:
         super().__init__(name, **settings)
         if at_least_seconds:
             self._handle.require(Feature.KEEP, _AT_LEAST)
         self._at_least_seconds = at_least_seconds
-        self._keep_until = 0.0
 
-    def function_begins(self) -> None:
-        """Record the time from which ``at_least`` counts."""
-        self._keep_until = now_seconds() + self._at_least_seconds
-
-    def _keep_seconds(self, keep: float | timedelta) -> float | timedelta:
-        """Return the ``keep`` for a release that was called with this value."""
-        left = self._keep_until - now_seconds()
-        return left if left > 0 and self.depth == 1 else keep
-
-
-def _function_begins(lock: object) -> None:
-    if isinstance(lock, _Kept):
-        lock.function_begins()
-
-
-class _ThreadLock(_Kept, FairLock):
-    def release(self, *, keep: float | timedelta = 0.0) -> None:
-        super().release(keep=self._keep_seconds(keep))
+    def release(self, *, keep: float | timedelta = 0.0) -> Any:
+        """Call the ``release`` of the lock class with which :func:`_lock_class` combines this."""
+        hold = self._handle.hold() if self._at_least_seconds else None
+        if hold is not None and hold.depth == 1:
+            keep = max(0.0, hold.granted_at + self._at_least_seconds - now_seconds()) or keep
+        return super().release(keep=keep)  # type: ignore[misc]
 
 
 @functools.cache
-def _task_lock() -> type[_Kept]:
-    """Return the class of the locks of coroutine functions. Few programs have them."""
-    from fencedlock.asyncio import FairLock as FairTaskLock
-    from fencedlock.asyncio._operations import Release
-
-    class TaskLock(_Kept, FairTaskLock):
-        def release(self, *, keep: float | timedelta = 0.0) -> Release:
-            return super().release(keep=self._keep_seconds(keep))
-
-    return TaskLock
+def _lock_class(shape: _Shape) -> type[_Kept]:
+    """Return the class of the locks of ``@exclusive``. Only async functions import asyncio."""
+    module = import_module("fencedlock.asyncio") if shape.is_async else locks
+    base = module.Lock if shape.is_generator else module.FairLock
+    return type(base.__name__, (_Kept, base), {})
 
 
 def assert_held(name: str) -> FencingToken:
@@ -418,6 +454,8 @@ def assert_held(name: str) -> FencingToken:
     - The thread that runs the current task's event loop holds the lock.
     - Any :class:`Lock` object in this process holds the lock, because a ``Lock`` does not belong to
       a particular thread.
+    - The caller runs inside a generator that holds the lock through :func:`exclusive` or
+      :func:`limited`.
 
     Args:
         name: The name of the lock.
@@ -437,7 +475,7 @@ def assert_held(name: str) -> FencingToken:
     reset_if_forked()
     owner = current_owner()
     lost: LockLostError | None = None
-    holds = holds_named(name)
+    holds = [each for each in holds_named(name) if not _is_of_other_stream(each[1], owner)]
     # Whoever has lost its own hold must not get the token of another handle.
     own = [each for each in holds if (each[1].acquirer or each[1].owner) is owner]
     for entry, hold in own or [each for each in holds if each[1].permits < 1]:
@@ -461,6 +499,14 @@ def assert_held(name: str) -> FencingToken:
         "lock first",
         lock=name,
     )
+
+
+def _is_of_other_stream(hold: Hold, caller: Owner) -> bool:
+    """Return True if the hold belongs to a decorated generator that the caller is not running."""
+    handle = hold.handle()
+    if not (isinstance(handle, ObjectOwned) and handle.serves_stream):
+        return False
+    return handle.borrower not in (caller, caller.thread)
 
 
 def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
@@ -501,14 +547,20 @@ def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
     def decorate(function: Callable[_P, _R]) -> Callable[_P, _R]:
         if isinstance(function, (staticmethod, classmethod)):
             return type(function)(decorate(function.__func__))
-        raise_if_generator(function, "call assert_held()")
+        shape = _shape_of(function)
+        if shape.is_generator:
+            raise ConfigurationError(
+                f"{getattr(function, '__qualname__', function)} is a generator, which @requires "
+                "does not support. Remove the decorator, and call assert_held() inside the "
+                "generator"
+            )
         name_of = template(name, function)
-        if is_coroutine_function(function):
+        if shape.is_async:
 
             @functools.wraps(function)
             async def check_and_await(*args: _P.args, **kwargs: _P.kwargs) -> Any:
                 assert_held(name_of(*args, **kwargs))
-                return await function(*args, **kwargs)
+                return await cast("Awaitable[Any]", function(*args, **kwargs))
 
             return check_and_await  # type: ignore[return-value]
 
@@ -527,24 +579,6 @@ def raise_if_no_name(name: object, decorator: str) -> None:
     if not isinstance(name, str):
         raise ConfigurationError(
             f"@{decorator} needs the name of a lock, as in @{decorator}('orders/{{id}}')"
-        )
-
-
-def is_coroutine_function(
-    function: Callable[..., object],
-) -> TypeGuard[Callable[..., Awaitable[Any]]]:
-    """Return True if a call returns a coroutine, also if the function is an object."""
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
-        getattr(function, "__call__", None)  # noqa: B004 - this is not to find out if it is callable
-    )
-
-
-def raise_if_generator(function: Callable[..., object], advice: str) -> None:
-    """Raise ConfigurationError, with this advice, if a decorator got a generator function."""
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise ConfigurationError(
-            f"{function.__qualname__} is a generator, which this decorator does not support. "
-            f"Remove the decorator, and {advice} inside the generator"
         )
 
 

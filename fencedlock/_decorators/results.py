@@ -1,0 +1,97 @@
+"""Detects a decorated function whose work goes on after its lock has been released."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+from fencedlock.errors import ConfigurationError
+
+_NO_STREAMS = ("__len__", "__getitem__", "read", "fetchall")
+"""The methods that identify collections, query sets, files and database cursors."""
+
+_REMEDY = "'yield from stream'"
+_ASYNC_REMEDY = "'async for item in stream: yield item'"
+
+
+def raise_if_unfinished(function: Callable[..., object], result: object) -> None:
+    """Raise ConfigurationError if the result of a call shows that the body has not run yet."""
+    # What contextlib.contextmanager has made of a generator returns an object that has it.
+    body = getattr(result, "gen", None) if type(result).__module__ == "contextlib" else result
+    code = getattr(body, "gi_code", None) or getattr(body, "ag_code", None)
+    is_own = code is not None and code is getattr(inspect.unwrap(function), "__code__", None)
+    if not (is_own or inspect.iscoroutine(body)):
+        return
+    if inspect.iscoroutine(body) or inspect.isgenerator(body):
+        body.close()
+    raise ConfigurationError(
+        f"{_name_of(function)} returned a generator or coroutine, whose code would run without "
+        "the lock. Put @exclusive or @limited directly above the def, below any other decorators"
+    )
+
+
+class StreamCheck:
+    """Warns the first time that a function returns a stream. Any thread may call it."""
+
+    def __init__(self, function: Callable[..., object], lock_name: str) -> None:
+        self._function_name = _name_of(function)
+        self._lock_name = lock_name
+        self._unused = [True]
+        """Has an item until the warning is issued. Only one thread can remove that item."""
+
+    def __call__(self, result: object) -> None:
+        """Check the result of a call. The caller must be the wrapper of the function."""
+        remedy = _remedy_for(result) if self._unused and result is not None else None
+        if remedy is None:
+            return
+        try:
+            self._unused.pop()
+        except IndexError:
+            return
+        warnings.warn(
+            f"{self._function_name} returned a stream ({type(result).__name__}), but lock "
+            f"{self._lock_name!r} is released before the stream is read. To hold the lock until "
+            f"the stream ends, {remedy}",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+
+
+def _remedy_for(result: object) -> str | None:
+    """Return what to do about a result that is a stream, or None for any other result.
+
+    This looks at the class, because reading an attribute of a lazy object can start a query.
+    """
+    cls = type(result)
+    if _is_streaming_response(result):
+        return "decorate the generator function that produces the body of the response instead"
+    is_async = _defines(cls, "__aiter__")
+    if not (is_async or _defines(cls, "__next__")):
+        return None
+    if any(_defines(cls, method) for method in _NO_STREAMS):
+        return None
+    return f"replace 'return stream' with {_ASYNC_REMEDY if is_async else _REMEDY}"
+
+
+def _is_streaming_response(result: Any) -> bool:
+    """Return True for a response of Starlette, Django or Flask whose body is produced later."""
+    cls = type(result)
+    if _defines(cls, "streaming_content"):
+        return getattr(result, "file_to_stream", None) is None
+    if _defines(cls, "is_streamed"):
+        return inspect.isgenerator(getattr(result, "response", None))
+    return _defines(cls, "stream_response")
+
+
+def _defines(cls: type, name: str) -> bool:
+    # hasattr() would ask the metaclass too, which may claim to have every attribute.
+    for base in cls.__mro__:  # noqa: SIM110 - a generator would double the cost for each call
+        if name in base.__dict__:
+            return True
+    return False
+
+
+def _name_of(function: Callable[..., object]) -> str:
+    return getattr(function, "__qualname__", None) or type(function).__qualname__
