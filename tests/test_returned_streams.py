@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any
 from unittest import mock
 
@@ -53,6 +53,8 @@ def call(request: pytest.FixtureRequest, connect: Connect, name: str) -> Call:
     [
         (lambda: (each for each in "ab"), "yield from stream"),
         (lambda: map(str, "ab"), "yield from stream"),
+        (lambda: (map(str, "ab"), 200), "yield from stream"),
+        (type("MessageStreamManager", (ExitStack,), {}), "with its context manager"),
         (chunks, "async for item in stream"),
         (ModelStream, "async for item in stream"),
         (lambda: pytest.importorskip("flask").Response(each for each in "ab"), "of the response"),
@@ -61,7 +63,16 @@ def call(request: pytest.FixtureRequest, connect: Connect, name: str) -> Call:
             "of the response",
         ),
     ],
-    ids=["generator", "iterator", "async generator", "async iterable", "flask", "starlette"],
+    ids=[
+        "generator",
+        "iterator",
+        "tuple",
+        "manager",
+        "async generator",
+        "async iterable",
+        "flask",
+        "starlette",
+    ],
 )
 def test_a_stream_causes_one_warning(call: Call, make: Callable[[], Any], remedy: str) -> None:
     stream = make()

@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from datetime import timedelta
 from importlib import import_module
 from typing import (
+    IO,
     Any,
     Literal,
     NamedTuple,
@@ -46,6 +47,7 @@ from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostE
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+_File = TypeVar("_File", bound=IO[Any])
 _Stream = TypeVar("_Stream", bound=Iterator[Any] | AsyncIterator[Any])
 
 _BUSY = ("wait", "skip", "retry")
@@ -75,6 +77,9 @@ class Skipping(Protocol):
     def __call__(  # type: ignore[overload-overlap,unused-ignore]
         self, function: Callable[_P, Coroutine[Any, Any, _R]], /
     ) -> Callable[_P, Coroutine[Any, Any, _R | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[_P, _File], /) -> Callable[_P, _File | None]: ...
 
     @overload
     def __call__(self, function: Callable[_P, _Stream], /) -> Callable[_P, _Stream]: ...

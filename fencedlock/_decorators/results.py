@@ -9,11 +9,12 @@ from typing import Any
 
 from fencedlock.errors import ConfigurationError
 
-_NO_STREAMS = ("__len__", "__getitem__", "read", "fetchall")
+_NO_STREAMS = ("__len__", "__getitem__", "read", "fetchall", "to_list")
 """The methods that identify collections, query sets, files and database cursors."""
 
 _REMEDY = "'yield from stream'"
 _ASYNC_REMEDY = "'async for item in stream: yield item'"
+_CLOSING = "Close the stream too, in a 'finally' block or with its context manager"
 
 
 def raise_if_unfinished(function: Callable[..., object], result: object) -> None:
@@ -26,9 +27,12 @@ def raise_if_unfinished(function: Callable[..., object], result: object) -> None
         return
     if inspect.iscoroutine(body) or inspect.isgenerator(body):
         body.close()
+    advice = "Put @exclusive or @limited directly above the def, below any other decorators"
+    if body is not result:
+        advice = "Remove the decorator, and acquire the lock inside the context manager"
     raise ConfigurationError(
         f"{_name_of(function)} returned a generator or coroutine, whose code would run without "
-        "the lock. Put @exclusive or @limited directly above the def, below any other decorators"
+        f"the lock. {advice}"
     )
 
 
@@ -64,15 +68,19 @@ def _remedy_for(result: object) -> str | None:
 
     This looks at the class, because reading an attribute of a lazy object can start a query.
     """
+    if type(result) is tuple and result:  # as in Flask's "return body, status"
+        result = result[0]
     cls = type(result)
     if _is_streaming_response(result):
         return "decorate the generator function that produces the body of the response instead"
     is_async = _defines(cls, "__aiter__")
-    if not (is_async or _defines(cls, "__next__")):
+    is_blocking = _defines(cls, "__next__")
+    if "Stream" in cls.__name__:  # some SDKs return a context manager that opens the stream
+        is_async = is_async or _defines(cls, "__aenter__")
+        is_blocking = is_blocking or _defines(cls, "__enter__")
+    if not (is_async or is_blocking) or any(_defines(cls, method) for method in _NO_STREAMS):
         return None
-    if any(_defines(cls, method) for method in _NO_STREAMS):
-        return None
-    return f"replace 'return stream' with {_ASYNC_REMEDY if is_async else _REMEDY}"
+    return f"replace 'return stream' with {_ASYNC_REMEDY if is_async else _REMEDY}. {_CLOSING}"
 
 
 def _is_streaming_response(result: Any) -> bool:
@@ -81,8 +89,8 @@ def _is_streaming_response(result: Any) -> bool:
     if _defines(cls, "streaming_content"):
         return getattr(result, "file_to_stream", None) is None
     if _defines(cls, "is_streamed"):
-        return inspect.isgenerator(getattr(result, "response", None))
-    return _defines(cls, "stream_response")
+        return bool(result.is_streamed) and not getattr(result, "direct_passthrough", True)
+    return _defines(cls, "init_headers") and hasattr(result, "body_iterator")
 
 
 def _defines(cls: type, name: str) -> bool:

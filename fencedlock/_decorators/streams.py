@@ -9,6 +9,7 @@ a thread or task for one step at a time. Decision 41 has the reasons.
 from __future__ import annotations
 
 import functools
+import logging
 import sys
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
@@ -18,6 +19,8 @@ from typing import Any, TypeAlias
 from fencedlock._api.handle import ObjectOwned, handle_of
 from fencedlock._runtime.loss import raise_if_lost
 from fencedlock.errors import AcquireTimeoutError, NotOwnedError
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 MAX_LABEL = 60
 """How many characters of the generator's name are included in the holder id."""
@@ -65,7 +68,7 @@ class Stream:
             self._handle.lend()
 
     def ensure_held(self) -> None:
-        """Raise LockLostError or NotOwnedError if the next step would run without the lock."""
+        """Raise LockLostError or NotOwnedError if the stream no longer has the lock."""
         if self._outer is None:
             self._lock.ensure_held()
             return
@@ -84,6 +87,12 @@ class Stream:
 
     def __exit__(self, *_error: object) -> None:
         self._handle.take_back()
+        if self._outer is not None and not self._outer.is_with_owner():
+            logger.warning(
+                "a generator that shared lock %r with its consumer has run after the release: "
+                "close the generator first, with contextlib.closing() or aclosing()",
+                self._handle.name,
+            )
 
 
 def wrap_generator(
@@ -114,6 +123,7 @@ def wrap_generator(
                     while True:
                         with stream:
                             item = step()
+                        stream.ensure_held()
                         try:
                             sent = yield item
                         except GeneratorExit:
@@ -159,6 +169,7 @@ def wrap_async_generator(
                     while True:
                         with stream:
                             item = await step
+                        stream.ensure_held()
                         try:
                             sent = yield item
                         except GeneratorExit:

@@ -372,3 +372,30 @@ def test_another_greenlet_does_not_share_the_hold_during_a_step(alone: Decorator
         yield call()
 
     assert list(results()) == [None, "ran"]
+
+
+@on_one_server
+def test_an_item_that_was_made_after_a_loss_is_not_delivered(alone: Decorator, name: str) -> None:
+    @alone()
+    def numbers() -> Steps:
+        lose(name)
+        yield 1
+
+    with pytest.raises(LockLostError):
+        next(numbers())
+
+
+@on_one_server
+def test_a_cleanup_after_the_release_of_a_shared_hold_is_logged(
+    alone: Decorator, caplog: pytest.LogCaptureFixture
+) -> None:
+    @alone()
+    def numbers() -> Steps:
+        yield 1
+
+    assert alone()(lambda: list(numbers()))() == [1]
+    assert not caplog.text
+    stream = numbers()
+    alone()(lambda: next(stream))()
+    stream.close()
+    assert "has run after the release" in caplog.text
